@@ -14,7 +14,7 @@ WORKERS ?= 4
 LIGHT = -p no:schemathesis
 
 .PHONY: help demo demo-cluster demo-doors
-.PHONY: test test-processes test-clients prove bench format clean
+.PHONY: test test-processes test-clients test-doors prove bench format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## What can be made
@@ -50,11 +50,16 @@ demo-doors: $(VENV)/.demo  ## See one service through every door, with real clie
 test: $(STAMP)  ## Run what needs nothing but Python, in a few minutes
 	$(PYTEST) $(LIGHT) -m "not processes and not clients and not prove"
 
+test-processes: WORKERS = 6
 test-processes: $(STAMP)  ## Test real processes, clusters and an etcd
 	$(PYTEST) $(LIGHT) -m "processes and not prove"
 
 test-clients: $(STAMP)  ## Test with other people's clients and servers
 	$(PYTEST) -m "clients and not prove"
+
+test-doors: $(STAMP)  ## The same, with one real client for each door: what CI has time for
+	$(PYTEST) $(LIGHT) tests/real_clients -m "not prove" \
+		-k "test_by_tls or dig_and_kdig or (test_story and grpcio) or (test_clients and py-consul)"
 
 prove: $(STAMP)  ## Look for rare faults for MINUTES=60
 	$(BIN)/python -m tests.prove --minutes $(MINUTES)

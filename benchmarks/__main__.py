@@ -6,6 +6,8 @@ failover how long nobody is answered when the leader of three is killed; beside 
 crash   from the SIGKILL of a provider to a consumer's view without it; a change to a thousand
         watchers; a hundred SIGKILLs of the registry under load
 crowd   thousands of clients on three nodes: how soon all are back when nodes fail
+tls     a secured cluster: a flood of handshakes, a node lost with 1,000 clients, a revocation;
+        with --against, the CPU of a request by TLS beside a plain one of the other build
 dns     queries a second by dnsperf, and how many are lost (needs it: Debian dnsperf)
 scale   a million instances on one node
 checks  10,000 health checks on one node: what they cost, and how soon a failure is known
@@ -27,6 +29,7 @@ NAMES = (
     "failover",
     "crash",
     "crowd",
+    "tls",
     "dns",
     "doors",
     "scale",

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks import dns, doors
+from benchmarks import dns, doors, tls
 from benchmarks.clusters import our_cluster
 from benchmarks.etcd import register_ten, wrk
 from benchmarks.servers import Ours, ours
@@ -29,6 +29,7 @@ from benchmarks.servers import Ours, ours
 ROOT = Path(__file__).parents[1]
 RATIO_MIN = 0.95
 ASKED = {"CPU of a registration, 500 x 1": 1 / 0.9, "waypost resolve from a shell": 1 / 0.8}
+ASKED |= {f"CPU of a {verb} by TLS, 8 x 64": 1 / 1.5 for verb in ("write", "resolve")}
 """Ratios that are asked for where it is not ``RATIO_MIN``."""
 SECONDS = "4"
 Speeds = dict[str, float]
@@ -94,6 +95,27 @@ def _etcd(build: Build) -> Speeds:
         speeds["HTTP resolves of 10"], _ = wrk(url, connections=64, seconds=int(SECONDS))
         speeds["waypost resolve from a shell"] = _shell_resolves(build, registry)
     return speeds
+
+
+def _tls(build: Build) -> Speeds:
+    """This build by TLS, with the token of a service and an audit trail; the other one plain."""
+    speeds: Speeds = {}
+    with ours(python=build.python) as registry:
+        for verb in ("write", "resolve"):
+            speeds[f"CPU of a {verb}, 8 x 64"] = _per_processor_s(registry, verb)
+            speeds[f"CPU of a {verb} by TLS, 8 x 64"] = speeds[f"CPU of a {verb}, 8 x 64"]
+    if build.root == ROOT:
+        with tls.secret_option() as secret, ours(*secret, *tls.HIGH_LIMITS) as registry:
+            line = tls.enforce(registry.native, secret)
+            for verb in ("write", "resolve"):
+                speeds[f"CPU of a {verb} by TLS, 8 x 64"] = _per_processor_s(registry, verb, line)
+    return speeds
+
+
+def _per_processor_s(registry: Ours, verb: str, line: str = "") -> float:
+    before = _processor_s(registry)
+    found = registry.bench(verb, "--connections", "8", "--window", "64", *_seconds(), line=line)
+    return found["ops_per_s"] * found["seconds"] / (_processor_s(registry) - before)
 
 
 def _shell_resolves(build: Build, registry: Ours) -> float:
@@ -165,6 +187,7 @@ MEASURES: dict[str, Callable[[Build], Speeds]] = {
     "doors": _doors,
     "scale": _scale,
     "micro": _micro,
+    "tls": _tls,
 }
 
 

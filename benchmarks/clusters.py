@@ -46,7 +46,8 @@ class Cluster(Protocol):
 class OurCluster:
     """``waypost serve --cluster``, three times."""
 
-    def __init__(self, engine: str, directory: Path, python: str = PYTHON) -> None:
+    def __init__(self, engine: str, directory: Path, python: str = PYTHON, *options: str) -> None:
+        self._options = options
         self.engine = engine
         self._python = python
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
@@ -71,6 +72,7 @@ class OurCluster:
                     self.engine,
                 ),
                 *("--cluster", ",".join(f"{each}={self.native(each)}" for each in NAMES)),
+                *self._options,
             ],
             stdout=log,
             stderr=log,

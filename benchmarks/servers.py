@@ -29,9 +29,10 @@ class Ours:
         host, port = self.native.rsplit(":", 1)
         return host, int(port)
 
-    def bench(self, *arguments: str) -> dict[str, float]:
+    def bench(self, *arguments: str, line: str = "") -> dict[str, float]:
         """One line of ``waypost bench``, from a process of its own."""
-        command = [PYTHON, "-m", "waypost", "bench", *arguments, "--json", "--server", self.native]
+        command = [PYTHON, "-m", "waypost", "bench", *arguments, "--json"]
+        command += ["--server", line or self.native]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
             raise RuntimeError(f"{' '.join(command)} failed: {done.stderr}")

@@ -23,6 +23,8 @@ LANES = {
     "cluster/test_peer_nodes.py": "processes",
     "cluster/test_joining_again.py": "processes",
     "processes": "processes",
+    "security/test_members.py": "processes",
+    "security/test_on_machines.py": "processes",
     "doors/http/test_schemathesis.py": "clients",
     "simulator": "processes",
 }

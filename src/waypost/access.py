@@ -80,6 +80,15 @@ def may(identity: Identity, command: Command | Operation) -> bool:
     return rule is not None and rule(identity, command)
 
 
+def subject_of(command: Command) -> tuple[str, str] | None:
+    """All that ``may`` looks at in a usual registration, so that its answer can be kept."""
+    if type(command) is Register:
+        instance = command.instance
+        if _ALIASES[0] not in instance.meta and _ALIASES[1] not in instance.meta:
+            return instance.service, command.session
+    return None
+
+
 def may_ask(identity: Identity, kind: int, service: ServiceName = "") -> bool:
     """Whether an identity may send this kind of native request, about this service if any."""
     if identity.grants.admin:
@@ -125,7 +134,7 @@ def _may_register(identity: Identity, command: Register) -> bool:
     patterns, instance = identity.grants.register, command.instance
     return (
         covers(patterns, instance.service)
-        and all(covers(patterns, alias) for alias in _aliases(instance))
+        and (not instance.meta or all(covers(patterns, alias) for alias in _aliases(instance)))
         and (not command.session or _may_use_session(identity, command.session))
     )
 
@@ -262,4 +271,4 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.DRAIN: _may_change,
     wire.VERIFY: _may_change,
 }
-"""CLUSTER, BACKUP, ACCESS and AUDIT are for admins."""
+"""CLUSTER, BACKUP, ACCESS, AUDIT and SIGHTINGS are for admins."""

@@ -21,7 +21,7 @@ from waypost.health_checks import (
     NodeEntry,
     NodeName,
 )
-from waypost.identities import Grants
+from waypost.identities import Grants, Quota
 from waypost.model import Attachment, Health, Instance, InstanceId, ServiceName, SessionId
 
 
@@ -330,9 +330,11 @@ class AddProof(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
 
 
 class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
-    """Forget an identity and end its sessions.  Yields how many instances went with them."""
+    """Forget an identity, with its sessions, instances and locks.  Yields how many instances."""
 
     name: str
+    has_operators: bool = False
+    """Whether even the last admin may go, because the nodes have a secret."""
 
 
 class EndProofs(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
@@ -346,6 +348,60 @@ class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     is_first: bool = False
     """Whether this secures a new registry: the operators of its nodes are its first admins.  It has
     no effect once there was any identity."""
+    has_operators: bool = False
+    """Whether the registry can do without an admin, because its nodes have a secret."""
+
+
+class Secure(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
+    """Let the nodes prove who they are, by the secret that all of them have staged.  Yields 0."""
+
+    fingerprint: str
+
+
+class Reopen(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
+    """Make a mixed registry open again: nodes without the secret may join.  Yields 0."""
+
+
+class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
+    """Replace the cluster's secret by one that these nodes have staged.  Yields 0.
+
+    All other nodes are dismissed, and all invites end.
+    """
+
+    fingerprint: str
+    previous: str
+    node_keys: tuple[bytes, ...]
+    epoch: int
+
+
+class FinishRotation(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
+    """Serve no more clients that know only the previous fingerprint.  Yields 0."""
+
+
+class PutInvite(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
+    """Let one machine become a node, with this name if there is one.  Yields 0."""
+
+    sha256: bytes
+    name: str
+    lives_ms: int
+
+
+class AdmitNode(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
+    """Record the key of a node that has proved the secret, or spends an invite.  Yields 0."""
+
+    node_key: bytes
+    name: str
+    nid: int = 0
+    """0 if the node has not drawn its id yet."""
+    invite: bytes = b""
+
+
+class DismissNode(msgspec.Struct, frozen=True, array_like=True, tag=28, gc=False):
+    """Refuse the key of a node for ever, because it was removed in this epoch.  Yields 0."""
+
+    node_key: bytes
+    name: str
+    epoch: int
 
 
 class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
@@ -361,9 +417,12 @@ class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     """The protocol that the write came by."""
     address: str = ""
     """The host that it came from."""
+    quota: Quota | None = None
+    """It comes from an option of the node that was asked, so the entry must tell the others."""
 
 
 IdentityCommand = PutIdentity | AddProof | RevokeIdentity | EndProofs | SetAccess
+TrustCommand = Secure | Reopen | RotateSecret | FinishRotation | PutInvite | AdmitNode | DismissNode
 CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
 Command = (
     Register
@@ -380,6 +439,7 @@ Command = (
     | KeyCommand
     | Transact
     | IdentityCommand
+    | TrustCommand
     | ActFor
 )
 ClientCommand = Register | Deregister | SetHealth | RegisterChecked | CheckCommand

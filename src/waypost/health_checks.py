@@ -321,7 +321,8 @@ def _validate_script(check: Check, scripts_on: NodeName) -> None:
     if not scripts_on or check.kind != "script" or check.runs_on != scripts_on:
         raise Invalid(
             "check.kind: a script is taken by the Consul door alone, from a program on the machine "
-            "of a node that was started with --check-scripts: use ttl, http, tcp or grpc",
+            "of a node that was started with --check-scripts, and in a secured registry only by "
+            "the node's unix socket: use ttl, http, tcp or grpc",
             field="check.kind",
         )
     if not 1 <= len(check.args) <= ARGS_MAX or not check.args[0]:

@@ -10,7 +10,7 @@ names that begin like it.
 import re
 from collections.abc import Callable, Collection
 from hashlib import sha256
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 
@@ -31,10 +31,16 @@ DNS: Final = "dns"
 WITHOUT_TOKEN: Final = (ANYONE, LOCAL, DNS)
 """Identities that nothing proves: clients are known by how they come."""
 OPERATOR: Final = "operator"
-"""Whoever can read the data directory of the node that he asks."""
+"""Whoever has the cluster's secret, or comes by the socket of a node."""
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 TOKEN_PREFIX: Final = "wpt_"
+INVITE_PREFIX: Final = "wpn_"
+WARN_OF_END_MS: Final = 7 * 86_400_000
+"""So long before a token ends, its client and the registry say so."""
+
+Mode = Literal["open", "mixed", "enforced"]
+"""How far a registry is secured.  While it is mixed, nodes prove who they are, and clients may."""
 
 
 class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -72,20 +78,43 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     proofs: tuple[Proof, ...] = ()
 
 
+class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How much one identity may keep in the registry."""
+
+    instances: int
+    checks: int
+    bytes: int
+
+
 IMPLIED: Final = {DNS: Identity(DNS, Grants(resolve=("*",)), 0)}
 """Identities that there are until somebody gives them other grants."""
 
 
 def covers(patterns: Collection[str], name: str) -> bool:
     """Whether one of the patterns stands for this name."""
-    return name in patterns or any(
-        pattern.endswith("*") and name.startswith(pattern[:-1]) for pattern in patterns
-    )
+    return name in patterns or covers_all(patterns, name)
 
 
 def covers_all(patterns: Collection[str], beginning: str) -> bool:
     """Whether one of the patterns stands for every name that begins like this."""
-    return any(pattern.endswith("*") and beginning.startswith(pattern[:-1]) for pattern in patterns)
+    for pattern in patterns:  # noqa: SIM110 - every request asks, and any() takes twice as long
+        if pattern.endswith("*") and beginning.startswith(pattern[:-1]):
+            return True
+    return False
+
+
+def grants_text(grants: Grants) -> str:
+    """Complete the sentence "it may ..." for people."""
+    by_verb = {
+        "register": grants.register,
+        "resolve": grants.resolve,
+        "operate": grants.operate,
+        "use the keys": grants.keys,
+        "read the keys": grants.keys_read,
+    }
+    told = ["do everything"] if grants.admin else []
+    told += [f"{verb} {' '.join(names)}" for verb, names in by_verb.items() if names]
+    return "; ".join(told) or "do nothing"
 
 
 def validate_identity_name(name: str) -> None:
@@ -98,7 +127,7 @@ def validate_identity_name(name: str) -> None:
         )
     if name == OPERATOR:
         raise Invalid(
-            f"name: {name!r} is kept for who can read a node's data directory: take another name",
+            f"name: {name!r} is reserved for the holder of the cluster's secret: take another name",
             field="name",
         )
 
@@ -158,10 +187,18 @@ def sha256_of(token: str) -> bytes:
     return sha256(token.encode()).digest()
 
 
+def sha256_of_name(name: str) -> bytes:
+    """The hash by which the registry knows a name in a certificate.
+
+    The name is no secret.  No token has the same hash, because UTF-8 has no byte 0xFF.
+    """
+    return sha256(b"\xff" + name.encode()).digest()
+
+
 def validate_token(token: str) -> None:
     """Raise an error for a token that was cut or mistyped, or that somebody might guess."""
-    if token.startswith(TOKEN_PREFIX):
-        if not is_complete(TOKEN_PREFIX, token):
+    if token.startswith((TOKEN_PREFIX, INVITE_PREFIX)):
+        if not is_complete(token[: len(TOKEN_PREFIX)], token):
             raise Unauthenticated("token: it is not complete, or has a wrong letter: copy it again")
     elif not is_random(token):
         raise Invalid(

@@ -64,6 +64,7 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ufffd]")
 _NAMESPACED = re.compile(rf"{_LABEL}/{_LABEL}")
 _DOTTED = re.compile(rf"({_LABEL})\.({_LABEL})")
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
+_match_id = _ID.fullmatch
 _HOST = re.compile(r"[A-Za-z0-9:._%-]{1,253}")
 
 # Values that many instances share are validated once: a lookup costs a quarter of a validation.
@@ -129,6 +130,8 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The record after the change.  For ``down``, the last record, with the reason in ``why``."""
     at_ms: int
     """Cluster time of the change, in milliseconds."""
+    by: str = ""
+    """The identity that made it.  Only a watcher who may operate the service is told."""
 
 
 HealthFilter = Literal["resolvable", "any"] | Health
@@ -283,7 +286,7 @@ def validate_instance(instance: Instance) -> Instance:
             "it out",
             field="name",
         )
-    if _ID.fullmatch(instance.id) is None:
+    if _match_id(instance.id) is None:
         validate_instance_id(instance.id)
     if instance.host not in _valid_hosts:
         validate_host(instance.host)
@@ -348,8 +351,7 @@ def _validate_text(field: str, text: str) -> None:
 
 
 def _validate_meta(meta: Mapping[str, str]) -> None:
-    count = len(meta) - (NOTES_KEY in meta)
-    if count > META_PAIRS_MAX:
+    if len(meta) > META_PAIRS_MAX and (count := len(meta) - (NOTES_KEY in meta)) > META_PAIRS_MAX:
         raise Invalid(
             f"meta: {count} pairs given, at most {META_PAIRS_MAX}: a registry is not a store; "
             "keep the rest elsewhere and register its address",

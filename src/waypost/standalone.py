@@ -16,14 +16,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from waypost.cluster.bootstrap import NodeConfig, open_node
+from waypost.cluster.first_secret import open_keys
 from waypost.doors.native.server import NativeServer
 from waypost.errors import Invalid, Rejected
+from waypost.identities import Mode
+from waypost.pki.client_certificates import ClientCertificates
 from waypost.pki.door_certificate import DoorCertificate, SignedByRegistry, UsersFiles
-from waypost.pki.node_keys import NodeKeys, open_node_keys, read_registry_certificate
-from waypost.pki.operator_token import write_operator_token
 from waypost.probes.probe import Probes
 from waypost.probes.runner import CheckRunner
 from waypost.probes.script_probe import Scripts
+from waypost.registry.limits import Limits
 from waypost.registry.metrics import Metric
 from waypost.registry.node import KEYS_BYTES_MAX
 from waypost.registry.securing import wait_until_secured
@@ -35,8 +37,9 @@ from waypost.transport.port import NativePort
 if TYPE_CHECKING:
     from waypost.doors.dns.server import DnsServer
     from waypost.doors.dns.settings import DnsSettings
-    from waypost.doors.web.doors import AnyDoor, Doors
+    from waypost.doors.web.doors import AnyDoor
     from waypost.doors.web.hosts import Hosts
+    from waypost.doors.web.operators import OperatorServer
     from waypost.doors.web.server import HttpServer
     from waypost.doors.xds.server import XdsServer
 
@@ -72,6 +75,10 @@ class Standalone:
         https_port: int | None = None,
         xds_tls_port: int | None = None,
         tls_files: tuple[str, str] | None = None,
+        dns_tls_port: int | None = None,
+        client_ca: str | None = None,
+        proxy_from: Collection[str] | None = None,
+        limits: Limits | None = None,
         check_allow: Collection[str] | None = None,
         check_scripts: bool = False,
         without: Collection[str] = (),
@@ -82,12 +89,9 @@ class Standalone:
         """Where ``https_port`` and ``xds_tls_port`` are None, a node that other machines reach and
         that has a certificate opens them by itself.  ``tls_files`` are the user's own certificate
         and its key."""
-        self._config = config
-        self._host = host
-        self._native_port = native_port
-        self._http_port = http_port
-        self._dns_port = dns_port
-        self._dns_settings = dns
+        self._config, self._host = config, host
+        self._native_port, self._http_port = native_port, http_port
+        self._dns_port, self._dns_tls_port, self._dns_settings = dns_port, dns_tls_port, dns
         self._datacenter = datacenter
         self._keys_bytes_max = keys_bytes_max
         self._xds_port = xds_port
@@ -95,30 +99,24 @@ class Standalone:
         """The port for HTTPS; None if it is closed, or until the start decides."""
         self.xds_tls_port = xds_tls_port
         """The same for xDS by TLS."""
-        self._tls_files = tls_files
+        self._tls_files, self._client_ca = tls_files, client_ca or ""
         self._without = without
-        self._public_names = public_names
-        self._check_allow = check_allow
-        self._check_scripts = check_scripts
+        self._public_names, self._proxy_from = public_names, proxy_from or ()
+        self._check_allow, self._check_scripts = check_allow, check_scripts
+        self._limits = limits or Limits()
         self._clock = clock
         self._on_fatal = on_fatal or _log_fatal
         self.native: NativeServer | None = None
         self._http: HttpServer | None = None
         self._dns: DnsServer | None = None
         self._xds: XdsServer | None = None
-        self.native_address = ""
-        """Where the native door listens, as ``host:port``; known once started."""
-        self.http_address = ""
-        """Where the HTTP door listens, as ``host:port``; empty without one."""
-        self.dns_address = ""
-        """Where the DNS door listens, as ``host:port``; empty without one."""
-        self.xds_address = ""
-        """Where the xDS door listens, as ``host:port``; empty without one."""
-        self.https_address = ""
-        """Where the HTTP door listens for TLS, as ``host:port``; empty if it does not."""
-        self.xds_tls_address = ""
-        """Where the xDS door listens for TLS, as ``host:port``; empty if it does not."""
+        self._operators: OperatorServer | None = None
         self._certificate: DoorCertificate | None = None
+        self._opening: asyncio.Task[None] | None = None
+        self.native_address = self.http_address = self.dns_address = self.xds_address = ""
+        """Where each door listens, as ``host:port``; empty if it is closed."""
+        self.https_address = self.dns_tls_address = self.xds_tls_address = ""
+        """The same for TLS."""
 
     async def start(self) -> None:
         """Recover the data, then open the doors.  Raises ``OSError`` if a port is taken.
@@ -127,19 +125,19 @@ class Standalone:
         """
         self._import_doors()
         config = self._config
-        keys = None
-        if config.data_dir:
-            keys = await asyncio.to_thread(
-                open_node_keys,
-                config.data_dir,
-                config.secret_file,
-                config.name,
-                draws_secret=config.must_be_secured,
+        keys = await open_keys(config)
+        if self._tls_files is not None:
+            self._certificate = DoorCertificate(UsersFiles(*self._tls_files))
+        self._client_certificates = ClientCertificates(keys, self._client_ca)
+        wants_tls = {self.https_port, self.xds_tls_port, self._dns_tls_port} != {None}
+        if wants_tls and self._certificate is None and not keys.trusted:
+            raise Invalid(
+                "TLS: this node has no certificate: add --secret-file, and it makes one, or your "
+                "own with --tls-cert and --tls-key",
+                field="tls-cert",
             )
-        self._certificate = self._door_certificate(keys)
-        self.https_port = self._tls_port(self.https_port, HTTPS_PORT, self._http_port)
-        self.xds_tls_port = self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self._xds_port)
         port = NativePort(self._host, self._native_port, keys)
+        self._handshakes = port.handshakes
         self.native_address = _shown(await port.open())
         try:
             if not config.address:
@@ -152,18 +150,13 @@ class Standalone:
             raise
         self.node.keys_bytes_max = self._keys_bytes_max
         self.node.runs_scripts = self._check_scripts
-        if keys is not None:
-            self.node.certificate = read_registry_certificate(config.data_dir)
-            self.node.fingerprint = keys.fingerprint
-        if config.data_dir:
-            self.node.operator_sha256 = await asyncio.to_thread(
-                write_operator_token, config.data_dir, self.native_address, self.node.fingerprint
-            )
+        self.node.visitors.limits = self._limits
+        self.node.has_users_certificate = self._tls_files is not None
+        if config.address.rpartition(":")[0].strip("[]") not in _ALL_ADDRESSES:
+            self.node.address = config.address
         own_host = "" if is_loopback(self._host) else config.address.rpartition(":")[0].strip("[]")
         dialer = Dialer(AllowedAddresses(self._check_allow, own_host=own_host))
         self.registry = NodeRegistry(self.node, dialer)
-        if self.https_port is not None or self.xds_tls_port is not None:
-            self._watch_certificate()
         scripts = Scripts() if self._check_scripts else None
         probes = Probes(dialer, scripts)
         self._checks = CheckRunner(self.node, probes, files=self.node.files.max)
@@ -181,6 +174,8 @@ class Standalone:
                 await self._open_dns(self._dns_port)
             if self._xds_port is not None or self.xds_tls_port is not None:
                 await self._open_xds()
+            await self._open_secured_doors()
+            self._opening = asyncio.create_task(self._follow_securing())
         except BaseException:
             await self.stop()
             raise
@@ -213,32 +208,69 @@ class Standalone:
             if module.partition(".")[0] not in self._without:
                 importlib.import_module(f"waypost.doors.{module}")
 
-    def _door_certificate(self, keys: NodeKeys | None) -> DoorCertificate | None:
-        """What other people's clients are shown by TLS; None if there is nothing to show."""
-        if self._tls_files is not None:
-            return DoorCertificate(UsersFiles(*self._tls_files))
-        if keys is not None:
-            return DoorCertificate(SignedByRegistry(keys.registry, self._names_for_clients))
-        return None
+    # What opens once the registry is secured, which may be while it runs
+
+    async def _follow_securing(self) -> None:
+        has_changed = asyncio.Event()
+        self.node.on_new_access.append(has_changed.set)
+        while True:
+            try:
+                await self._open_secured_doors()
+            except OSError as error:
+                log.error("no port for TLS: %s: restart this node with a free one", error)
+            await has_changed.wait()
+            has_changed.clear()
+
+    async def _open_secured_doors(self) -> None:
+        node = self.node
+        needs_admins = node.fingerprint or node.catalog.identities.revision
+        is_wanted = needs_admins or self._check_scripts or not is_loopback(self._host)
+        if self._operators is None and self._config.data_dir and is_wanted:
+            await self._open_socket()
+        if self._certificate is None and node.fingerprint:
+            self._certificate = DoorCertificate(
+                SignedByRegistry(node.keys, self._names_for_clients)
+            )
+        if self._certificate is not None and self._certificate.renew not in node.keys.on_change:
+            node.keys.on_change.append(self._certificate.renew)
+            await self._open_tls(self._certificate)
+
+    async def _open_socket(self) -> None:
+        from waypost.doors.web.operators import OperatorServer
+
+        self._operators = OperatorServer(self.node, self.native_address, self._http)
+        try:
+            await self._operators.start(
+                self._config.data_dir, is_default=self._native_port == NATIVE_PORT
+            )
+        except OSError as error:  # some file systems have no sockets
+            log.warning("no socket for operators (%s): use commands with --secret-file", error)
+
+    async def _open_tls(self, certificate: DoorCertificate) -> None:
+        self.https_port = self._tls_port(self.https_port, HTTPS_PORT, self._http_port)
+        self.xds_tls_port = self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self._xds_port)
+        if self._http is not None and self.https_port is not None:
+            address = self._http.start_tls(self.https_port, certificate, self._handshakes)
+            self.https_address, self.node.https_port = _shown(address), address[1]
+        if self._dns is not None and self._dns_tls_port is not None:
+            address = self._dns.start_tls(self._dns_tls_port, certificate, self._handshakes)
+            self.dns_tls_address = _shown(address)
+        if self._xds is not None and self.xds_tls_port is not None:
+            address = await self._xds.start_tls(
+                self.xds_tls_port, certificate, self._client_certificates, self._handshakes
+            )
+            self.xds_tls_address = _shown(address)
+        if self.https_address or self.dns_tls_address or self.xds_tls_address:
+            self._watch_certificate(certificate)
 
     def _tls_port(self, given: int | None, usual: int, plain: int | None) -> int | None:
         """The port on which a door listens for TLS, besides the one on which it does not."""
-        if given is not None:
-            if self._certificate is None:
-                raise Invalid(
-                    "TLS: this node has no certificate: add --secret-file, and it makes one, or "
-                    "your own with --tls-cert and --tls-key",
-                    field="tls-cert",
-                )
+        if given is not None or plain is None or is_loopback(self._host):
             return given
-        if self._certificate is None or plain is None or is_loopback(self._host):
-            return None
         return usual if plain else 0
 
-    def _watch_certificate(self) -> None:
+    def _watch_certificate(self, certificate: DoorCertificate) -> None:
         """Let operators know when it ends."""
-        certificate = self._certificate
-        assert certificate is not None
         help_ = "Seconds until the certificate for HTTPS and xDS ends."
         name = "waypost_certificate_left_seconds"
         self.registry.count_also(
@@ -246,36 +278,27 @@ class Standalone:
         )
         self.node.on_status.append(certificate.warnings)
 
+    # The doors
+
     async def open_http(self, port: int) -> None:
         """Open the HTTP door, if it was not opened at the start."""
         from waypost.doors.http.door import JsonDoor
         from waypost.doors.web.doors import Doors
+        from waypost.doors.web.proxies import Proxies
         from waypost.doors.web.server import HttpServer
 
-        doors = Doors(
-            JsonDoor(self.registry), self._mounted(), self._hosts(), self.registry.find_caller
-        )
-        self._obey_access(doors.lock)
+        proxies = Proxies(self._proxy_from)
+        doors = Doors(JsonDoor(self.registry), self._mounted(), self._hosts(), proxies)
+        self._obey_access(doors.obey)
         self._http = HttpServer(doors, self.registry.files, self._host, port)
-        self.http_address = _shown(await self._http.start())
-        if self.https_port is not None:
-            await self._open_https(self._http, doors, self.https_port)
+        address = await self._http.start()
+        self.http_address, self.node.http_port = _shown(address), address[1]
 
-    async def _open_https(self, server: "HttpServer", doors: "Doors", port: int) -> None:
-        from waypost.doors.web.plain_requests import PlainRequests
-
-        assert self._certificate is not None
-        host, port = await server.start_tls(port, self._certificate)
-        self.https_address = _shown((host, port))
-        plain = server.plain_from_elsewhere = PlainRequests(doors, self.registry, port)
-        self._obey_access(plain.lock)
-        self.node.on_status.append(plain.warnings)
-
-    def _obey_access(self, lock: Callable[[bool], None]) -> None:
-        """Tell a door whether grants are enforced, now and after each change."""
+    def _obey_access(self, obey: Callable[[Mode], None]) -> None:
+        """Tell a door the mode, now and after each change of it or of an identity."""
 
         def tell() -> None:
-            lock(self.node.catalog.identities.is_enforced)
+            obey(self.node.catalog.mode)
 
         self.node.on_new_access.append(tell)
         tell()
@@ -291,13 +314,9 @@ class Standalone:
 
     async def _open_xds(self) -> None:
         xds = self._xds = _xds_door()(self.node, self.registry, self._host)
-        self._obey_access(xds.lock)
+        self._obey_access(xds.obey)
         if self._xds_port is not None:
-            self.xds_address = _shown((self._host, xds.listen(self._xds_port)))
-        if self.xds_tls_port is not None:
-            port = xds.listen(self.xds_tls_port, self._certificate)
-            self.xds_tls_address = _shown((self._host, port))
-        await xds.start()
+            self.xds_address = _shown(await xds.start(self._xds_port))
 
     def _mounted(self) -> "dict[str, AnyDoor]":
         """The doors that share the HTTP port, by the first segment of their paths."""
@@ -337,6 +356,11 @@ class Standalone:
 
     async def stop(self) -> None:
         """Transfer the leadership, close the doors, tell the clients to move, and stop the node."""
+        if self._opening is not None:
+            self._opening.cancel()
+            await asyncio.gather(self._opening, return_exceptions=True)
+        if self._operators is not None:
+            self._operators.stop()
         await self.node.hand_over()
         if self._dns is not None:
             await self._dns.stop()

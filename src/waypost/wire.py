@@ -14,7 +14,7 @@ import msgspec
 
 from waypost.commands import ClientCommand, Outcome
 from waypost.health_checks import CheckState
-from waypost.identities import Grants
+from waypost.identities import Grants, Mode
 from waypost.model import (
     PLAIN_QUERY,
     Change,
@@ -48,6 +48,8 @@ ACCESS: Final = 18
 CERTIFICATE: Final = 19
 AUDIT: Final = 20
 """Asks for the audit trail, from so many milliseconds ago on, or with -1 for its next piece."""
+SIGHTINGS: Final = 21
+"""The same for what this node alone has seen: log-ins, refusals and reads of keys."""
 
 # Either side.
 PING: Final = 16
@@ -121,6 +123,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The native addresses of all nodes of this registry; empty if there is only one node."""
     leader: str = ""
     """The name of the leader, as far as this node knows; empty if there is none."""
+    token_left_ms: int = 0
+    """How long the token of this connection still works; 0 if it does not end."""
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -312,6 +316,15 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Why the node takes no writes now, as a sentence; empty while it does."""
     warnings: list[str] = []
     """What somebody should do soon, such as replacing a certificate that ends."""
+    mode: Mode = "open"
+    wall_ms: int = 0
+    """The node's clock, in Unix time."""
+    https_port: int = 0
+    http_port: int = 0
+    has_users_certificate: bool = False
+    """Whether HTTPS shows the certificate of ``--tls-cert``."""
+    without_token: list[str] = []
+    """What clients without a token may do in an enforced registry."""
 
 
 ClusterVerb = Literal["status", "add", "remove", "replace", "transfer", "switch"]
@@ -345,6 +358,8 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The log index up to which it is known to have the log; only a leader knows it of others."""
     heard_ms: int
     """How long ago the answering node last heard from it; 0 for itself, -1 for never."""
+    admitted_by: str = ""
+    """``secret`` or ``invite``; empty in a cluster whose nodes prove nothing."""
 
 
 class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -366,7 +381,19 @@ class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Why the answering node takes no writes now, as a sentence; empty while it does."""
 
 
-AccessVerb = Literal["list", "allow", "rotate", "revoke", "enforce", "open"]
+AccessVerb = Literal[
+    "list",
+    "allow",
+    "rotate",
+    "revoke",
+    "secure",
+    "enforce",
+    "open",
+    "invite",
+    "rotate-secret",
+    "finish-rotation",
+]
+"""``open`` goes back one step: from enforced to mixed, and from there to open."""
 
 
 class AccessAsk(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -382,6 +409,16 @@ class AccessAsk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """With ``allow``, how long the token lives, or 0 for ever; with ``rotate``, the older ones."""
     replaces: bool = False
     """Whether ``allow`` may change an identity that exists."""
+    anyway: bool = False
+    """Whether ``secure`` and ``enforce`` may lock clients out."""
+    secret: str = ""
+    """With ``rotate-secret``, the new one; if it is empty, the node draws one."""
+    without: tuple[str, ...] = ()
+    """With ``rotate-secret``, the members that shall not get it."""
+    learners: tuple[str, ...] = ()
+    """With ``rotate-secret``, the learners that shall.  Any holder of the old secret can be one."""
+    sends_secret: bool = True
+    """Whether ``secure`` may send the secret in clear to nodes that do not have it."""
 
 
 class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -393,7 +430,7 @@ class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ends_in_ms: int
     """How long its last token will do; -1 for ever."""
     instances: int
-    """How many instances its open sessions keep registered."""
+    """How many instances belong to it."""
 
 
 class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -405,6 +442,11 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """With ``allow``, 1 if anything changed; with ``revoke``, how many instances were removed."""
     fingerprint: str = ""
     """The registry's, for connection strings; empty if its nodes have no secret to prove it by."""
+    mode: Mode = "open"
+    sent_to: list[str] = []
+    """The nodes to which this request has sent the cluster's secret."""
+    addresses: tuple[str, ...] = ()
+    """Where other machines reach the nodes."""
 
 
 class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -414,6 +456,15 @@ class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message: str
     field: str = ""
     retry_after: float = 0.0
+
+
+def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:
+    """The fields of a struct, without the last if it says nothing.
+
+    That one came with tokens, and clients from before them may count the fields.
+    """
+    fields = msgspec.structs.astuple(value)
+    return fields if fields[-1] else fields[:-1]
 
 
 encode = msgspec.msgpack.Encoder().encode

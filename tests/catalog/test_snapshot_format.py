@@ -459,7 +459,7 @@ def test_what_cannot_be_is_refused_though_its_checksum_is_right(
         load(framed(*payloads))
 
 
-@pytest.mark.parametrize("head", [[0, "waypost catalog", 6, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
+@pytest.mark.parametrize("head", [[0, "waypost catalog", 7, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
 def test_a_format_of_another_release_is_refused_by_name(head: list[object]) -> None:
     with pytest.raises(CorruptData, match="use the release that wrote it"):
         load(framed(head))

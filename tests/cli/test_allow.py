@@ -1,15 +1,15 @@
 """``waypost allow`` and the commands beside it, as an operator types them."""
 
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from tests.cli.programs import World, eventually
+from tests.cli.programs import World
 
 from waypost.cluster.bootstrap import NodeConfig
-from waypost.pki.node_keys import draw_cluster_secret
+from waypost.pki.cluster_secret import draw_cluster_secret
 from waypost.standalone import StandaloneThread
 
 OWN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
@@ -44,7 +44,7 @@ def test_what_allow_prints_is_all_that_a_service_needs(
     assert refused.code == 4
     assert "'orders' may not do this" in refused.err
     assert world.run("services", server=open_server).code == 4
-    assert world.run("secure", "--back", server=admin).json == {"enforced": False}
+    assert world.run("secure", "--back", server=admin).json["enforced"] is False
     assert world.run("services", server=open_server).code == 0
 
 
@@ -113,17 +113,21 @@ def test_who_reads_the_data_directory_lets_himself_in_when_every_admin_token_is_
     try:
         stranger = world.run("allow", "mallory", "--admin", server=address)
         key = stranger.out.strip().removeprefix("WAYPOST=")
+        if not has_secret:
+            assert "'waypost secure' first" in world.run("secure", "--enforce", server=key).err
+            assert world.run("secure", server=key).json["mode"] == "mixed"
         assert world.run("secure", "--enforce", server=key).code == 0
         assert world.run("allow", "ann", "--admin", server=address).code == 4
+        assert "no token may" in world.run("secure", "--back", server=key).err
 
-        operator = f"@{tmp_path}/data/keys/operator"
-        made = world.run("allow", "ann", "--admin", server=operator)
-        assert world.run("revoke", "mallory", server=operator).code == 0
-        assert ("#" in made.out) == has_secret  # then all of these speak TLS
+        operator = ("--data-dir", str(tmp_path / "data"))
+        assert world.run("revoke", "mallory", *operator).code == 0
+        made = world.run("allow", "ann", "--admin", *operator)
+        assert "#" in made.out  # so all of these speak TLS
 
         assert world.run("services", server=made.out.strip().removeprefix("WAYPOST=")).code == 0
         assert world.run("services", server=key).code == 4
-        assert (tmp_path / "data" / "keys" / "operator").stat().st_mode & 0o77 == 0
+        assert (tmp_path / "data" / "waypost.sock").stat().st_mode & 0o77 == 0
     finally:
         thread.stop()
 
@@ -132,33 +136,22 @@ def test_the_first_admin_can_be_made_by_who_reads_the_data_directory_and_the_tra
     world: World,
 ) -> None:
     data = world.directory / "data"
-    thread = StandaloneThread(NodeConfig(data_dir=str(data)), native_port=0, http_port=None).start()
+    config = NodeConfig(data_dir=str(data), must_be_secured=True)
+    thread = StandaloneThread(config, native_port=0, http_port=None).start()
     try:
-        operator = f"@{data / 'keys' / 'operator'}"
-        made = world.run("allow", "ann", "--admin", "--expires", "30d", server=operator)
+        made = world.run("allow", "ann", "--admin", "--expires", "30d", "--data-dir", str(data))
         assert made.code == 0, made.err
         ann = made.out.strip().removeprefix("WAYPOST=")
         assert world.run("allow", "orders", server=ann).code == 0
 
-        lines = eventually_lines(world, ann, 2)
+        trail = map(json.loads, world.run("audit", server=ann).out.splitlines())
+        lines = [each for each in trail if each["door"] == "native"]
         assert [(each["by"], each["did"][0]["name"]) for each in lines] == [
             ("operator", "ann"),
             ("ann", "orders"),
         ]
-        assert {(each["door"], each["address"]) for each in lines} == {("native", "127.0.0.1")}
+        assert [each["address"] for each in lines] == [f"uid {os.geteuid()}", "127.0.0.1"]
         only = world.run("audit", "--by", "ann", server=ann)
         assert only.out.count("\n") == 1
     finally:
         thread.stop()
-
-
-def eventually_lines(world: World, server: str, count: int) -> list[dict[str, Any]]:
-    """The audit trail, once it has so many lines: they are written a moment after the answer."""
-    found: list[dict[str, Any]] = []
-
-    def has_all() -> bool:
-        found[:] = map(json.loads, world.run("audit", server=server).out.splitlines())
-        return len(found) >= count
-
-    eventually(has_all, lambda: found)
-    return found

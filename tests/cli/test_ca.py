@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.cli.programs import World
 
 from waypost.cluster.bootstrap import NodeConfig
-from waypost.pki.node_keys import draw_cluster_secret
+from waypost.pki.cluster_secret import draw_cluster_secret
 from waypost.standalone import StandaloneThread
 
 
@@ -24,11 +24,11 @@ def test_a_client_that_knows_what_ca_prints_trusts_https_and_each_way_to_ask_say
         url = f"https://{thread.standalone.https_address}/healthz"
         with urllib.request.urlopen(url, context=context, timeout=10) as answer:
             assert answer.status == 200
+        assert world.run("ca", "--data-dir", str(data)).out == asked.out
     finally:
         thread.stop()
 
     assert (asked.code, asked.err) == (0, "")
-    assert world.run("ca", "--data-dir", str(data)).out == asked.out
 
 
 def test_a_certificate_is_not_taken_from_who_may_be_somebody_else(world: World) -> None:

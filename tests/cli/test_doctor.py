@@ -181,7 +181,7 @@ def test_something_else_on_the_port_is_not_taken_for_a_member() -> None:
         server.settimeout(5)
         address = Address("127.0.0.1", server.getsockname()[1])
         # Nobody accepts: the connection waits in the backlog, and no answer comes.
-        seen = asyncio.run(doctor.look("a", address))
+        seen = asyncio.run(doctor.look("a", address, None))
 
     assert seen.status is None
     assert "not welcomed" in seen.trouble

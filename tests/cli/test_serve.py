@@ -210,14 +210,14 @@ def test_a_busy_port_names_its_holder_and_the_way_out(
         ("--host registry.example", "--data-dir"),
         ("--host :: --data-dir {0}/new --join 10.0.0.1:8300", "--secret-file"),
         ("--data-dir {0}/new --cluster local=10.0.0.1:1,b=10.0.0.2:1", "--secret-file"),
-        ("--data-dir {0}/open --host 10.1.2.3", "secure it first"),
+        ("--data-dir {0}/open --host 10.1.2.3", "'waypost secure' first"),
     ],
 )
 def test_other_machines_reach_only_a_secured_registry_unless_it_is_told_to_be_open(
     world: World, tmp_path: Path, arguments: str, missing: str
 ) -> None:
     (tmp_path / "open").mkdir()
-    (tmp_path / "open" / "identity.json").write_text("")
+    (tmp_path / "open" / "identity.json").write_text('{"cluster": "1", "node": "local", "nid": 1}')
 
     refused = world.run("serve", *FREE_PORTS[2:], *arguments.format(tmp_path).split())
 
@@ -236,7 +236,7 @@ def test_a_new_registry_that_others_reach_asks_everybody_for_a_token_and_goes_on
         with world.serving(*arguments, *insecure) as registry:
             server = f"127.0.0.1:{registry.native.rpartition(':')[2]}"
             assert world.run("services", server=server).code == 4
-            assert world.run("services", server=f"@{data}/keys/operator").code == 0
+            assert world.run("services", "--data-dir", str(data)).code == 0
             ended = registry.stop()
 
     assert "--insecure is ignored" in ended.err
@@ -253,7 +253,7 @@ def test_on_a_terminal_a_secured_registry_says_how_to_let_somebody_in(
 
     shown = world.on_a_terminal(*arguments, then=stop)
 
-    assert f"waypost allow orders --server '@{tmp_path}/my data/keys/operator'" in shown.out
+    assert f"waypost allow orders --data-dir '{tmp_path}/my data'" in shown.out
 
 
 def test_told_to_be_open_it_is(world: World) -> None:

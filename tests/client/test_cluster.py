@@ -182,6 +182,7 @@ def test_a_revocation_ends_connections_at_every_node_and_outlives_a_restart(tmp_
         grants = Grants(register=("orders",), resolve=("*",))
         await ask_access(three.address, allow_ann)
         await ask_access(admin, AccessAsk("allow", "orders", grants, sha256_of(orders)))
+        await ask_access(admin, AccessAsk("secure"))
         await ask_access(admin, AccessAsk("enforce"))
         async with AsyncExitStack() as clients:
             ended: list[asyncio.Future[str]] = []
@@ -192,7 +193,7 @@ def test_a_revocation_ends_connections_at_every_node_and_outlives_a_restart(tmp_
                 await client.register("orders", port=port)
                 ended.append((await client._channel.connected()).closed)
 
-            revoked, _ = await ask_access(admin, AccessAsk("revoke", "orders"))
+            revoked = await ask_access(admin, AccessAsk("revoke", "orders"))
 
             assert revoked.outcome == 3
             async with asyncio.timeout(20):

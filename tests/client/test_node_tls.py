@@ -20,7 +20,8 @@ from waypost.errors import Unavailable
 from waypost.identities import token_of
 from waypost.pki import certificates
 from waypost.pki.certificates import node_certificate, registry_key
-from waypost.pki.node_keys import draw_cluster_secret
+from waypost.pki.cluster_secret import draw_cluster_secret
+from waypost.pki.operator_token import operator_token
 from waypost.standalone import Standalone
 
 TOKEN = token_of(bytes(range(32)))
@@ -189,7 +190,7 @@ def test_who_passes_everything_on_to_the_registry_learns_nothing_and_cannot_repe
     async def run() -> None:
         node = Standalone(config, native_port=0, http_port=None)
         await node.start()
-        token = (tmp_path / "a" / "keys" / "operator").read_text().partition("@")[0]
+        token = operator_token(node.node.operator_keys[0])
 
         async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             host, port = node.native_address.split(":")

@@ -18,8 +18,8 @@ class World:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        ports = free_ports(4)
-        self.line = {n: f"127.0.0.1:{p}" for n, p in zip("abcd", ports, strict=True)}
+        ports = free_ports(5)
+        self.line = {n: f"127.0.0.1:{p}" for n, p in zip("abcde", ports, strict=True)}
         self.up: dict[str, Standalone] = {}
 
     async def start(self, *names: str, engine: str = "raft", **options: object) -> None:

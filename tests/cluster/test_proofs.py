@@ -9,7 +9,8 @@ from tests.cluster.nodes import World, tell
 
 import waypost
 from waypost import wire
-from waypost.pki.node_keys import draw_cluster_secret, open_node_keys
+from waypost.pki.cluster_secret import draw_cluster_secret, read_cluster_secret
+from waypost.pki.node_keys import NodeKeys
 from waypost.transport import peer_frames
 from waypost.transport.frames import FrameReader, encode_frame
 from waypost.transport.peer_frames import (
@@ -94,8 +95,8 @@ def test_who_has_the_secret_still_speaks_for_no_member_but_itself(tmp_path: Path
     async def story(world: World) -> None:
         started = secret(world)
         await world.start("a", "b", "c", **started)
-        keys = open_node_keys(str(tmp_path / "thief"), str(started["secret_file"]), "c")
-        assert keys is not None
+        keys = NodeKeys("", "c")
+        keys.use(read_cluster_secret(str(started["secret_file"])))
         node = world.up["a"].node
         nid = next(
             member.nid for member in (await world.ask("status")).members if member.name == "c"
@@ -103,7 +104,7 @@ def test_who_has_the_secret_still_speaks_for_no_member_but_itself(tmp_path: Path
 
         hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), nid, "c", 1, "")
         kind, body = await answer(
-            world.line["a"], PEER_HELLO, peer_frames.encode(hello), keys.dials
+            world.line["a"], PEER_HELLO, peer_frames.encode(hello), keys.dials["ssl"]
         )
 
         assert kind == wire.FAULT

@@ -10,7 +10,8 @@ from waypost.client.admin import ask_access
 from waypost.cluster.restore import restore
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 from waypost.identities import Grants, sha256_of, token_of
-from waypost.pki.node_keys import draw_cluster_secret
+from waypost.pki.cluster_secret import draw_cluster_secret
+from waypost.transport.operator_socket import operator_line
 from waypost.wire import AccessAsk
 
 STRANGER = AccessAsk("allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32)))
@@ -45,8 +46,8 @@ def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
         for stranger in strangers:
             with pytest.raises(Unauthenticated):
                 await stranger
-        operator = f"@{tmp_path / 'a' / 'keys' / 'operator'}"
-        state, _ = await ask_access(operator, AccessAsk("list"))
+        operator = await asyncio.to_thread(operator_line, tmp_path / "a")
+        state = await ask_access(operator, AccessAsk("list"))
         assert state.is_enforced
         assert [each.name for each in state.identities] == ["dns"]  # which has no token
 
@@ -78,7 +79,7 @@ def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path: Path
             await ask_access(world.line["a"], STRANGER)
 
         node.waits_until_secured = False
-        state, _ = await ask_access(world.line["a"], STRANGER)
+        state = await ask_access(world.line["a"], STRANGER)
         assert state.identities, "until then the registry was there for the taking"
 
     tell(story, tmp_path)

@@ -67,6 +67,14 @@ def test_every_link_leads_to_a_page_and_a_heading_that_exist(page: str) -> None:
         assert not anchor or anchor in _anchors_of(target), link
 
 
+def test_every_threat_names_a_test_that_exists() -> None:
+    named = re.findall(r"`(test_\w+)`", (ROOT / "docs/security.md").read_text())
+    tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+
+    assert named
+    assert [name for name in named if f"def {name}(" not in tests] == []
+
+
 def test_nobody_is_told_to_install_what_no_index_has() -> None:
     told = re.compile(r"pip install '?waypost\b")
     sources = [*(ROOT / "src").rglob("*.py"), *(ROOT / page for page in (*PAGES, "README.md"))]

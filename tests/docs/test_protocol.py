@@ -35,7 +35,7 @@ INNER = {
     commands.ReapCheck,
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
     *(commands.LogBatch, commands.Origin, commands.ActFor),
-    *get_args(commands.IdentityCommand),
+    *(commands.Quota, *get_args(commands.IdentityCommand), *get_args(commands.TrustCommand)),
     # and of what other doors do to keys
     *(commands.Transact, *get_args(commands.KeyCommand)),
     *get_args(commands.Operation),

@@ -1,7 +1,7 @@
 """The mutants: known bugs of consensus systems, put back into this one.
 
 ``row`` is the number of the bug in the catalogue that the scripts are named after, or the guarantee
-(G: of a core, D: of a driver, E: of epochs, L: of liveness) that it breaks.
+(G: of a core, D: of a driver, E: of epochs, L: of liveness, S: of security) that it breaks.
 """
 
 import msgspec
@@ -649,5 +649,46 @@ MUTANTS: tuple[Mutant, ...] = (
         "            if sync:\n                segments.sync()\n",
         "            if sync and False:\n                segments.sync()\n",
         ("tests/storage/test_wal.py",),
+    ),
+    # Strangers
+    Mutant(
+        "S1",
+        "the-secret-speaks-for-any-member",
+        "waypost.catalog.trust",
+        'if self.key_of(nid, members) not in (b"", key):',
+        "if False:",
+        ("simulate",),
+    ),
+    Mutant(
+        "S2",
+        "an-invite-is-never-spent",
+        "waypost.catalog.trust",
+        'elif invite.node_key not in (b"", command.node_key):',
+        "elif False:",
+        ("simulate",),
+    ),
+    Mutant(
+        "S3",
+        "the-door-has-the-last-word",
+        "waypost.catalog.identity_table",
+        "if identity is not None and identity.generation == acts_for.generation:",
+        "if True:",
+        ("simulate",),
+    ),
+    Mutant(
+        "S4",
+        "numbers-of-writes-belong-to-nobody",
+        "waypost.registry.callers",
+        '"{name}/{origin.client}',
+        '"{origin.client}',
+        ("simulate",),
+    ),
+    Mutant(
+        "S5",
+        "a-session-is-his-who-knows-its-id",
+        "waypost.access",
+        'is_own = session.startswith(session_of(identity.name, ""))',
+        "is_own = True",
+        ("simulate",),
     ),
 )

@@ -6,16 +6,18 @@ import time
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.serialization import Encoding
 from tests.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 
 from waypost.errors import Invalid
-from waypost.pki.certificates import registry_certificate, registry_key
+from waypost.pki.cluster_secret import ClusterSecret, draw_cluster_secret
 from waypost.pki.door_certificate import LIFE_S, DoorCertificate, SignedByRegistry, UsersFiles
+from waypost.pki.node_keys import NodeKeys
 
 DAY_S = 86_400.0
-REGISTRY = registry_key(b"s" * 32)
-REGISTRY_PEM = registry_certificate(REGISTRY).public_bytes(Encoding.PEM).decode()
+SECRET = ClusterSecret(draw_cluster_secret())
+REGISTRY = NodeKeys("", "a")
+REGISTRY.use(SECRET)
+REGISTRY_PEM = SECRET.certificate.decode()
 
 
 class Clock:
@@ -115,3 +117,20 @@ def test_what_is_no_certificate_or_not_its_key_is_refused_at_the_start(
 
     with pytest.raises(Invalid, match=r"tls-(cert|key)"):
         DoorCertificate(files)
+
+
+def test_clients_may_trust_the_old_certificate_or_the_new_one_until_a_rotation_is_finished() -> (
+    None
+):
+    keys, new = NodeKeys("", "a"), ClusterSecret(draw_cluster_secret())
+    keys.use(SECRET)
+    door = DoorCertificate(SignedByRegistry(keys, lambda: ["a"]))
+    keys.on_change.append(door.renew)
+
+    keys.use(new)
+    assert shown(door.context(), "a") == shown(door.context(), "a", new.certificate.decode()) != b""
+
+    keys.retire_previous()
+    assert shown(door.context(), "a", new.certificate.decode())
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shown(door.context(), "a")

@@ -7,8 +7,11 @@ from pathlib import Path
 
 import pytest
 
+from waypost.cluster.bootstrap import NodeConfig
+from waypost.cluster.first_secret import open_keys
 from waypost.errors import Invalid
-from waypost.pki.node_keys import NodeKeys, draw_cluster_secret, open_node_keys, shown_key
+from waypost.pki.cluster_secret import draw_cluster_secret
+from waypost.pki.node_keys import NodeKeys, proof_of
 
 WORDS = "correct horse battery staple correct horse battery staple"
 
@@ -17,9 +20,8 @@ def keys_of(directory: Path, name: str, secret: str) -> NodeKeys:
     """The keys of a node that was given this secret."""
     file = directory / "secret"
     file.write_text(secret + "\n")
-    keys = open_node_keys(str(directory / name), str(file), name)
-    assert keys is not None
-    return keys
+    config = NodeConfig(name=name, data_dir=str(directory / name), secret_file=str(file))
+    return asyncio.run(open_keys(config))
 
 
 def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
@@ -29,14 +31,14 @@ def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
         seen: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
         async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            seen.set_result(shown_key(writer.transport))
+            seen.set_result(proof_of(writer.transport).key)
             writer.close()
 
         listening = await asyncio.start_server(greet, "127.0.0.1", 0, ssl=server.accepts)
         async with listening:
             port = listening.sockets[0].getsockname()[1]
             reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client)
-            shown = shown_key(writer.transport)
+            shown = proof_of(writer.transport).key
             try:
                 await reader.read()  # a server that refuses the client says so only now
                 if not seen.done():
@@ -55,7 +57,7 @@ def test_nodes_that_share_nothing_but_a_secret_prove_their_keys_to_each_other(
     a, b = (keys_of(tmp_path, name, secret) for name in "ab")
 
     assert a.fingerprint == b.fingerprint
-    assert met(a, b.dials) == (a.key_hash, b.key_hash)
+    assert met(a, b.dials["ssl"]) == (a.key_hash, b.key_hash)
     assert a.key_hash != b.key_hash
 
 
@@ -63,10 +65,10 @@ def test_a_node_with_another_secret_is_refused_and_refuses(tmp_path: Path) -> No
     a, stranger = (keys_of(tmp_path, name, draw_cluster_secret()) for name in "ab")
 
     with pytest.raises(ssl.SSLCertVerificationError):
-        met(a, stranger.dials)
-    stranger.dials.verify_mode = ssl.CERT_NONE  # it may believe anybody
+        met(a, stranger.dials["ssl"])
+    stranger.dials["ssl"].verify_mode = ssl.CERT_NONE  # it may believe anybody
     with pytest.raises((ssl.SSLError, ConnectionError)):
-        met(a, stranger.dials)
+        met(a, stranger.dials["ssl"])
 
 
 def test_a_client_without_a_certificate_is_served_and_has_proved_nothing(tmp_path: Path) -> None:
@@ -80,12 +82,11 @@ def test_a_client_without_a_certificate_is_served_and_has_proved_nothing(tmp_pat
 def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Path) -> None:
     before = keys_of(tmp_path, "a", draw_cluster_secret())
 
-    again = open_node_keys(str(tmp_path / "a"), "", "a")
+    again = NodeKeys(str(tmp_path / "a"), "a")
 
-    assert again is not None
     assert again.key_hash == before.key_hash
     files = [*(tmp_path / "a" / "keys").iterdir()]
-    assert len(files) == 3
+    assert len(files) == 2
     assert {stat.S_IMODE(file.stat().st_mode) for file in files} == {0o600}
 
 
@@ -94,7 +95,7 @@ def test_a_directory_has_one_secret(tmp_path: Path) -> None:
 
     with pytest.raises(Invalid, match="another secret"):
         keys_of(tmp_path, "a", draw_cluster_secret())
-    assert open_node_keys(str(tmp_path / "b"), "", "b") is None
+    assert NodeKeys(str(tmp_path / "b"), "b").present is None
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tests.processes.programs import RegistryProcess
 from waypost.cli.load import fan_out
+from waypost.client.connection_string import parse_connection_string
 from waypost.standalone import new_event_loop
 
 
@@ -12,7 +13,8 @@ def test_a_thousand_watchers_see_each_change_once_and_in_order(tmp_path: Path) -
     registry = RegistryProcess(tmp_path / "data").start()
     try:
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            seen = runner.run(fan_out(registry.address, 1000, seconds=2, rate=10))
+            where = parse_connection_string("{}:{}".format(*registry.address))
+            seen = runner.run(fan_out(where, 1000, seconds=2, rate=10))
     finally:
         registry.stop()
 

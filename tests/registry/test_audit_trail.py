@@ -1,5 +1,6 @@
 """The audit trail: what is in it, once each, and on every node alike."""
 
+import contextlib
 import json
 import os
 from pathlib import Path
@@ -40,8 +41,9 @@ def entries(count: int, size: int = 1) -> list[tuple[int, Applied]]:
     return made
 
 
-def told(trail: AuditTrail, since: str = "") -> list[dict[str, Any]]:
-    return [json.loads(line) for piece in trail.lines(since) for line in piece.splitlines()]
+def told(directory: Path, since: str = "") -> list[dict[str, Any]]:
+    with contextlib.closing(AuditTrail(str(directory), lambda: WALL_MS)) as trail:
+        return [json.loads(line) for piece in trail.lines(since) for line in piece.splitlines()]
 
 
 def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
@@ -56,12 +58,12 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
         Transact([PutKey("db/password", SECRET)]),
         Deregister("orders", "i2"),
     ]
-    trail = AuditTrail(str(tmp_path))
+    trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
 
     trail.applied(9, Feed().catalog.apply(9, LogBatch(1, [part], wall_ms=WALL_MS)))
     trail.close()
 
-    (line,) = told(trail)
+    (line,) = told(tmp_path)
     did = line.pop("did")
     assert line == {
         "time": "2023-11-14T22:13:20.123Z",
@@ -96,11 +98,11 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
 def test_what_a_restart_applies_again_stands_there_once(tmp_path: Path, torn: bytes) -> None:
     made = entries(5)
     for known, of_log in ((3, made[:3]), (5, made)):
-        trail = AuditTrail(str(tmp_path))
+        trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
         for revision, applied in of_log:
             trail.applied(revision, applied)
         trail.close()
-        assert [line["revision"] for line in told(trail)] == list(range(1, known + 1))
+        assert [line["revision"] for line in told(tmp_path)] == list(range(1, known + 1))
         (file,) = (tmp_path / audit_trail.FOLDER).iterdir()
         with file.open("ab") as end:
             end.write(torn)
@@ -112,13 +114,31 @@ def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
     monkeypatch.setattr(audit_trail, "FILE_BYTES_MAX", 1_000)
     monkeypatch.setattr(audit_trail, "FILES_MAX", 3)
     monkeypatch.setattr(audit_trail, "_PIECE_BYTES", 100)
-    trail = AuditTrail(str(tmp_path))
+    trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
     for revision, applied in entries(100):
         trail.applied(revision, applied)
     trail.close()
 
-    kept = [line["revision"] for line in told(trail)]
+    kept = [line["revision"] for line in told(tmp_path)]
     assert 10 < len(kept) < 30
     assert kept == list(range(101 - len(kept), 101))
-    assert [line["revision"] for line in told(trail, time_text(WALL_MS + 95))] == [*range(95, 101)]
+    assert [line["revision"] for line in told(tmp_path, time_text(WALL_MS + 95))] == [
+        *range(95, 101)
+    ]
     assert len(os.listdir(tmp_path / audit_trail.FOLDER)) == 3
+
+
+def test_a_flood_of_denials_is_one_line_for_each_identity_and_minute(tmp_path: Path) -> None:
+    now_ms = [WALL_MS]
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: now_ms[0])) as trail:
+        for _ in range(2):
+            for number in range(1_000):
+                trail.saw("pay", "denied", "http", "10.0.0.7", f"GET /v1/kv/{number}")
+                trail.tick()
+            now_ms[0] += 60_000
+            trail.tick()
+
+        lines = b"".join(trail.sightings("")).splitlines()
+
+    assert [json.loads(line)["count"] for line in lines] == [1_000, 1_000]
+    assert max(map(len, lines)) < 1_000

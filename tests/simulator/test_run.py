@@ -46,6 +46,11 @@ REACHED = (
     "transact done",
     "batch done",
     "session moved",
+    "stranger refused: secret",
+    "stranger refused: key",
+    "stranger refused: denied",
+    "stranger refused: unauthenticated",
+    "writes beside strangers",
 )
 """Situations that 300 seeds must come to, or they prove little."""
 

@@ -68,8 +68,8 @@ class Side:
 
     # Peering
 
-    def key_of(self, nid: int) -> bytes:
-        return b""
+    def validate_peer(self, nid: int, key: bytes) -> None:
+        pass
 
     def peer_said(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
         self.said += [(src, body) for kind, _, body in frames if kind == MEMBER]

@@ -1,6 +1,6 @@
 """The latest changes, so that a watch that was away is told what it missed and no more.
 
-Bounded by a number of changes and by an age in cluster time; the oldest go as new ones come.  What
+Bounded by a number of changes, their size and their age; the oldest go as new ones come.  What
 one entry changed in one service stays together: it came as a list, is kept as that list, and is
 forgotten with it.  What ``since`` costs grows with its answer, never with the number of instances
 or of other changes.
@@ -17,6 +17,8 @@ from waypost.model import Change, Revision, ServiceName
 
 CHANGES_MAX = 100_000
 AGE_MS_MAX = 3_600_000
+BYTES_MAX = 32 << 20
+"""Of the log entries that the changes came from.  Only very large instances reach it."""
 _DROPS_PER_CHANGE = 2
 """Of old changes for each new one, and the rest of their list: so no entry pays for an hour in
 which nothing happened."""
@@ -35,7 +37,16 @@ class _Log:
 class History:
     """A bounded log of changes, readable for one service or for all."""
 
-    __slots__ = ("_age_ms_max", "_all", "_changes_max", "_count", "_logs", "floor")
+    __slots__ = (
+        "_age_ms_max",
+        "_all",
+        "_bytes",
+        "_changes_max",
+        "_count",
+        "_logs",
+        "_sizes",
+        "floor",
+    )
 
     def __init__(
         self,
@@ -52,6 +63,8 @@ class History:
         self._age_ms_max = age_ms_max
         self._all: deque[list[Change]] = deque()
         self._count = 0
+        self._sizes: deque[tuple[Revision, int]] = deque()
+        self._bytes = 0
         self._logs: dict[ServiceName, _Log] = {}
 
     def __len__(self) -> int:
@@ -67,6 +80,17 @@ class History:
         self._all.append(changes)
         self._count += len(changes)
         self._drop(changes[-1].at_ms - self._age_ms_max, _DROPS_PER_CHANGE * len(changes))
+
+    def weigh(self, revision: Revision, size: int) -> None:
+        """Note the size of the entry that the latest changes came from."""
+        sizes = self._sizes
+        sizes.append((revision, size))
+        self._bytes += size
+        while len(sizes) > 1 and (self._bytes > BYTES_MAX or sizes[0][0] < self.floor):
+            oldest, size = sizes.popleft()
+            self._bytes -= size
+            while self._all[0][0].revision <= oldest:
+                self._drop_oldest()
 
     def since(self, service: ServiceName, revision: Revision) -> list[Change] | None:
         """Tell the changes of a service after a revision; None if some of them are gone."""
@@ -94,16 +118,19 @@ class History:
             oldest = everything[0]
             if self._count - len(oldest) < self._changes_max and oldest[0].at_ms >= at_ms_min:
                 return
-            everything.popleft()
-            self._count -= len(oldest)
             drops_max -= len(oldest)
-            service = oldest[0].record.instance.service
-            log = self._logs[service]
-            assert log.lists[0] is oldest
-            log.lists.popleft()
-            self.floor = log.floor = oldest[0].revision
-            if not log.lists:
-                del self._logs[service]
+            self._drop_oldest()
+
+    def _drop_oldest(self) -> None:
+        oldest = self._all.popleft()
+        self._count -= len(oldest)
+        service = oldest[0].record.instance.service
+        log = self._logs[service]
+        assert log.lists[0] is oldest
+        log.lists.popleft()
+        self.floor = log.floor = oldest[0].revision
+        if not log.lists:
+            del self._logs[service]
 
 
 def _after(lists: deque[list[Change]], revision: Revision) -> list[Change]:

@@ -5,7 +5,7 @@ for whom it is, and as of which generation of that identity: here it is refused 
 changed or is gone by now.  What is revoked first in the log is therefore never obeyed later.
 
 Invariants: no two identities have the same proof; ``by_proof`` lists exactly the proofs that there
-are; an enforced registry that has had an admin whose token does not end keeps one.
+are; an enforced registry without operators keeps an admin whose token does not end.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -13,11 +13,15 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from waypost.access import session_of
+from waypost.catalog.instance_commands import remove
 from waypost.catalog.leases import detach
+from waypost.catalog.lock_sessions import close_lock_session
+from waypost.catalog.ownership import LOCK_SESSION
 from waypost.commands import (
     IDENTITY_CHANGED,
     ActFor,
     AddProof,
+    CloseLockSession,
     Command,
     Detach,
     EndProofs,
@@ -97,13 +101,13 @@ class IdentityTable:
             IDENTITY_CHANGED, f"{name!r} was revoked or changed while this was under way"
         )
 
-    def refusal(self, part: list[Command]) -> Refused | None:
+    def refusal(self, part: list[Command], *, is_mixed: bool) -> Refused | None:
         """Say why a write that is for nobody may not take effect; None if it may."""
         kinds = set(map(type, part))
         if self.is_enforced:
             is_allowed = kinds <= _OF_NODES
         else:
-            is_allowed = not (self.has_admin and kinds & _OF_ADMINS)
+            is_allowed = not ((self.has_admin or is_mixed) and kinds & _OF_ADMINS)
         if is_allowed:
             return None
         return Refused(Denied.code, "the registry is secured, and this says not for whom it is")
@@ -168,11 +172,16 @@ def revoke_identity(catalog: "Catalog", command: RevokeIdentity) -> Outcome:
     table, name = catalog.identities, command.name
     if name not in table.by_name:
         return _unknown(name)
-    if refused := _no_admin_left(table, name, None):
+    if not command.has_operators and (refused := _no_admin_left(table, name, None)):
         return refused
     table.drop(name)
     _changed(catalog)
     before = catalog.services.instance_count
+    for kind, thing_id in catalog.owners.release_all(name):
+        if kind == LOCK_SESSION:
+            close_lock_session(catalog, CloseLockSession(thing_id))
+        elif service := catalog.services.by_name.get(kind):
+            remove(catalog, service, service.records[thing_id], "its identity was revoked")
     beginning = session_of(name, "")
     for session_id in sorted(s.id for s in catalog.sessions if s.id.startswith(beginning)):
         detach(catalog, Detach(session_id))
@@ -195,7 +204,9 @@ def set_access(catalog: "Catalog", command: SetAccess) -> Outcome:
     if command.is_first:
         if table.revision:
             return 0
-    elif command.is_enforced and not table.has_admin:
+    elif command.is_enforced and catalog.trust.is_reopened:
+        return Refused(Rejected.code, "the registry was opened meanwhile: ask again")
+    elif command.is_enforced and not (table.has_admin or command.has_operators):
         return Refused(
             Rejected.code,
             "nobody could change anything any more: make an admin first, with 'waypost allow NAME "

@@ -221,6 +221,8 @@ def remove(catalog: "Catalog", service: ServiceEntry, record: Record, why: str) 
         catalog.revision,
     )
     catalog.services.remove(service, last, catalog.now_ms)
+    if catalog.owners.owned:
+        catalog.owners.release((service.name, record.instance.id))
     if record.instance.node or catalog.checks.revisions:
         instance_gone(catalog, record.instance)
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 
+from waypost.catalog.ownership import LOCK_SESSION
 from waypost.commands import CloseLockSession, OpenLockSession, Outcome, Refused
 from waypost.errors import Invalid, UnknownHolder
 from waypost.health_checks import NodeName
@@ -205,6 +206,7 @@ def _end(catalog: "Catalog", lock_session_id: str) -> int:
         if delay_ms > 0:
             table.hold_back(key, catalog.now_ms + delay_ms, catalog.now_ms)
     table.remove(lock_session)
+    catalog.owners.release((LOCK_SESSION, lock_session_id))
     table.revision = catalog.revision
     touched = catalog.applied.touch()
     touched.keys.update(dict.fromkeys(held))

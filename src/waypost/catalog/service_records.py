@@ -41,7 +41,15 @@ class ServiceTable:
     services; ``orphaned`` has exactly the services with orphans.
     """
 
-    __slots__ = ("by_name", "captures", "changed", "instance_count", "orphan_count", "orphaned")
+    __slots__ = (
+        "by_name",
+        "captures",
+        "changed",
+        "changed_by",
+        "instance_count",
+        "orphan_count",
+        "orphaned",
+    )
 
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
         self.by_name = by_name = {} if by_name is None else by_name
@@ -51,6 +59,8 @@ class ServiceTable:
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
         self.changed: dict[ServiceName, list[Change]] = {}
         """What the entry of the log that is being applied changed: what watchers are told."""
+        self.changed_by = ""
+        """The identity whose write is being applied, if it has one."""
 
     def __len__(self) -> int:
         return len(self.by_name)
@@ -78,7 +88,7 @@ class ServiceTable:
                 (self._drop_orphan if was_orphan else self._add_orphan)(service, instance_id)
         service.records[instance_id] = record
         service.revision = record.revision
-        change = Change(record.revision, kind, record, now_ms)
+        change = Change(record.revision, kind, record, now_ms, self.changed_by)
         self.changed.setdefault(service.name, []).append(change)
 
     def remove(self, service: ServiceEntry, last: Record, now_ms: int) -> None:
@@ -91,7 +101,7 @@ class ServiceTable:
         if not service.records:
             del self.by_name[service.name]
         service.revision = last.revision
-        change = Change(last.revision, "down", last, now_ms)
+        change = Change(last.revision, "down", last, now_ms, self.changed_by)
         self.changed.setdefault(service.name, []).append(change)
 
     def draw(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:

@@ -18,11 +18,12 @@ payload is a positional MessagePack array that begins with its kind:
     16 Keyspace [16, revision, forgotten, of lock sessions, events fired, pairs, rows, [event, ...]]
     17 Pairs    [17, [pair, ...]]
     18 Rows     [18, [lock session, ...], [[key held back, until], ...], [[grave, revision], ...]]
-    19 Access   [19, revision, whether grants are enforced, identities]
+    19 Access   [19, revision, whether grants are enforced, identities, trust, things owned]
     20 Who      [20, [identity, ...]]
+    21 Owned    [21, [[thing, share], ...]]
 
-Version 5 is the same with identities: Access and Who follow the Head.  A registry that never had
-any writes version 4.
+Version 6 is the same for a registry that was secured: Access, Who and Owned follow the Head.  Any
+other registry writes version 4.  Version 5 had neither trust nor owners, and is still read.
 
 One Head, then the keyspace (only if anybody ever used it), its rows, all lock sessions first, and
 its pairs by key, then the sessions, then the last writes of clients, then the services, then checks
@@ -52,9 +53,11 @@ from waypost.catalog.history import AGE_MS_MAX, CHANGES_MAX, History
 from waypost.catalog.keys import Pair
 from waypost.catalog.lock_sessions import LockSession
 from waypost.catalog.origins import FIELDS, WRITES_PER_CLIENT, Window
+from waypost.catalog.ownership import Share, Thing
 from waypost.catalog.service_records import ServiceEntry, ServiceTable
 from waypost.catalog.sessions import HELD_ROOM_MIN, Session
 from waypost.catalog.state import Catalog
+from waypost.catalog.trust import Trust
 from waypost.commands import Outcome, Refused
 from waypost.errors import CorruptData
 from waypost.health_checks import NodeEntry, NodeName
@@ -72,7 +75,7 @@ from waypost.model import (
 
 MAGIC: Final = "waypost catalog"
 VERSION: Final = 4
-VERSION_WITH_IDENTITIES: Final = 5
+VERSION_WITH_IDENTITIES: Final = 6
 CHUNK_BYTES: Final = 128 * 1024
 """A chunk is handed out as soon as it has this many: two milliseconds of work at most."""
 _ROWS_PER_FRAME: Final = 256
@@ -172,6 +175,12 @@ class _Access(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
     revision: Revision
     is_enforced: bool
     identities: int
+    trust: Trust = Trust()
+    owned: int = 0
+
+
+class _Owned(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
+    rows: list[tuple[Thing, Share]]
 
 
 class _Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
@@ -180,7 +189,7 @@ class _Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False
 
 _CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
-_AccessFrame = _Access | _Identities
+_AccessFrame = _Access | _Identities | _Owned
 _Payload = (
     _SnapshotHead
     | _Sessions
@@ -259,11 +268,12 @@ def _captured(
     checks, nodes, keys, origins = catalog.checks, catalog.nodes, catalog.keys, catalog.origins
     lock_sessions, events = catalog.lock_sessions, catalog.events
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
+    has_access = catalog.identities.revision or catalog.trust != Trust()
     checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
     entries, revisions = nodes.entries.copy(), checks.revisions.copy()
     head = _SnapshotHead(
         MAGIC,
-        VERSION_WITH_IDENTITIES if catalog.identities.revision else VERSION,
+        VERSION_WITH_IDENTITIES if has_access else VERSION,
         catalog.revision,
         catalog.now_ms,
         catalog.serial,
@@ -278,7 +288,7 @@ def _captured(
     )
     return chain(
         [head],
-        _access_frames(catalog) if catalog.identities.revision else (),
+        _access_frames(catalog) if has_access else (),
         _keyspace_frames(catalog) if has_keyspace else (),
         _session_frames(sessions),
         _origin_frames(origins.windows(), origins.bulk()),
@@ -290,8 +300,11 @@ def _captured(
 def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
     table = catalog.identities
     identities = list(table.by_name.values())
-    head = _Access(table.revision, table.is_enforced, len(identities))
-    return chain([head], map(_Identities, _batches(identities)))
+    owned = catalog.owners.owned.copy()
+    head = _Access(table.revision, table.is_enforced, len(identities), catalog.trust, len(owned))
+    return chain(
+        [head], map(_Identities, _batches(identities)), map(_Owned, _batches(owned.items()))
+    )
 
 
 def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
@@ -455,6 +468,9 @@ class _Loader:
             case _Identities():
                 for identity in payload.identities:
                     catalog.identities.put(identity)
+            case _Owned():
+                for thing, share in payload.rows:
+                    catalog.owners.put(thing, share)
             case _:
                 self._take_checks(payload)
                 self._check_rows += len(payload.rows)
@@ -488,14 +504,14 @@ class _Loader:
         if self._orphans != services.orphan_count:
             raise _damaged("the orphans are not those of its records")
         self._check_keyspace(claimed=head.has_keyspace)
-        self._check_access(claimed=head.version == VERSION_WITH_IDENTITIES)
+        self._check_access(claimed=head.version > VERSION)
         catalog.history = History(head.revision, changes_max=changes_max, age_ms_max=age_ms_max)
         return catalog
 
     def _take_head(self, head: _SnapshotHead) -> None:
         if self._head is not None:
             raise _damaged("a second one begins in it")
-        if head.magic != MAGIC or head.version not in (VERSION, VERSION_WITH_IDENTITIES):
+        if head.magic != MAGIC or not VERSION <= head.version <= VERSION_WITH_IDENTITIES:
             raise CorruptData(
                 f"snapshot: it says {head.magic!r}, version {head.version}, and this release reads "
                 f"{MAGIC!r}, version {VERSION_WITH_IDENTITIES}: use the release that wrote it"
@@ -603,6 +619,9 @@ class _Loader:
         if claimed != (access is not None) or found not in (-1, len(table.by_name)):
             raise _damaged("not all of its identities are there")
         if access is not None:
+            if access.owned != len(self._catalog.owners.owned):
+                raise _damaged("not all of its owners are there")
+            self._catalog.trust = access.trust
             table.revision, table.is_enforced = access.revision, access.is_enforced
             table.recount()
 

@@ -22,40 +22,49 @@ from waypost.catalog import (
     lock_sessions,
     nodes,
     transactions,
+    trust,
 )
 from waypost.catalog.capture import Capture
 from waypost.catalog.history import History
 from waypost.catalog.interned import Interned
 from waypost.catalog.keys import KeyTable
 from waypost.catalog.origins import Origins
+from waypost.catalog.ownership import OwnerTable, release_what_ended, run_as_owner
 from waypost.catalog.service_records import ServiceEntry, ServiceTable, key_of
 from waypost.catalog.sessions import Session, SessionTable, held_by
 from waypost.commands import (
     ActFor,
     AddProof,
+    AdmitNode,
     Attach,
     CloseLockSession,
     Command,
     Deregister,
     Detach,
+    DismissNode,
     DropCheck,
     DropKey,
     DropNode,
     EndProofs,
     Expire,
+    FinishRotation,
     FireEvent,
     LogBatch,
     OpenLockSession,
     Outcome,
     PutCheck,
     PutIdentity,
+    PutInvite,
     PutKey,
     PutNode,
     ReapCheck,
     Register,
     RegisterChecked,
+    Reopen,
     ReportCheck,
     RevokeIdentity,
+    RotateSecret,
+    Secure,
     SetAccess,
     SetHealth,
     Suspect,
@@ -63,6 +72,7 @@ from waypost.commands import (
     Transact,
 )
 from waypost.health_checks import CheckState, NodeName
+from waypost.identities import Mode
 from waypost.model import (
     Change,
     Health,
@@ -105,7 +115,7 @@ class Applied(msgspec.Struct):
     wall_ms: int = 0
     """The leader's wall clock, where there are any of these."""
     has_new_access: bool = False
-    """Whether an identity changed, or whether grants are enforced."""
+    """Whether an identity, the mode, or the trust in nodes has changed."""
 
     def touch(self) -> Touched:
         """Begin to tell of keys, lock sessions and events, or go on."""
@@ -136,6 +146,8 @@ class Catalog:
         self.lock_sessions = lock_sessions.LockSessionTable()
         self.events = events.EventLog()
         self.identities = identity_table.IdentityTable()
+        self.trust = trust.Trust()
+        self.owners = OwnerTable()
         self.origins = Origins()
         self.history = History() if history is None else history
         self.interned = Interned()
@@ -156,28 +168,33 @@ class Catalog:
             applied.outcomes = [self._run(part) for part in batch.parts]
         for name, changes in applied.changed.items():
             self.history.extend(name, changes)
+        if self.owners.owned:
+            release_what_ended(self)
         return applied
 
     def _run(self, part: list[Command]) -> list[Outcome]:
         if part and type(part[0]) is ActFor:
             return self._run_for(part[0], part[1:])
-        if self.identities.revision and (refused := self.identities.refusal(part)):
-            return [refused] * len(part)
-        return self._run_all(part)
-
-    def _run_for(self, acts_for: ActFor, part: list[Command]) -> list[Outcome]:
-        """Run a write if the identity that it is for has not changed since."""
-        refused = self.identities.change_of(acts_for)
-        outcomes: list[Outcome]
-        outcomes = self._run_all(part) if refused is None else [refused] * len(part)
-        self.applied.attributed.append((acts_for, part, outcomes))
-        return outcomes
-
-    def _run_all(self, part: list[Command]) -> list[Outcome]:
+        if self.identities.revision or self.trust.is_secured:
+            refused = self.identities.refusal(part, is_mixed=self.trust.is_secured)
+            if refused is not None:
+                return [refused] * len(part)
         if len(part) == 1:  # as most have
             command = part[0]
             return [COMMANDS[type(command)](self, command)]
         return [COMMANDS[type(command)](self, command) for command in part]
+
+    def _run_for(self, acts_for: ActFor, part: list[Command]) -> list[Outcome]:
+        """Run a write if the identity that it is for has not changed since."""
+        refused = self.identities.change_of(acts_for)
+        self.services.changed_by = acts_for.name
+        outcomes: list[Outcome] = [
+            refused or run_as_owner(self, acts_for, command, COMMANDS[type(command)])
+            for command in part
+        ]
+        self.services.changed_by = ""
+        self.applied.attributed.append((acts_for, part, outcomes))
+        return outcomes
 
     def next_serial(self) -> int:
         """Draw an incarnation or an attachment."""
@@ -185,6 +202,13 @@ class Catalog:
         return serial
 
     # Reading
+
+    @property
+    def mode(self) -> Mode:
+        """How far the registry is secured."""
+        if self.identities.is_enforced:
+            return "enforced"
+        return "mixed" if self.trust.is_secured else "open"
 
     def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
         """Whether a service may be told to whoever reads this; the empty name stands for all."""
@@ -243,7 +267,9 @@ class Catalog:
         Until then the windows of origins and the pieces of keys are replaced, and not changed.
         """
         services = Capture(self.services.by_name, ServiceEntry.copy)
-        sessions = Capture(dict(enumerate(self.sessions.shards)), _listed)
+        sessions = Capture(
+            {n: each for n, each in enumerate(self.sessions.shards) if each}, _listed
+        )
         self.services.captures.append(services)
         self.sessions.captures.append(sessions)
         self.origins.is_read = self.keys.is_read = True
@@ -307,5 +333,12 @@ COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
     RevokeIdentity: identity_table.revoke_identity,
     EndProofs: identity_table.end_proofs,
     SetAccess: identity_table.set_access,
+    Secure: trust.secure,
+    Reopen: trust.reopen,
+    RotateSecret: trust.rotate_secret,
+    FinishRotation: trust.finish_rotation,
+    PutInvite: trust.put_invite,
+    AdmitNode: trust.admit_node,
+    DismissNode: trust.dismiss_node,
 }
 """What each command does."""

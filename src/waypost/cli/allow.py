@@ -7,22 +7,24 @@ import secrets
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 import msgspec
 
 from waypost.cli import exits, output
-from waypost.cli.options import duration, json_option, server_option
+from waypost.cli.options import duration, is_given, json_option, server_option
 from waypost.cli.requests import run
 from waypost.cli.terminal import say
 from waypost.client.admin import ask_access
-from waypost.client.connection_string import parse_connection_string
+from waypost.client.connection_string import connection_text, parse_connection_string
 from waypost.credentials import SECRET_BYTES
 from waypost.identities import (
     WITHOUT_TOKEN,
     Grants,
+    grants_text,
     sha256_of,
+    sha256_of_name,
     token_of,
     validate_identity_name,
     validate_token,
@@ -30,6 +32,11 @@ from waypost.identities import (
 from waypost.wire import AccessAsk, AccessState, IdentityView
 
 _F = TypeVar("_F", bound=Callable[..., Any])
+_MODES: Final = {
+    "open": "open, not enforced: everybody may do everything",
+    "mixed": "mixed: nodes prove who they are, and clients still need no token",
+    "enforced": "enforced: everybody needs a token",
+}
 
 
 def _grant(name: str, help_text: str, metavar: str = "SERVICE") -> Callable[[_F], _F]:
@@ -55,6 +62,12 @@ _token_file = click.option(
 @click.option(
     "--expires", type=duration, metavar="TIME", help="End the token after this time: 720h."
 )
+@click.option(
+    "--certificate-name",
+    metavar="URI|HOST",
+    help="Instead of a token, take xDS clients whose certificate from 'serve --client-ca' has this "
+    "name, such as a SPIFFE id.",
+)
 @click.option("--replace", is_flag=True, help="Change an identity that exists.")
 @click.option("--list", "lists", is_flag=True, help="Show who may do what, and change nothing.")
 @_token_file
@@ -69,6 +82,7 @@ def allow(
     keys_read: tuple[str, ...],
     admin: bool,
     expires: float | None,
+    certificate_name: str | None,
     replace: bool,
     lists: bool,
     token_file: Path | None,
@@ -92,8 +106,14 @@ def allow(
         grants = Grants(register=() if name in WITHOUT_TOKEN else (name,), resolve=("*",))
     token = "" if name in WITHOUT_TOKEN else _token_from(token_file)
     sha256 = sha256_of(token) if token else b""
+    if certificate_name:
+        token, sha256 = "", sha256_of_name(certificate_name)
     ask = AccessAsk("allow", name, grants, sha256, round((expires or 0) * 1000), replace)
-    return run(_allow(server, ask, token, is_new=token_file is None), f"allow {name}", server)
+    return run(
+        _allow(server, ask, token, is_new=not (token_file or certificate_name)),
+        f"allow {name}",
+        server,
+    )
 
 
 @click.command(short_help="Give an identity another token.")
@@ -126,19 +146,30 @@ def revoke(name: str, yes: bool, server: str) -> int | None:
     return run(_revoke(server, name, asks_first=not yes), f"revoke {name}", server)
 
 
-@click.command(short_help="Enforce what identities may do.")
-@click.option("--enforce", "verb", flag_value="enforce", help="Ask everybody for a token.")
-@click.option("--back", "verb", flag_value="open", help="Let everybody do everything again.")
+@click.command(short_help="Secure an open registry while it runs.")
+@click.option("--enforce", is_flag=True, help="Ask everybody for a token.")
+@click.option("--back", is_flag=True, help="Go back one step: to mixed, and from there to open.")
+@click.option("--anyway", is_flag=True, help="Go on even if that locks clients out.")
 @server_option
 @json_option
-def secure(verb: str | None, server: str) -> int | None:
-    """Let nobody do more than 'waypost allow' has said.
+def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
+    """Secure an open registry in three steps, without downtime.
 
-    First give each service its token: it works before it is needed.  There must be an admin.
+    \b
+        waypost secure              # mixed: nodes prove who they are, and clients may
+        waypost allow orders        # for each service; 'waypost status' says who is left
+        waypost secure --enforce    # clients must
+
+    The first step sends a new secret to the nodes over their plain connections.  To avoid that,
+    restart each node with --secret-file first, and give this command the same option.
     """
-    if verb is None:
-        raise click.UsageError("say --enforce, or --back")
-    ask = AccessAsk("enforce" if verb == "enforce" else "open")
+    if enforce and back:
+        raise click.UsageError("--enforce and --back exclude each other: leave one out")
+    ask = AccessAsk(
+        "enforce" if enforce else "open" if back else "secure",
+        anyway=anyway,
+        sends_secret=not is_given("secret_file"),
+    )
     return run(_secure(server, ask), "change who may do what", server)
 
 
@@ -152,31 +183,34 @@ def _token_from(file: Path | None) -> str:
 
 async def _allow(server: str, ask: AccessAsk, token: str, *, is_new: bool) -> int:
     if is_new:
-        known, _ = await ask_access(server, AccessAsk("list", ask.name))
+        known = await ask_access(server, AccessAsk("list", ask.name))
         if known.identities:  # it keeps the tokens that it has
             ask, token = msgspec.structs.replace(ask, sha256=b""), ""
-    state, members = await ask_access(server, ask)
+    state = await ask_access(server, ask)
     if token and is_new:
-        _print_token(ask.name, token, server, members, state.fingerprint)
+        _print_token(ask.name, token, server, state)
         return exits.OK
     changed = "allowed" if state.outcome else "unchanged"
-    more = f": 'waypost rotate {ask.name}' makes it another token" if is_new and ask.sha256 else ""
-    _report(f"{ask.name}: {changed}{more}", changed, ask.name)
+    is_hidden = is_new and ask.name not in WITHOUT_TOKEN
+    more = f": 'waypost rotate {ask.name}' makes it another token" if is_hidden else ""
+    if token:  # his own, which is not repeated
+        more = f": give it WAYPOST={line_of('TOKEN', server, state)}"
+    _report(f"{ask.name}: {changed}{more}", changed, ask.name, registry=line_of("", server, state))
     return exits.OK
 
 
 async def _rotate(server: str, ask: AccessAsk, token: str) -> int:
-    state, members = await ask_access(server, ask)
-    _print_token(ask.name, token, server, members, state.fingerprint)
+    state = await ask_access(server, ask)
+    _print_token(ask.name, token, server, state)
     return exits.OK
 
 
 async def _revoke(server: str, name: str, *, asks_first: bool) -> int:
-    state, _ = await ask_access(server, AccessAsk("list", name))
+    state = await ask_access(server, AccessAsk("list", name))
     count = sum(each.instances for each in state.identities)
     if asks_first and count and sys.stdin.isatty():
         click.confirm(f"{name} has {count} live instances, which go with it. Go on?", abort=True)
-    state, _ = await ask_access(server, AccessAsk("revoke", name))
+    state = await ask_access(server, AccessAsk("revoke", name))
     _report(
         f"{name}: revoked, and {state.outcome} instances with it",
         "revoked",
@@ -187,16 +221,30 @@ async def _revoke(server: str, name: str, *, asks_first: bool) -> int:
 
 
 async def _secure(server: str, ask: AccessAsk) -> int:
-    state, _ = await ask_access(server, ask)
+    state = await ask_access(server, ask)
     if output.is_for_people():
-        _print_state(state)
+        say(f"The registry is {_MODES[state.mode]}.")
+        if state.sent_to:
+            say(
+                f"Its secret went to {', '.join(state.sent_to)} in clear: whoever has read that "
+                "traffic is an admin now."
+            )
+        elif ask.verb == "secure":
+            say("Its secret did not cross the network.")
     else:
-        output.print_json({"enforced": state.is_enforced})
+        output.print_json(
+            {
+                "enforced": state.is_enforced,
+                "mode": state.mode,
+                "fingerprint": state.fingerprint,
+                "secret_sent_in_clear_to": state.sent_to,
+            }
+        )
     return exits.OK
 
 
 async def _list(server: str) -> int:
-    state, _ = await ask_access(server, AccessAsk("list"))
+    state = await ask_access(server, AccessAsk("list"))
     if output.is_for_people():
         _print_state(state)
     else:
@@ -207,20 +255,22 @@ async def _list(server: str) -> int:
     return exits.OK
 
 
-def _print_token(
-    name: str, token: str, server: str, members: tuple[str, ...], fingerprint: str
-) -> None:
+def line_of(token: str, server: str, state: AccessState) -> str:
+    """The connection string with a token, for other machines."""
+    addresses = state.addresses or parse_connection_string(server).addresses
+    return connection_text(token, addresses, state.fingerprint)
+
+
+def _print_token(name: str, token: str, server: str, state: AccessState) -> None:
     """Print what a program needs; also into a pipe or a file, since both are good places for it."""
-    registry = parse_connection_string(server)
-    addresses = ",".join(members or map(str, registry.addresses))
-    text = f"{token}@{addresses}" + (f"#{fingerprint}" if fingerprint else "")
+    text = line_of(token, server, state)
     if output.is_json_chosen():
         output.print_json({"name": name, "waypost": text})
     else:
         say(f"WAYPOST={text}")
 
 
-def _report(words: str, event: str, name: str, **details: int) -> None:
+def _report(words: str, event: str, name: str, **details: object) -> None:
     if output.is_for_people():
         say(words)
     else:
@@ -228,21 +278,10 @@ def _report(words: str, event: str, name: str, **details: int) -> None:
 
 
 def _print_state(state: AccessState) -> None:
-    enforced = "enforced" if state.is_enforced else "not enforced: everybody may do everything"
     headings = ("NAME", "MAY", "TOKENS", "ENDS", "INSTANCES")
-    output.print_table(headings, [_row(each) for each in state.identities], enforced)
+    output.print_table(headings, [_row(each) for each in state.identities], _MODES[state.mode])
 
 
 def _row(view: IdentityView) -> list[str]:
-    grants = view.grants
-    by_verb = {
-        "register": grants.register,
-        "resolve": grants.resolve,
-        "operate": grants.operate,
-        "use the keys": grants.keys,
-        "read the keys": grants.keys_read,
-    }
-    told = ["do everything"] if grants.admin else []
-    told += [f"{verb} {' '.join(names)}" for verb, names in by_verb.items() if names]
     ends = "never" if view.ends_in_ms < 0 else f"in {view.ends_in_ms / 3_600_000:.0f} h"
-    return [view.name, "; ".join(told), str(view.tokens), ends, str(view.instances)]
+    return [view.name, grants_text(view.grants), str(view.tokens), ends, str(view.instances)]

@@ -32,7 +32,7 @@ from waypost.cli.load import (
 )
 from waypost.cli.options import json_option, server_option, with_options
 from waypost.cli.terminal import warn
-from waypost.client.connection_string import parse_connection_string
+from waypost.client.connection_string import ConnectionString, parse_connection_string
 from waypost.commands import Deregister, Register
 from waypost.errors import Unavailable
 from waypost.model import Instance, Record
@@ -40,7 +40,6 @@ from waypost.standalone import new_event_loop
 
 SERVICES: Final = 100
 INSTANCES: Final = 10_000
-Addresses = Sequence[tuple[str, int]]
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,12 +86,10 @@ def _measures(
         )
         @functools.wraps(measure)
         def command(server: str, **options: Any) -> int:
-            addresses = [
-                (each.host, each.port) for each in parse_connection_string(server).addresses
-            ]
+            registry = parse_connection_string(server)
             with asyncio.Runner(loop_factory=new_event_loop) as runner:
                 try:
-                    measured = runner.run(measure(addresses, **options))
+                    measured = runner.run(measure(registry, **options))
                 except OSError as error:
                     raise Unavailable(
                         f"no registry: {error}: start one with 'waypost serve', or name it with "
@@ -108,45 +105,50 @@ def _measures(
 
 @bench.command()
 @_measures(500, 1)
-async def write(addresses: Addresses, connections: int, window: int, seconds: float) -> Measured:
+async def write(
+    registry: ConnectionString, connections: int, window: int, seconds: float
+) -> Measured:
     """Registrations, each a change of its own."""
     ids = max(1, INSTANCES // connections)
     makes = [registrations(n, window, SERVICES, ids) for n in range(connections)]
-    return await _load("write", addresses, makes, window, seconds, with_sessions=True)
+    return await _load("write", registry, makes, window, seconds, with_sessions=True)
 
 
 @bench.command()
 @click.option("--linearizable", is_flag=True, help="Each sees all that was acknowledged before it.")
 @_measures(64, 1)
 async def resolve(
-    addresses: Addresses, connections: int, window: int, seconds: float, linearizable: bool
+    registry: ConnectionString, connections: int, window: int, seconds: float, linearizable: bool
 ) -> Measured:
     """Resolves of a service of ten instances, over the native protocol."""
     service = "bench-resolve"
     makes = [resolves(service, "linearizable" if linearizable else "default")] * connections
-    async with _ten_instances(addresses, service):
-        return await _load("resolve", addresses, makes, window, seconds, with_sessions=False)
+    async with _ten_instances(registry, service):
+        return await _load("resolve", registry, makes, window, seconds, with_sessions=False)
 
 
 @bench.command()
 @_measures(8, 64)
-async def renew(addresses: Addresses, connections: int, window: int, seconds: float) -> Measured:
+async def renew(
+    registry: ConnectionString, connections: int, window: int, seconds: float
+) -> Measured:
     """Renewals of sessions."""
     makes = [renewals()] * connections
-    return await _load("renew", addresses, makes, window, seconds, with_sessions=True)
+    return await _load("renew", registry, makes, window, seconds, with_sessions=True)
 
 
 @bench.command()
 @click.option("--rate", default=20.0, show_default=True, help="Changes a second.")
 @_measures(1000, 1)
 async def watch(
-    addresses: Addresses, connections: int, window: int, seconds: float, rate: float
+    registry: ConnectionString, connections: int, window: int, seconds: float, rate: float
 ) -> Measured:
     """Changes of one service, to as many watchers as there are connections.
 
     Latency is from the writer's acknowledgement to each watcher's reception.
     """
-    result = await fan_out(addresses[0], connections, seconds, rate)
+    first = msgspec.structs.replace(registry, addresses=registry.addresses[:1])
+    result = await fan_out(first, connections, seconds, rate)
     result.received.errors = result.missed + result.repeated + result.out_of_order
     detail = {"changes": result.changes, "rate": rate}
     return _measured("watch", result.received, result.seconds, connections, window, detail)
@@ -190,16 +192,16 @@ def pick(instances: int, policies: tuple[str, ...], seconds: float) -> None:
 
 
 @asynccontextmanager
-async def _ten_instances(addresses: Addresses, service: str) -> AsyncGenerator[None]:
+async def _ten_instances(registry: ConnectionString, service: str) -> AsyncGenerator[None]:
     """Ten instances of a service, for as long as the block runs."""
     instances = [_instance(service, n) for n in range(10)]
     connection = BenchConnection()
-    await connect_all([connection], addresses)
+    await connect_all([connection], registry)
     await connection.ask(wire.WRITE, wire.encode([Register(each) for each in instances]))
     connection.close()
     yield
     connection = BenchConnection()
-    await connect_all([connection], addresses)
+    await connect_all([connection], registry)
     await connection.ask(
         wire.WRITE, wire.encode([Deregister(service, each.id) for each in instances])
     )
@@ -213,7 +215,7 @@ def _instance(service: str, n: int) -> Instance:
 
 async def _load(
     name: str,
-    addresses: Addresses,
+    registry: ConnectionString,
     makes: Sequence[NextRequest],
     window: int,
     seconds: float,
@@ -221,7 +223,7 @@ async def _load(
     with_sessions: bool,
 ) -> Measured:
     tally, took = await under_load(
-        addresses, makes, window=window, seconds=seconds, with_sessions=with_sessions
+        registry, makes, window=window, seconds=seconds, with_sessions=with_sessions
     )
     if tally.errors:
         warn(f"{tally.errors} operations failed; the first: {tally.first_error}")

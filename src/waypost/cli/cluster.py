@@ -3,18 +3,23 @@
 Every change prints the members as they are after it, and is over when it prints.
 """
 
+import sys
 from typing import Any, Final
 
 import click
 import msgspec
 
 from waypost.cli import exits, output
-from waypost.cli.options import Word, json_option, server_option
+from waypost.cli.allow import line_of
+from waypost.cli.options import Word, is_given, json_option, server_option
 from waypost.cli.recover import recover
 from waypost.cli.requests import run
-from waypost.client.admin import ask_cluster
-from waypost.pki.node_keys import draw_cluster_secret
-from waypost.wire import ClusterAsk, ClusterState, ClusterVerb, MemberView
+from waypost.cli.terminal import say, warn
+from waypost.client.admin import ask_access, ask_cluster
+from waypost.cluster.directory_identity import validate_member_name
+from waypost.identities import sha256_of
+from waypost.pki.cluster_secret import draw_cluster_secret, draw_invite, read_cluster_secret
+from waypost.wire import AccessAsk, ClusterAsk, ClusterState, ClusterVerb, MemberView
 
 _STYLES: Final = {
     "leader": "green",
@@ -48,6 +53,95 @@ def secret() -> None:
     Whoever has it can add a node, and so read and change everything.
     """
     output.print_line(draw_cluster_secret())
+
+
+@cluster.command("invite")
+@click.argument("name", required=False, default="")
+@server_option
+@json_option
+def invite(name: str, server: str) -> int | None:
+    """Let one machine join within an hour: print what it needs after 'serve --join'.
+
+    With NAME, only a node of that name can use it.  Until it is spent, an invite is worth as much
+    as the token of an admin.
+    """
+    if name:
+        validate_member_name(name)
+
+    async def ask() -> None:
+        drawn = draw_invite()
+        state = await ask_access(server, AccessAsk("invite", name, sha256=sha256_of(drawn)))
+        line = line_of(drawn, server, state)
+        if output.is_json_chosen():
+            output.print_json({"invite": line})
+        elif output.is_for_people():
+            say(
+                f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost "
+                f"--host ITS_ADDRESS --join '{line}'"
+            )
+        else:
+            say(line)
+
+    return run(ask(), "make an invite", server)
+
+
+@cluster.command("rotate")
+@click.option(
+    "--to",
+    type=click.Path(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="The new secret, from 'waypost cluster secret'.  [default: a node draws it]",
+)
+@click.option("--without", multiple=True, metavar="NAME", help="Shut this member out for good.")
+@click.option(
+    "--with",
+    "learners",
+    multiple=True,
+    metavar="NAME",
+    help="Give it to this learner, too; all others are shut out.",
+)
+@click.option("--finish", is_flag=True, help="End what has only the previous fingerprint.")
+@server_option
+@json_option
+def rotate(
+    to: str | None, without: tuple[str, ...], learners: tuple[str, ...], finish: bool, server: str
+) -> int | None:
+    """Give the cluster another secret, so that the old one makes nobody a node or an admin.
+
+    Clients go on with the old fingerprint and certificate until a second call with --finish.
+    """
+    if finish and (to or without or learners):
+        raise click.UsageError("--finish is a step of its own: rotate first")
+    if is_given("secret_file") and not (to or finish):
+        raise click.UsageError("that secret is about to end, so name the next one with --to FILE")
+    secret = read_cluster_secret(to).text if to else ""
+    asked = AccessAsk(
+        "finish-rotation" if finish else "rotate-secret",
+        secret=secret,
+        without=without,
+        learners=learners,
+    )
+
+    async def ask() -> None:
+        if not finish and sys.stdin.isatty():
+            for each in (await ask_cluster(server, ClusterAsk("status"))).members:
+                stays = each.name not in without if each.votes else each.name in learners
+                warn(f"{each.name} at {each.address} {'gets it' if stays else 'is shut out'}")
+            click.confirm("Hand out a new secret?", abort=True, err=True)
+        state = await ask_access(server, asked)
+        if not output.is_for_people():
+            output.print_json({"fingerprint": state.fingerprint, "sent_to": state.sent_to})
+        elif finish:
+            say(f"Only lines that end in #{state.fingerprint} work now.")
+        else:
+            say(
+                f"The new secret is at {', '.join(['this node', *state.sent_to])}, in "
+                "keys/cluster-secret: back it up.",
+                f"Let the lines of all clients end in #{state.fingerprint}, hand out 'waypost ca' "
+                "anew, and then run 'waypost cluster rotate --finish'.",
+            )
+
+    return run(ask(), "rotate the secret", server)
 
 
 @cluster.command("status")
@@ -111,9 +205,12 @@ def transfer(name: str, server: str) -> int | None:
     show_default=True,
     help="The prefix of all its keys.",
 )
+@click.option("--anyway", is_flag=True, help="Take an etcd even if strangers can write to it.")
 @server_option
 @json_option
-def switch(engine: str, endpoints: str | None, prefix: str, server: str) -> int | None:
+def switch(
+    engine: str, endpoints: str | None, prefix: str, anyway: bool, server: str
+) -> int | None:
     """Let the members agree by another protocol from here on.
 
     With 'etcd' the log goes on in an etcd that you run.  Every member tries it first, with the
@@ -122,6 +219,8 @@ def switch(engine: str, endpoints: str | None, prefix: str, server: str) -> int 
     if (engine == "etcd") != bool(endpoints):
         raise click.UsageError("--engine etcd and --etcd URL belong together: name both, or none")
     settings = {"endpoints": endpoints, "prefix": prefix} if endpoints else {}
+    if anyway:
+        settings["anyway"] = "yes"
     return _ask(server, f"switch to {engine}", "switch", engine=engine, settings=settings)
 
 
@@ -145,6 +244,8 @@ def _print(state: ClusterState) -> None:
         f"{state.commit} of {state.last} entries committed"
     )
     headings = ("NAME", "ADDRESS", "ROLE", "VOTES", "LAGS", "HEARD", "NODE ID")
+    if invited := [member.name for member in state.members if member.admitted_by == "invite"]:
+        note += f"; {', '.join(invited)} came by invite"
     output.print_table(headings, [_row(member, state.last) for member in state.members], note)
     output.print_trouble(state.trouble)
 

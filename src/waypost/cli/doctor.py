@@ -5,9 +5,11 @@ commit waits for an fsync, an election for a scheduler that lets the node run.
 """
 
 import asyncio
+import contextlib
 import os
 import resource
 import shutil
+import ssl
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -22,9 +24,11 @@ from waypost.cli.options import json_option
 from waypost.cli.port_holder import bind_error, find_holder
 from waypost.client.addresses import Address, parse_addresses
 from waypost.client.connect import ADDRESS_VARIABLE
-from waypost.client.connection import ClientOrigin, open_connection
-from waypost.client.connection_string import parse_connection_string
-from waypost.errors import WaypostError
+from waypost.client.connection import ClientOrigin, Connection, open_connection
+from waypost.client.connection_string import ConnectionString, parse_connection_string
+from waypost.errors import Unauthenticated, WaypostError
+from waypost.identities import WARN_OF_END_MS
+from waypost.transport.operator_socket import find_operator_line, operator_line
 from waypost.wire import ClusterAsk, ClusterState, NodeStatus
 
 FSYNC_GOOD_MS: Final = 10.0
@@ -44,6 +48,9 @@ TIMEOUT_S: Final = 2.0
 SLOW_MS: Final = 50.0
 """A third of the election timeout.  A heartbeat that takes longer may come too late."""
 HEARD_MS: Final = 2_000
+CLOCK_POOR_S: Final = 60
+CLOCK_BAD_S: Final = 86_400
+"""A certificate for HTTPS is valid from so long before it was made."""
 _NAPS: Final = 50
 _NAP_S: Final = 0.005
 _VOLATILE: Final = ("tmpfs", "ramfs")
@@ -93,8 +100,11 @@ def doctor(
     found += [check_port(name, number) for name, number in ports.items()]
     if data_dir is not None:
         found += [*check_disk(data_dir), check_data(data_dir)]
+    registry = _registry(data_dir)
+    if members is None and registry is not None and registry.token:
+        members = ",".join(map(str, registry.addresses))
     if members is not None:
-        found += asyncio.run(check_members(parse_members(members)))
+        found += asyncio.run(check_members(parse_members(members), registry))
     is_bad = any(each.state == "bad" for each in found)
     if output.is_for_people():
         rows = [
@@ -106,6 +116,15 @@ def doctor(
     else:
         output.print_json({"well": not is_bad, "findings": found})
     return exits.NOT_AS_WANTED if is_bad else exits.OK
+
+
+def _registry(data_dir: Path | None) -> ConnectionString | None:
+    """Ask with the token in $WAYPOST, or else as the operator of the node on this machine."""
+    with contextlib.suppress(OSError):
+        line = os.environ.get(ADDRESS_VARIABLE)
+        if line := line or (operator_line(data_dir) if data_dir else find_operator_line()):
+            return parse_connection_string(line)
+    return None
 
 
 # This machine
@@ -120,7 +139,7 @@ def check_clock() -> list[Finding]:
         stalls.append((time.monotonic() - began - _NAP_S) * 1000)
     worst = max(stalls)
     utc = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime())
-    clock = f"{utc} UTC; for people only: nodes never compare their clocks"
+    clock = f"{utc} UTC; for people and HTTPS: nodes never compare their clocks"
     if worst < STALL_GOOD_MS:
         scheduling = Finding("scheduling", "good", f"late by {worst:.1f} ms at most")
     else:
@@ -283,6 +302,7 @@ class Seen(msgspec.Struct, frozen=True):
     cluster: ClusterState | None = None
     ms: float = 0.0
     trouble: str = ""
+    security: tuple[Finding, ...] = ()
 
 
 def parse_members(text: str) -> dict[str, Address]:
@@ -295,9 +315,13 @@ def parse_members(text: str) -> dict[str, Address]:
     return found
 
 
-async def check_members(members: dict[str, Address]) -> list[Finding]:
+async def check_members(
+    members: dict[str, Address], registry: ConnectionString | None = None
+) -> list[Finding]:
     """Ask these members, and those that they name."""
-    seen = await asyncio.gather(*(look(name, address) for name, address in members.items()))
+    seen = await asyncio.gather(
+        *(look(name, address, registry) for name, address in members.items())
+    )
     known = set(map(str, members.values()))
     named = {
         member.address: member.name
@@ -305,26 +329,24 @@ async def check_members(members: dict[str, Address]) -> list[Finding]:
         for member in (each.cluster.members if each.cluster else ())
         if member.address and member.address not in known
     }
-    others = (look(name, *parse_addresses(address)) for address, name in named.items())
+    others = (look(name, parse_addresses(address)[0], registry) for address, name in named.items())
     seen += await asyncio.gather(*others)
     warned = [
         Finding(f"member {each.name}", "poor", *text.rpartition(": ")[::2])
         for each in seen
         for text in (each.status.warnings if each.status else ())
     ]
-    return [*map(_judge_one, seen), *warned, *judge_together(seen)]
+    security = dict.fromkeys(finding for each in seen for finding in each.security)
+    return [*map(_judge_one, seen), *warned, *security, *judge_together(seen)]
 
 
-def _origin() -> ClientOrigin:
-    """Ask with the token in $WAYPOST, if there is one."""
-    told = os.environ.get(ADDRESS_VARIABLE)
-    return ClientOrigin(parse_connection_string(told) if told else None)
-
-
-async def look(name: str, address: Address) -> Seen:
+async def look(name: str, address: Address, registry: ConnectionString | None) -> Seen:
     """Ask one member how it is, and how it sees the others."""
     try:
-        connection = await open_connection(address, TIMEOUT_S, _origin())
+        connection = await open_connection(address, TIMEOUT_S, ClientOrigin(registry))
+    except Unauthenticated as error:
+        token = Finding("token", "bad", error.message, "set $WAYPOST to a line of 'waypost allow'")
+        return Seen(name, str(address), trouble="it refuses this client", security=(token,))
     except WaypostError as error:
         return Seen(name, str(address), trouble=error.message)
     try:
@@ -332,6 +354,7 @@ async def look(name: str, address: Address) -> Seen:
             began = time.perf_counter()
             status = wire.decode_status(await connection.ask(wire.STATUS))
             ms = (time.perf_counter() - began) * 1000
+            security = await _check_security(connection, status, registry)
             try:
                 body = await connection.ask(wire.CLUSTER, wire.encode(ClusterAsk("status")))
                 cluster = wire.decode_cluster_state(body)
@@ -343,7 +366,52 @@ async def look(name: str, address: Address) -> Seen:
         return Seen(name, str(address), trouble=str(error))
     finally:
         connection.abort("it has answered")
-    return Seen(status.node, str(address), status, cluster, ms)
+    return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
+
+
+async def _check_security(
+    connection: Connection, status: NodeStatus, registry: ConnectionString | None
+) -> list[Finding]:
+    """The clock and the certificate of a member, and the token that it was asked with."""
+    if status.mode == "open" and not status.https_port:
+        return []
+    found = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
+    left_ms = connection.welcome.token_left_ms
+    if 0 < left_ms < WARN_OF_END_MS:
+        text = f"it ends in {left_ms / 3_600_000:.0f} h"
+        found.append(Finding("token", "poor", text, "'waypost rotate' makes a new one"))
+    elif registry is not None and registry.token:
+        found.append(Finding("token", "good", "it is accepted"))
+    if status.https_port:
+        own = wire.decode_bytes(await connection.ask(wire.CERTIFICATE)).decode()
+        tls = ssl.create_default_context(cadata=None if status.has_users_certificate else own)
+        tls.check_hostname = not status.has_users_certificate  # its clients may use another name
+        found.append(await _check_https(connection.address.host, status, tls))
+    return found
+
+
+def judge_clock(name: str, ahead_s: float) -> Finding:
+    """Judge how far the clock of a member is from this machine's."""
+    check = f"clock of {name}"
+    if abs(ahead_s) < CLOCK_POOR_S:
+        return Finding(check, "good", "the same as here")
+    text = f"{abs(ahead_s):,.0f} s {'ahead of' if ahead_s > 0 else 'behind'} this machine's"
+    remedy = "set both by NTP: the audit trail shows it, and clients of HTTPS compare dates"
+    return Finding(check, "poor" if abs(ahead_s) < CLOCK_BAD_S else "bad", text, remedy)
+
+
+async def _check_https(host: str, status: NodeStatus, tls: ssl.SSLContext) -> Finding:
+    check = f"certificate of {status.node}"
+    try:
+        _, writer = await asyncio.open_connection(host, status.https_port, ssl=tls)
+    except ssl.SSLCertVerificationError as error:
+        remedy = "look at the clocks, at --public-name, and at the files of --tls-cert"
+        return Finding(check, "bad", error.verify_message, remedy)
+    except OSError as error:
+        return Finding(check, "bad", str(error), f"open the way to port {status.https_port}")
+    until = writer.get_extra_info("peercert")["notAfter"]
+    writer.transport.abort()
+    return Finding(check, "good", f"valid until {until}")
 
 
 def _judge_one(seen: Seen) -> Finding:

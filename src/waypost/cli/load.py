@@ -18,6 +18,8 @@ from typing import Final, cast
 import msgspec
 
 from waypost import wire
+from waypost.client.connection_string import ConnectionString
+from waypost.client.node_tls import connect_to_node
 from waypost.commands import Deregister, Refused, Register
 from waypost.errors import Unavailable
 from waypost.model import Instance, Query
@@ -78,7 +80,9 @@ class BenchConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        hello = wire.Hello(wire.PROTOCOL_VERSION, "waypost bench", secrets.token_urlsafe(12))
+
+    def greet(self, token: str) -> None:
+        hello = wire.Hello(wire.PROTOCOL_VERSION, "waypost bench", secrets.token_urlsafe(12), token)
         self._transport.write(encode_frame(wire.HELLO, 0, wire.encode(hello)) + self._opening)
 
     def data_received(self, data: bytes) -> None:
@@ -259,18 +263,16 @@ def session_of(worker: int) -> str:
     return f"bench-{worker}"
 
 
-async def connect_all(
-    connections: Sequence[BenchConnection], addresses: Sequence[tuple[str, int]]
-) -> None:
+async def connect_all(connections: Sequence[BenchConnection], registry: ConnectionString) -> None:
     """Connect to each of the addresses in turn, and wait for all welcomes."""
-    loop = asyncio.get_running_loop()
-    for connection, address in zip(connections, itertools.cycle(addresses), strict=False):
-        await loop.create_connection(lambda each=connection: each, *address)  # type: ignore[misc]
+    for connection, address in zip(connections, itertools.cycle(registry.addresses), strict=False):
+        await connect_to_node(connection, address, registry.fingerprint)
+        connection.greet(registry.token)
     await asyncio.gather(*(connection.ready for connection in connections))
 
 
 async def under_load(
-    addresses: Sequence[tuple[str, int]],
+    registry: ConnectionString,
     makes: Sequence[NextRequest],
     *,
     window: int,
@@ -286,7 +288,7 @@ async def under_load(
         Load(make, window, outside, session_of(worker) if with_sessions else "")
         for worker, make in enumerate(makes)
     ]
-    await connect_all(loads, addresses)
+    await connect_all(loads, registry)
     for load in loads:
         load.run()
     await asyncio.sleep(WARM_UP_S)
@@ -344,14 +346,14 @@ class _Watcher(BenchConnection):
                     self.seen.append((int(change.record.instance.version), now))
 
 
-async def fan_out(address: tuple[str, int], watchers: int, seconds: float, rate: float) -> FanOut:
+async def fan_out(registry: ConnectionString, watchers: int, seconds: float, rate: float) -> FanOut:
     """Change one instance ``rate`` times a second, and compare what every watcher saw.
 
     Each change moves the instance's version on by one, so a gap can be told from a repeat.
     """
     watching = [_Watcher() for _ in range(watchers)]
     writer = BenchConnection()
-    await connect_all([*watching, writer], [address])
+    await connect_all([*watching, writer], registry)
     result = FanOut()
     acknowledged: dict[int, int] = {}
     began = pinged = time.perf_counter()

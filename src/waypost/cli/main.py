@@ -31,6 +31,7 @@ COMMANDS: Final = {
     "drain": "waypost.cli.instance_state:drain",
     "undrain": "waypost.cli.instance_state:undrain",
     "status": "waypost.cli.services:status",
+    "ui": "waypost.cli.ui:ui",
     "allow": "waypost.cli.allow:allow",
     "rotate": "waypost.cli.allow:rotate",
     "revoke": "waypost.cli.allow:revoke",

@@ -1,13 +1,15 @@
 """Options that several commands share, and the types of their values."""
 
+import functools
 import re
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
 
 from waypost.cli.output import choose_json
-from waypost.errors import none_of
+from waypost.errors import Unavailable, none_of
 
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
 _DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
@@ -59,7 +61,7 @@ def with_options(*options: Callable[[_F], _F]) -> Callable[[_F], _F]:
     return decorate
 
 
-def server_option(command: _F) -> _F:
+def address_option(command: _F) -> _F:
     """Give a command the option that says which registry to ask."""
     return click.option(
         "--server",
@@ -69,6 +71,65 @@ def server_option(command: _F) -> _F:
         help="The registry, or several of its nodes with commas between them.  [env: WAYPOST; "
         f"default: {SERVER_DEFAULT}]",
     )(command)
+
+
+def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
+    """The same, with the ways in which an operator needs no token: ``server`` then has his."""
+
+    @address_option
+    @click.option(
+        "--data-dir",
+        type=click.Path(exists=True, file_okay=False, path_type=Path),
+        metavar="DIR",
+        help="Ask the node with this data directory, as an admin.  Not needed for one that you run "
+        "on this machine, on port 8300.",
+    )
+    @click.option(
+        "--secret-file",
+        type=click.Path(exists=True, dir_okay=False),
+        metavar="FILE",
+        help="Ask as an admin, by the secret of the cluster.",
+    )
+    @functools.wraps(command)
+    def with_server(
+        server: str, data_dir: Path | None, secret_file: str | None, **others: Any
+    ) -> Any:
+        if data_dir is not None or not is_given("server"):
+            server = _by_socket(data_dir) or server
+        if secret_file is not None:
+            server = _by_secret(server, secret_file)
+        click.get_current_context().params["server"] = server
+        return command(server=server, **others)
+
+    return with_server
+
+
+def is_given(option: str) -> bool:
+    """Whether the user has named an option, on the command line or in the environment."""
+    source = click.get_current_context().get_parameter_source(option)
+    return source is not click.core.ParameterSource.DEFAULT
+
+
+def _by_socket(data_dir: Path | None) -> str:
+    from waypost.transport.operator_socket import find_operator_line, operator_line
+
+    try:
+        return find_operator_line() if data_dir is None else operator_line(data_dir)
+    except OSError as error:
+        raise Unavailable(
+            f"no node answers on the socket in {data_dir} ({error.strerror or error}): start it, "
+            "and ask as root or as its user; an open registry needs only --server"
+        ) from None
+
+
+def _by_secret(server: str, secret_file: str) -> str:
+    from waypost.client.connection_string import connection_text, parse_connection_string
+    from waypost.pki.cluster_secret import read_cluster_secret
+    from waypost.pki.operator_token import operator_token
+
+    secret = read_cluster_secret(secret_file)
+    addresses = parse_connection_string(server).addresses
+    return connection_text(operator_token(secret.operator_key), addresses, secret.fingerprint)
 
 
 def json_option(command: _F) -> _F:

@@ -23,7 +23,7 @@ import msgspec
 import waypost
 from waypost.cli import exits, output, program
 from waypost.cli.keeper import fork_keeper
-from waypost.cli.options import Word, duration, json_option, pair, server_option
+from waypost.cli.options import Word, address_option, duration, json_option, pair
 from waypost.cli.requests import log_events, log_warnings, run
 from waypost.cli.terminal import visible, warn
 from waypost.client.check import complete_checks
@@ -107,7 +107,7 @@ _T = TypeVar("_T")
     default="0",
     help="How long a check may take; by default 10s, or the interval if that is shorter.",
 )
-@server_option
+@address_option
 @json_option
 @click.argument("command", nargs=-1, metavar="[-- CMD...]", type=click.UNPROCESSED)
 def register(

@@ -24,9 +24,9 @@ from typing import Any, Final
 import click
 
 from waypost.cli import exits
-from waypost.cli.options import Word, with_options
+from waypost.cli.options import Word, is_given, with_options
 from waypost.cli.port_holder import bind_error, find_holder
-from waypost.cli.serve_access import lines_for_others, must_be_secured
+from waypost.cli.serve_access import lines_for_others, must_be_secured, read_join
 from waypost.cli.serve_log import log_to_stderr, write_now
 from waypost.cli.serve_options import (
     DOOR_OPTIONS,
@@ -116,8 +116,8 @@ def _address_text(text: str) -> str:
 @click.option(
     "--join",
     "seeds",
-    metavar="H:P[,H:P]",
-    help="Join the cluster of the node there; a node of its own becomes a cluster by it.",
+    metavar="INVITE|@FILE|H:P",
+    help="Join a cluster, by what 'waypost cluster invite' printed, or by the addresses of nodes.",
 )
 @click.option(
     "--secret-file",
@@ -186,11 +186,12 @@ def serve(
     if members:
         own_host, own_port = read_address(members[name])
         advertise = advertise or members[name]
-        if not _is_given("native_port"):
+        if not is_given("native_port"):
             native_port = own_port
-        if not _is_given("host"):
+        if not is_given("host"):
             host = own_host
-    is_secured = must_be_secured(options, host)
+    to_join, invite = read_join(seeds)
+    is_secured = must_be_secured(options, host, is_invited=invite is not None)
     _end_on_signals()
     log_to_stderr(verbose - quiet)
     if not advertise and host in ("0.0.0.0", "::") and native_port:
@@ -203,21 +204,27 @@ def serve(
         must_be_secured=is_secured,
         address=advertise,  # empty for where it turns out to listen
         initial_cluster=members,
-        seeds=tuple(seeds.split(",")) if seeds else (),
+        seeds=to_join,
+        invite=invite,
         follows_only=learner,
         engine=engine,
         etcd=access,
     )
     doors |= {"native_port": native_port, "http_port": http_port}
+    return _serve(config, host, doors, is_insecure=insecure)
+
+
+def _serve(config: NodeConfig, host: str, doors: dict[str, Any], *, is_insecure: bool) -> int:
     standalone = Standalone(config, host=host, on_fatal=_die, **doors)
     gc.disable()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            return runner.run(_run(standalone, data_dir or "", is_insecure=insecure))
+            return runner.run(_run(standalone, config.data_dir, is_insecure=is_insecure))
         except OSError as error:
             ports = {
-                "--port": native_port,
-                "--http-port": http_port,
+                "--port": doors["native_port"],
+                "--http-port": doors["http_port"],
+                "--dns-tls-port": doors["dns_tls_port"],
                 "--dns-port": doors["dns_port"],
                 "--xds-port": doors["xds_port"],
                 "--https-port": standalone.https_port,
@@ -239,11 +246,11 @@ def _refuse_contradictions(options: dict[str, Any]) -> None:
         raise click.UsageError(
             "with --etcd everything is in etcd: leave out --data-dir, --memory, --cluster, --join"
         )
-    if options["etcd"] and not _is_given("name"):
+    if options["etcd"] and not is_given("name"):
         raise click.UsageError("each node over etcd needs a name of its own: add --name")
     if is_of_cluster and not data_dir:
         raise click.UsageError("a member of a cluster keeps its promises on disk: add --data-dir")
-    if options["secret_file"] and not data_dir:
+    if options["secret_file"] and not (data_dir or options["etcd"]):
         raise click.UsageError("a node keeps its keys on disk: add --data-dir to --secret-file")
     if members and name not in members:
         raise click.UsageError(
@@ -252,12 +259,6 @@ def _refuse_contradictions(options: dict[str, Any]) -> None:
         )
     if members and options["seeds"]:
         raise click.UsageError("--cluster founds a cluster, --join enters one: leave one out")
-
-
-def _is_given(option: str) -> bool:
-    """Whether the command line names it: a default gives way to what ``--cluster`` says."""
-    context = click.get_current_context()
-    return context.get_parameter_source(option) is not click.core.ParameterSource.DEFAULT
 
 
 def _end_on_signals() -> None:
@@ -292,9 +293,9 @@ async def _run(standalone: Standalone, data_dir: str, *, is_insecure: bool) -> i
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop, number)
     tune_gc()
-    if is_insecure and standalone.node.catalog.identities.is_enforced:
-        warn("--insecure is ignored: this registry is secured, and goes on asking for tokens")
-    _print_ready(standalone, data_dir)
+    if is_insecure and standalone.node.catalog.mode != "open":
+        warn("--insecure is ignored: this registry is secured, and stays so")
+    await _print_ready(standalone, data_dir)
     await stopping.wait()
     try:
         async with asyncio.timeout(STOP_S_MAX):
@@ -313,7 +314,7 @@ def tune_gc() -> None:
     gc.enable()
 
 
-def _print_ready(standalone: Standalone, data_dir: str) -> None:
+async def _print_ready(standalone: Standalone, data_dir: str) -> None:
     status = standalone.registry.status()
     if not sys.stdout.isatty():
         ready = {
@@ -324,6 +325,7 @@ def _print_ready(standalone: Standalone, data_dir: str) -> None:
             **({"xds": standalone.xds_address} if standalone.xds_address else {}),
             **({"https": standalone.https_address} if standalone.https_address else {}),
             **({"xds_tls": standalone.xds_tls_address} if standalone.xds_tls_address else {}),
+            **({"dns_tls": standalone.dns_tls_address} if standalone.dns_tls_address else {}),
             "node": status.node,
             "engine": status.engine,
             "durable": status.durable,
@@ -349,7 +351,7 @@ def _print_ready(standalone: Standalone, data_dir: str) -> None:
         f"Waypost is ready: {native} (native), http://{standalone.http_address}{https} (HTTP)"
         f"{dns}{xds}\n"
         f"{keeps}\n"
-        f"\n{lines_for_others(data_dir) if is_secured else _examples(native)}"
+        f"\n{await lines_for_others(standalone, data_dir) if is_secured else _examples(native)}"
         "\nCtrl-C stops it.",
         flush=True,
     )

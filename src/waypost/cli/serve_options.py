@@ -11,9 +11,10 @@ from typing import Any, Final
 import click
 
 from waypost.doors.dns.settings import DOMAINS, TTL_S_MAX, DnsSettings
-from waypost.errors import Invalid, did_you_mean
+from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.log.etcd.etcd_settings import EtcdSettings
 from waypost.model import validate_service
+from waypost.registry.limits import Limits
 from waypost.standalone import DOORS, NATIVE_PORT
 from waypost.transport.allowed_addresses import AllowedAddresses
 
@@ -60,8 +61,20 @@ def _networks(text: str) -> list[str]:
     try:
         AllowedAddresses(networks)
     except Invalid as error:
-        raise click.BadParameter(error.message) from None
+        raise click.BadParameter(error.message.removeprefix("check-allow: ")) from None
     return networks
+
+
+def _limits(_: click.Context, __: click.Parameter, items: tuple[str, ...]) -> Limits:
+    limits: dict[str, int] = {}
+    for item in filter(None, ",".join(items).split(",")):
+        name, _, number = item.partition("=")
+        if name not in Limits.__struct_fields__:
+            raise click.BadParameter(none_of(name, Limits.__struct_fields__))
+        if not number.isdecimal() or not 0 < int(number) < 1 << 53:
+            raise click.BadParameter(f"{item!r} has no whole number above 0, as {name}=50000 has")
+        limits[name] = int(number)
+    return Limits(**limits)
 
 
 def _ttls(text: str) -> dict[str, int]:
@@ -207,6 +220,34 @@ DOOR_OPTIONS: Final = (
     ),
     click.option("--tls-key", type=_FILE, metavar="FILE", help="The key of that certificate."),
     click.option(
+        "--dns-tls-port",
+        type=PORT,
+        metavar="PORT",
+        help="DNS over TLS, usually 853.  Closed unless given.",
+    ),
+    click.option(
+        "--client-ca",
+        type=_FILE,
+        metavar="FILE",
+        help="Also take xDS clients with a certificate of this authority; see 'waypost allow "
+        "--certificate-name'.",
+    ),
+    click.option(
+        "--proxy-from",
+        type=_networks,
+        metavar="CIDR[,CIDR]",
+        help="Believe X-Forwarded-For and X-Forwarded-Proto of proxies in these networks.",
+    ),
+    click.option(
+        "--limit",
+        "limits",
+        multiple=True,
+        callback=_limits,
+        metavar="WHAT=N[,WHAT=N]",
+        help="What each identity may have; writes are per second.  [default: "
+        + repr(Limits()).removeprefix("Limits(").replace(")", "]"),
+    ),
+    click.option(
         "--xds-port",
         type=PORT,
         metavar="PORT",
@@ -225,8 +266,8 @@ DOOR_OPTIONS: Final = (
         "--check-scripts",
         is_flag=True,
         help="Run the health checks' programs (Consul's Args) that programs on this machine "
-        "register. Whoever reaches the HTTP port from this machine can then run anything as the "
-        "registry's user.",
+        "register. In an open registry, whoever reaches the HTTP port from this machine can then "
+        "run anything as the registry's user; a secured one takes them only by its unix socket.",
     ),
 )
 ETCD_OPTIONS: Final = (

@@ -112,7 +112,11 @@ async def status(registry: "waypost.Registry") -> int:
     node = await registry.status()
     shown = msgspec.structs.asdict(node)
     if output.is_for_people():
-        del shown["trouble"], shown["warnings"]
+        del shown["trouble"], shown["warnings"], shown["wall_ms"], shown["has_users_certificate"]
+        shown |= {
+            "without_token": ", ".join(node.without_token),
+            "https_port": node.https_port or "",
+        }
         rows = [(key.replace("_", " "), _text(value)) for key, value in shown.items()]
         output.print_table(("", without_token(click.get_current_context().params["server"])), rows)
         for text in (node.trouble, *node.warnings):

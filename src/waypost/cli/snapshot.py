@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from waypost.cli import exits, output
-from waypost.cli.options import json_option, server_option
+from waypost.cli.options import is_given, json_option, server_option
 from waypost.cli.requests import report_failure
 from waypost.cli.terminal import say
 from waypost.client.admin import read_backup
@@ -96,7 +96,7 @@ def _is_by_http() -> bool:
         if source("server") is given:
             raise click.UsageError("--server and --http both name a registry: leave one out")
         return True
-    return source("server") is click.core.ParameterSource.DEFAULT
+    return not any(map(is_given, ("server", "data_dir", "secret_file")))
 
 
 async def _write(path: Path, pieces: AsyncIterator[bytes]) -> None:
@@ -197,17 +197,20 @@ def inspect(path: Path) -> int:
     metavar="FILE",
     help="The secret of the cluster that it comes from, so that this one proves itself by it, too.",
 )
+@click.option("--revoke-all", is_flag=True, help="End all tokens; 'waypost rotate' makes new ones.")
 @json_option
-def restore(file: Path, data_dir: Path, name: str, secret_file: str | None) -> int:
+def restore(
+    file: Path, data_dir: Path, name: str, secret_file: str | None, revoke_all: bool
+) -> int:
     """Make a new data directory from a snapshot FILE: a cluster of one, to be served and grown.
 
     It is a new cluster with a lineage of its own, going on from the snapshot's revision.
     """
     from waypost.cluster.restore import restore as restore_into
-    from waypost.pki.node_keys import read_cluster_secret
+    from waypost.pki.cluster_secret import read_cluster_secret
 
-    secret = read_cluster_secret(secret_file) if secret_file else ""
-    restored = restore_into(file, data_dir, name=name, secret=secret)
+    secret = read_cluster_secret(secret_file).text if secret_file else ""
+    restored = restore_into(file, data_dir, name=name, secret=secret, revoke_all=revoke_all)
     if not output.is_for_people():
         output.print_json(restored)
         return exits.OK
@@ -217,6 +220,8 @@ def restore(file: Path, data_dir: Path, name: str, secret_file: str | None) -> i
         f"a new cluster {restored.cluster}, from a snapshot of {restored.from_cluster}",
         f"start it:  waypost serve --data-dir {data_dir}{named}",
     )
+    if restored.identities:
+        say(f"tokens work again, even if revoked since: {', '.join(restored.identities)}")
     return exits.OK
 
 

@@ -153,6 +153,7 @@ class JsonLines:
                     "revision": change.revision,
                     "at_ms": change.at_ms,
                     "instance": instance_view(change.record),
+                    **({"by": change.by} if change.by else {}),
                 }
             )
 

@@ -7,14 +7,25 @@ read beyond its first only by some.
 Source: gRFC A27 (bootstrap), A71 (fallback); gRPC Name Resolution, "ipv4" and "ipv6".
 """
 
+import asyncio
 import ipaddress
 import json
+import os
 import socket
+from pathlib import Path
 from typing import Any, Final
 
 import click
 
+from waypost.cli.options import SERVER_DEFAULT, is_given
+from waypost.client.admin import read_certificate
+from waypost.client.connection_string import parse_connection_string
+from waypost.identities import sha256_of
+from waypost.pki.certificates import draw_key, key_pem, signing_request
+from waypost.pki.private_files import replace_private
+
 XDS_PORT: Final = 8502
+XDS_TLS_PORT: Final = 8503
 
 
 @click.command("xds-bootstrap")
@@ -28,27 +39,62 @@ XDS_PORT: Final = 8502
 )
 @click.option("--zone", default="", help="Where the client runs.")
 @click.option("--id", "client_id", default="", help="Its name in logs.  [default: the host's name]")
-def xds_bootstrap(servers: str, zone: str, client_id: str) -> int:
+@click.option(
+    "--tls",
+    "folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="For a secured registry: write a certificate here that stands for the token in $WAYPOST. "
+    f"Without --server, its nodes are asked on port {XDS_TLS_PORT}.",
+)
+def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) -> int:
     """Print the bootstrap file of a gRPC client.
 
     \b
     waypost xds-bootstrap > bootstrap.json
     GRPC_XDS_BOOTSTRAP=bootstrap.json python client.py    # which dials xds:///orders
     """
-    print(json.dumps(bootstrap_of(servers, zone, client_id), indent=2))
+    files = None
+    if folder is not None:
+        line = os.environ.get("WAYPOST") or SERVER_DEFAULT
+        files = asyncio.run(write_certificate(line, folder))
+        if not is_given("servers"):
+            nodes = parse_connection_string(line).addresses
+            servers = ",".join(f"[{node.host}]:{XDS_TLS_PORT}" for node in nodes)
+    print(json.dumps(bootstrap_of(servers, zone, client_id, files), indent=2))
     return 0
 
 
-def bootstrap_of(servers: str, zone: str = "", client_id: str = "") -> dict[str, Any]:
+async def write_certificate(line: str, folder: Path) -> dict[str, str]:
+    """Draw a key, let the registry sign it, and return the files as gRPC names them (gRFC A65)."""
+    key = draw_key()
+    request = signing_request(key, sha256_of(parse_connection_string(line).token))
+    contents = {
+        "certificate": await read_certificate(line, request),
+        "ca_certificate": await read_certificate(line),
+        "private_key": key_pem(key),
+    }
+    for name, content in contents.items():
+        replace_private(folder / f"{name}.pem", content)
+    return {f"{name}_file": str((folder / f"{name}.pem").absolute()) for name in contents}
+
+
+def bootstrap_of(
+    servers: str, zone: str = "", client_id: str = "", tls: dict[str, str] | None = None
+) -> dict[str, Any]:
     """The bootstrap of a client of these servers, given as ``HOST:PORT[,HOST:PORT]``."""
+    addresses = [_address(one.strip()) for one in servers.split(",")]
+    # By TLS the target is compared with the certificate, so each node has one of its own.
+    groups = [[each] for each in addresses] if tls else [addresses]
     return {
         "xds_servers": [
             {
                 "server_uri": uri,
-                "channel_creds": [{"type": "insecure"}],
+                "channel_creds": [{"type": "tls", "config": tls} if tls else {"type": "insecure"}],
                 "server_features": ["xds_v3"],
             }
-            for uri in _targets([_address(one.strip()) for one in servers.split(",")])
+            for group in groups
+            for uri in _targets(group)
         ],
         "node": {
             "id": client_id or socket.gethostname(),

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 
 from waypost import wire
+from waypost.client.addresses import Address
 from waypost.client.connection import ClientOrigin, Connection, open_connection
 from waypost.client.connection_string import parse_connection_string
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
@@ -20,22 +21,21 @@ CHANGE_S: Final = 30.0
 
 async def ask_cluster(server: str, ask: wire.ClusterAsk) -> wire.ClusterState:
     """Ask the first of the nodes named by ``server`` that can be reached."""
-    body, _ = await _ask(server, wire.CLUSTER, ask, see="waypost cluster status")
+    body = await _ask(server, wire.CLUSTER, ask, see="waypost cluster status")
     return wire.decode_cluster_state(body)
 
 
-async def ask_access(server: str, ask: wire.AccessAsk) -> tuple[wire.AccessState, tuple[str, ...]]:
-    """Ask the first node that can be reached who may do what, or change it.
-
-    Returns its answer, and the addresses of all nodes if there are several.
-    """
-    body, members = await _ask(server, wire.ACCESS, ask, see="waypost allow --list")
-    return wire.decode_access_state(body), members
+async def ask_access(server: str, ask: wire.AccessAsk) -> wire.AccessState:
+    """Ask the first node that can be reached who may do what, or change it."""
+    return wire.decode_access_state(
+        await _ask(server, wire.ACCESS, ask, see="waypost allow --list")
+    )
 
 
-async def read_certificate(server: str) -> bytes:
+async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
     """The certificate of the registry, as PEM; empty if its nodes have no secret.
 
+    With a signing request, it is one for that key instead, which stands for the client's token.
     Raises ``Invalid`` if somebody on the way could give another one.
     """
     registry = parse_connection_string(server)
@@ -48,12 +48,22 @@ async def read_certificate(server: str) -> bytes:
     connection = await _reach(server)
     try:
         async with asyncio.timeout(CONNECT_S):
-            found = wire.decode_bytes(await connection.ask(wire.CERTIFICATE))
+            body = signing_request and wire.encode(signing_request)
+            found = wire.decode_bytes(await connection.ask(wire.CERTIFICATE, body))
     except TimeoutError:
         raise Unavailable(f"no answer within {CONNECT_S:g} s: try another node") from None
     finally:
         connection.abort("it has answered")
     return found
+
+
+async def read_status(server: str) -> tuple[wire.NodeStatus, Address]:
+    """How the first node is that can be reached, and where it is."""
+    connection = await _reach(server)
+    try:
+        return wire.decode_status(await connection.ask(wire.STATUS)), connection.address
+    finally:
+        connection.abort("it has answered")
 
 
 async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterator[bytes]:
@@ -68,23 +78,23 @@ async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterat
         connection.abort("it has answered")
 
 
-async def read_audit(server: str, ago_ms: int) -> AsyncIterator[bytes]:
+async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncIterator[bytes]:
     """Whole lines of the audit trail of the first node that can be reached, since so long ago."""
     connection = await _reach(server)
     try:
-        while piece := wire.decode_bytes(await connection.ask(wire.AUDIT, wire.encode(ago_ms))):
+        while piece := wire.decode_bytes(await connection.ask(kind, wire.encode(ago_ms))):
             yield piece
             ago_ms = -1
     finally:
-        connection.close()
+        connection.abort("it has answered")
 
 
-async def _ask(server: str, kind: int, ask: object, *, see: str) -> tuple[bytes, tuple[str, ...]]:
-    """Return the answer and the members; ``see`` is the command that shows a change."""
+async def _ask(server: str, kind: int, ask: object, *, see: str) -> bytes:
+    """Return the answer; ``see`` is the command that shows a change."""
     connection = await _reach(server)
     try:
         async with asyncio.timeout(CHANGE_S):
-            return await connection.ask(kind, wire.encode(ask)), connection.welcome.members
+            return await connection.ask(kind, wire.encode(ask))
     except TimeoutError:
         raise TimedOut(
             f"no answer within {CHANGE_S:g} s, and the change may still be made: see '{see}'"

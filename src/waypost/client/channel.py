@@ -24,6 +24,7 @@ from waypost.client.connect_options import ConnectOptions
 from waypost.client.connection import ClientOrigin, Connection, open_connection
 from waypost.client.failover import Failover
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
+from waypost.identities import WARN_OF_END_MS
 from waypost.model import Revision
 
 log = logging.getLogger("waypost")
@@ -61,6 +62,7 @@ class Channel:
         self.cluster = ""
         self._draw = draw
         self._spreading: asyncio.TimerHandle | None = None
+        self._token_warning: asyncio.TimerHandle | None = None
         self._failover = Failover(options.addresses, draw)
         self._listener: ChannelListener
         self._connect_timeout_s = options.connect_timeout_s
@@ -159,6 +161,7 @@ class Channel:
     async def close(self) -> None:
         """End the connection after everything that was sent, and make no other."""
         self._is_closed = True
+        self._warn_of_end(0)
         if self._spreading is not None:
             self._spreading.cancel()
         self._task.cancel()
@@ -258,11 +261,23 @@ class Channel:
         connection.on_going = connection.on_silent = self.leave
         self._failover.moved(connection.address)
         self._learn(connection)
+        self._warn_of_end(connection.welcome.token_left_ms)
         self._has_connected = True
         self._refusal = None
         log.info("connected to the registry at %s", connection.address)
         self._listener.connected(connection)
         self._tell_waiters()
+
+    def _warn_of_end(self, left_ms: int) -> None:
+        """Log in good time that the token ends, unless it never does."""
+        if self._token_warning is not None:
+            self._token_warning.cancel()
+        if left_ms:
+            early_ms = min(left_ms, WARN_OF_END_MS)
+            text = "the token in $WAYPOST ends in %.0f h: ask an admin for a new one"
+            self._token_warning = self._loop.call_later(
+                (left_ms - early_ms) / 1000, log.warning, text, early_ms / 3_600_000
+            )
 
     def _learn(self, connection: Connection) -> None:
         members: list[Address] = []

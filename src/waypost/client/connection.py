@@ -41,6 +41,8 @@ UNDER_WAY_MAX: Final = 1024
 SILENT_PINGS: Final = 2
 """After so many times ``ping_ms`` of silence, the node owes the answer to a ping."""
 ID_MAX: Final = 2**32 - 1
+TLS_PATIENCE: Final = 3
+"""Handshakes queue when a node has failed.  A client that gives up too soon has to queue again."""
 TIMEOUT_STEPS: Final = 4
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK))
@@ -369,6 +371,8 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     registry = None if origin.registry is None else origin.registry.present()
     token, fingerprint = ("", "") if registry is None else (registry.token, registry.fingerprint)
     connection = Connection(address, origin)
+    if fingerprint:
+        timeout_s *= TLS_PATIENCE
     try:
         async with _answered_within(timeout_s):
             await connect_to_node(connection, address, fingerprint)

@@ -9,6 +9,7 @@ secrets: nothing here, and no error, shows one.
 """
 
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -16,12 +17,13 @@ import msgspec
 
 from waypost.client.addresses import Address, parse_addresses
 from waypost.errors import Invalid, Unavailable
-from waypost.identities import TOKEN_PREFIX, validate_token
+from waypost.identities import validate_token
 
 _SCHEME: Final = "waypost://"
 _VARIABLE: Final = "WAYPOST="
 """What 'waypost allow' prints begins so, and may be kept in a file as it is."""
 
+_SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
 
 
@@ -55,7 +57,7 @@ def parse_connection_string(text: str) -> ConnectionString:
     """Read a connection string, or the file that it names; raises ``Invalid``."""
     text = text.strip()
     if not text.startswith("@"):
-        return _parse(text)
+        return _parse(text.removeprefix(_VARIABLE))
     file = Path(text[1:])
     try:
         found = _parse(file.read_text().strip().removeprefix(_VARIABLE))
@@ -68,16 +70,23 @@ def parse_connection_string(text: str) -> ConnectionString:
     return msgspec.structs.replace(found, file=file)
 
 
+def connection_text(token: str, addresses: Iterable[object], fingerprint: str) -> str:
+    """Write such a string."""
+    text = f"{token}@{','.join(map(str, addresses))}#{fingerprint}"
+    return text.removeprefix("@").removesuffix("#")
+
+
 def without_token(text: str) -> str:
     """A connection string as it may be shown."""
-    return text if text.startswith("@") else text.rpartition("@")[2]
+    shown = text if text.startswith("@") else text.rpartition("@")[2].partition("#")[0]
+    return _SECRET.sub("...", shown)
 
 
 def _parse(text: str) -> ConnectionString:
     token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
     if at:
         validate_token(token)
-    elif rest.startswith(TOKEN_PREFIX):
+    elif _SECRET.search(rest):
         raise Invalid(
             "address: there is a token, and no address: write it as 'wpt_...@host:port'",
             field="address",

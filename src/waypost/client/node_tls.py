@@ -56,4 +56,5 @@ def _context() -> ssl.SSLContext:
         ssl.TLSVersion.TLSv1_3
     )  # where the other side proves that it has its key
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # ``check_node`` does it
+    context.set_ecdh_curve("prime256v1")  # OpenSSL 3.0 may take five times as long with X25519
     return context

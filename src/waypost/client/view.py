@@ -164,7 +164,7 @@ def _is_same(a: Record, b: Record) -> bool:
 
 
 def _retold(change: Change, kind: str) -> Change:
-    return Change(change.revision, "up" if kind == "up" else "changed", change.record, change.at_ms)
+    return msgspec.structs.replace(change, kind="up" if kind == "up" else "changed")
 
 
 def _key(record: Record) -> Key:

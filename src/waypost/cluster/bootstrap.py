@@ -17,6 +17,7 @@ import msgspec
 from waypost.catalog.snapshot_format import load
 from waypost.catalog.state import Catalog
 from waypost.chance import draw
+from waypost.client.connection_string import ConnectionString
 from waypost.cluster.directory_identity import (
     DirectoryIdentity,
     draw_nid,
@@ -39,6 +40,7 @@ from waypost.log.etcd.etcd_client import EtcdClient
 from waypost.log.etcd.etcd_settings import EtcdSettings
 from waypost.log.etcd.external_log import ExternalLogs, Participant
 from waypost.log.etcd.log_setup import find_epoch
+from waypost.log.etcd.preflight import require_private
 from waypost.log.member_engine import MemberEngine
 from waypost.log.member_time import MemberTime
 from waypost.log.state_snapshots import Storage
@@ -78,6 +80,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The initial cluster: the address of each node, by name (``--cluster``)."""
     seeds: tuple[str, ...] = ()
     """Nodes of the cluster to join (``--join``)."""
+    invite: ConnectionString | None = None
+    """With it, the node gets the secret of the cluster that it joins."""
     follows_only: bool = False
     """Join as a learner, without a vote, until ``waypost cluster add``."""
     engine: str = "raft"
@@ -106,17 +110,20 @@ async def open_node(
     configuration that contradicts itself or the data directory.
     """
     _validate(config)
+    keys = None if port is None else port.keys
     if config.etcd.endpoints:
-        return await _open_over_etcd(config, clock, on_fatal)
+        return await _open_over_etcd(config, clock, on_fatal, keys)
     shut: Callable[[], None] = _nothing
     if disk is None and config.data_dir:
         real = RealDisk(config.data_dir)
         disk, shut = real, real.shut
     if disk is None:
-        return _node_in_memory(config, clock, on_fatal)
+        node = Node(config.name, secrets.token_hex(8), Catalog(), clock=clock, keys=keys)
+        node.founds_secured = node.waits_until_secured = config.must_be_secured
+        node.start(engine_in_memory(node, on_fatal))
+        return node
     try:
         identity = await _identity(config, disk, port)
-        keys = None if port is None else port.keys
         return _open(config, identity, disk, shut, clock, on_fatal, keys)
     except BaseException:
         shut()
@@ -124,15 +131,20 @@ async def open_node(
 
 
 async def _open_over_etcd(
-    config: NodeConfig, clock: Callable[[], int], on_fatal: Callable[[BaseException], None]
+    config: NodeConfig,
+    clock: Callable[[], int],
+    on_fatal: Callable[[BaseException], None],
+    keys: NodeKeys | None,
 ) -> Node:
     """Find or found the registry in an etcd, and take part in it without a disk."""
     etcd = config.etcd
+    if config.must_be_secured:
+        await require_private(etcd, "start this node with --insecure")
     with contextlib.closing(EtcdClient(etcd)) as client:
         cluster, epoch = await find_epoch(
             client, etcd.prefix, config.name, accept_restored=config.accept_data_loss
         )
-    node = Node(config.name, cluster, Catalog(), clock=clock)
+    node = Node(config.name, cluster, Catalog(), clock=clock, keys=keys)
     me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
     external_logs = ExternalLogs(me, etcd, config.settings)
     boot, moment = Boot(epoch=epoch), MemberTime(clock)
@@ -146,6 +158,8 @@ async def _open_over_etcd(
         await engine.stop()
         raise
     engine.start()
+    node.waits_until_secured = config.must_be_secured
+    node.founds_secured = config.must_be_secured and not node.catalog.serial
     node.start(engine)
     return node
 
@@ -194,14 +208,6 @@ def make_core(
     )
 
 
-def _node_in_memory(
-    config: NodeConfig, clock: Callable[[], int], on_fatal: Callable[[BaseException], None]
-) -> Node:
-    node = Node(config.name, secrets.token_hex(8), Catalog(), clock=clock)
-    node.start(engine_in_memory(node, on_fatal))
-    return node
-
-
 def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> MemberEngine:
     """Make and start the log of a node without a disk."""
     lineage = int(node.cluster, 16)
@@ -247,9 +253,11 @@ def _open(
         lineage = cluster_id if begun is None else begun.lineage
         # Clients recognise the data by it, and drop the revisions that they saw of the old data.
         known_as = f"{lineage:016x}"
-        node = Node(config.name, known_as, catalog, data_dir=config.data_dir, clock=clock)
+        node = Node(
+            config.name, known_as, catalog, data_dir=config.data_dir, clock=clock, keys=keys
+        )
         if config.data_dir:
-            node.audit_trail = AuditTrail(config.data_dir)
+            node.audit_trail = AuditTrail(config.data_dir, node.wall_ms)
         node.founds_secured = identity.founds_secured
         node.waits_until_secured = config.must_be_secured or identity.founds_secured
         applied = boot.snap.index
@@ -270,10 +278,9 @@ def _open(
         config.name,
         secrets.randbits(63),
         config.address,
-        key=b"" if keys is None else keys.key_hash,
     )
     addresses = identity.addresses
-    cluster = Cluster(hello, node, engine, snapshots, addresses, clock=clock, draw=draw, keys=keys)
+    cluster = Cluster(hello, node, engine, snapshots, addresses, clock=clock, draw=draw)
     cluster.membership.external_logs = external_logs
     if epoch is None and identity.epoch is not None:
         engine.begin_epoch(identity.epoch)

@@ -5,6 +5,7 @@ It is written before anything else, either whole or not at all.
 
 import re
 import secrets
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -12,6 +13,7 @@ import msgspec
 from waypost.consensus.epoch import Epoch
 from waypost.errors import CorruptData, Invalid
 from waypost.storage.disk import Disk
+from waypost.storage.read_only_disk import ReadOnlyDisk
 
 IDENTITY: Final = "identity.json"
 FORMAT: Final = 2
@@ -74,6 +76,14 @@ def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:
             f"reads format {FORMAT}: upgrade Waypost, or start the version that wrote it"
         )
     return identity
+
+
+def has_cluster(directory: str) -> bool:
+    """Whether the node of a data directory has founded or found its cluster."""
+    if not (Path(directory) / IDENTITY).exists():
+        return False
+    identity = read_identity(ReadOnlyDisk(Path(directory)), directory)
+    return identity is not None and bool(identity.cluster)
 
 
 def write_identity(disk: Disk, identity: DirectoryIdentity) -> None:

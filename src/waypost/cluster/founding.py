@@ -15,20 +15,33 @@ Meanwhile, the native port answers other nodes that ask, and tells clients to wa
 """
 
 import asyncio
+import contextlib
 import logging
 import secrets
 from collections.abc import Callable
-from typing import Final, cast
+from typing import Final, TypeVar, cast
 
 import msgspec
 
 from waypost import wire
+from waypost.client.addresses import Address
+from waypost.client.connection import error_of
+from waypost.client.node_tls import connect_to_node
 from waypost.consensus.epoch import Epoch, Peer, decode_epoch, encode_epoch
 from waypost.errors import ProtocolViolation, Unavailable, WaypostError
-from waypost.pki.node_keys import NodeKeys, require_proof, shown_key
+from waypost.pki.node_keys import NodeKeys, proof_of, require_secret
 from waypost.transport import peer_frames
 from waypost.transport.frames import GREETING_BYTES_MAX, FrameReader, encode_frame
-from waypost.transport.peer_frames import GENESIS, GENESIS_TOLD, PEER_VERSION, Genesis, GenesisTold
+from waypost.transport.peer_frames import (
+    GENESIS,
+    GENESIS_TOLD,
+    INVITED,
+    PEER_VERSION,
+    Admitted,
+    Genesis,
+    GenesisTold,
+    Invited,
+)
 from waypost.transport.port import NativePort
 
 log = logging.getLogger("waypost.genesis")
@@ -36,6 +49,7 @@ log = logging.getLogger("waypost.genesis")
 RETRY_S: Final = 0.2
 ASK_TIMEOUT_S: Final = 1.0
 _LOG_EVERY_S: Final = 5.0
+_T = TypeVar("_T")
 
 
 class NewNode(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,7 +104,7 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Found
 class _ClusterSearch:
     """What one node has heard from the others so far."""
 
-    def __init__(self, node: NewNode, commit: Commit, keys: NodeKeys | None) -> None:
+    def __init__(self, node: NewNode, commit: Commit, keys: NodeKeys) -> None:
         self.node = node
         self.keys = keys
         self.found: asyncio.Future[FoundCluster] = asyncio.get_running_loop().create_future()
@@ -175,8 +189,7 @@ class _ClusterSearch:
         if self._known_names != set(node.members) or node.name != min(node.members):
             return
         cluster = secrets.token_hex(8)
-        own_key = b"" if self.keys is None else self.keys.key_hash
-        known = {**self._without_cluster, node.name: (node.nid, own_key)}
+        known = {**self._without_cluster, node.name: (node.nid, self.keys.key_hash)}
         members = {
             nid: Peer(name, node.members[name], key) for name, (nid, key) in sorted(known.items())
         }
@@ -215,52 +228,61 @@ def answer_of(nid: int, name: str, cluster: FoundCluster) -> GenesisTold:
     return GenesisTold(PEER_VERSION, nid, name, cluster.cluster, epoch, cluster.released)
 
 
-async def ask(
-    address: str, question: bytes, keys: NodeKeys | None = None
-) -> tuple[GenesisTold, bytes]:
+async def ask(address: str, question: bytes, keys: NodeKeys) -> tuple[GenesisTold, bytes]:
     """Ask one node; returns its answer, and the key that it has proved to own."""
     host, _, port = address.rpartition(":")
-    loop = asyncio.get_running_loop()
-    answer: asyncio.Future[GenesisTold] = loop.create_future()
-    # If the connection ends before it is ready, nobody waits for its answer.
-    answer.add_done_callback(lambda told: told.cancelled() or told.exception())
-    transport, _ = await loop.create_connection(
-        lambda: _AnswerProtocol(answer),
-        host.strip("[]"),
-        int(port),
-        ssl=None if keys is None else keys.dials,
-    )
-    try:
-        transport.write(question)
-        return await answer, shown_key(transport)
-    finally:
-        transport.abort()
+    with contextlib.closing(_OneQuestion()) as asking:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            lambda: asking, host.strip("[]"), int(port), **keys.dials
+        )
+        proof = proof_of(transport)
+        require_secret(proof, keys.fingerprint)
+        return await asking.ask(question, peer_frames.decode_genesis_told), proof.key
 
 
-class _AnswerProtocol(asyncio.Protocol):
-    """Waits for one answer."""
+async def ask_with_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
+    """Show an invite, but only to a node that has proved the fingerprint."""
+    with contextlib.closing(_OneQuestion()) as asking:
+        async with asyncio.timeout(wire.DEADLINE_MS / 1000):
+            await connect_to_node(asking, address, fingerprint)
+            question = encode_frame(INVITED, 1, peer_frames.encode(invited))
+            return await asking.ask(question, peer_frames.decode_admitted)
 
-    def __init__(self, answer: "asyncio.Future[GenesisTold]") -> None:
-        self._answer = answer
-        self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
+
+class _OneQuestion(asyncio.Protocol):
+    """A connection for one question and its answer."""
+
+    def __init__(self) -> None:
+        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
+        self._transport: asyncio.Transport | None = None
+
+    async def ask(self, question: bytes, decode: Callable[[bytes], _T]) -> _T:
+        reader = FrameReader(wire.REQUEST_BYTES_MAX)
+        if self._transport is not None:
+            self._transport.write(question)
+        try:
+            while chunk := await self._chunks.get():
+                for kind, _, body in reader.feed(chunk):
+                    if kind == wire.FAULT:
+                        raise error_of(wire.decode_fault(body))
+                    return decode(body)
+        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise Unavailable(f"this is not a Waypost node: {error}") from None
+        raise ConnectionResetError("closed without an answer")
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        try:
-            for kind, _, body in self._reader.feed(data):
-                if self._answer.done():
-                    return
-                if kind == GENESIS_TOLD:
-                    self._answer.set_result(peer_frames.decode_genesis_told(body))
-                elif kind == wire.FAULT:
-                    fault = wire.decode_fault(body)
-                    self._answer.set_exception(Unavailable(fault.message))
-        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            if not self._answer.done():
-                self._answer.set_exception(Unavailable(f"this is not a Waypost node: {error}"))
+        self._chunks.put_nowait(data)
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        if not self._answer.done():
-            self._answer.set_exception(exc or ConnectionResetError("closed without an answer"))
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._transport = None
+        self._chunks.put_nowait(b"")
 
 
 class _FoundingPeer(asyncio.Protocol):
@@ -284,10 +306,12 @@ class _FoundingPeer(asyncio.Protocol):
             self._transport.abort()
 
     def _take(self, kind: int, frame_id: int, body: bytes) -> None:
+        fingerprint = self._search.keys.fingerprint
         try:
             if kind != GENESIS:
-                raise Unavailable(f"this node has no cluster yet: {self._search.waiting}")
-            require_proof(self._search.keys, self._transport)
+                why = "its log says why" if fingerprint else self._search.waiting
+                raise Unavailable(f"this node has no cluster yet: {why}")
+            require_secret(proof_of(self._transport), fingerprint)
             answer = self._search.answer(peer_frames.decode_genesis(body))
         except WaypostError as error:
             fault = wire.Fault(error.code, error.message)

@@ -18,10 +18,11 @@ import msgspec
 
 from waypost import wire
 from waypost.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
+from waypost.cluster.security import ClusterSecurity
 from waypost.consensus.epoch import Peer
 from waypost.epochs.member import MemberStatus
 from waypost.errors import Invalid, TimedOut, Unavailable, WaypostError, none_of
-from waypost.log.etcd.external_log import ExternalLogs
+from waypost.log.etcd.external_log import ANYWAY, ExternalLogs
 from waypost.log.member_engine import MemberEngine
 from waypost.transport.peer_frames import PeerHello
 from waypost.transport.peers import Peers
@@ -43,7 +44,7 @@ CLUSTER_ENGINE: Final = "raft"
 """The engine that replaces ``local`` when a second node joins."""
 ETCD: Final = "etcd"
 ENGINES: Final = ("local", "raft", "paxos", ETCD)
-KNOWN_SETTINGS: Final = ("endpoints", "prefix")
+KNOWN_SETTINGS: Final = ("endpoints", "prefix", ANYWAY)
 """The settings of an etcd that a change may contain; each node has its own credentials."""
 PREFLIGHT_S: Final = 12.0
 
@@ -59,6 +60,7 @@ class Membership:
         engine: MemberEngine,
         peers: Peers,
         calls: PeerCalls,
+        security: ClusterSecurity,
         *,
         clock: Callable[[], int],
     ) -> None:
@@ -66,6 +68,7 @@ class Membership:
         self._engine = engine
         self._peers = peers
         self._calls = calls
+        self._security = security
         self._clock = clock
         self.external_logs: ExternalLogs | None = None
         """Tests whether this node can use an etcd."""
@@ -106,7 +109,7 @@ class Membership:
                 case "add":
                     await self._add(self._learner(ask.name), ask.engine)
                 case "remove":
-                    await self._remove(self._member(ask.name))
+                    await self._remove(ask.name)
                 case "replace":
                     await self._replace(self._member(ask.name), self._learner(ask.other))
                 case "transfer":
@@ -122,8 +125,12 @@ class Membership:
         members = {**epoch.members, hello.nid: _peer(hello)}
         await self._change(engine or epoch.engine, members)
 
-    async def _remove(self, nid: int) -> None:
+    async def _remove(self, name: str) -> None:
         epoch = self._engine.member_status.epoch
+        votes = any(peer.name == name for peer in epoch.members.values())
+        if not votes and await self._security.dismiss_learner(name):
+            return
+        nid = self._member(name)
         members = {each: peer for each, peer in epoch.members.items() if each != nid}
         if not members:
             raise Invalid(
@@ -170,7 +177,7 @@ class Membership:
         if engine == SOLO_ENGINE and len(members) > 1:
             engine = CLUSTER_ENGINE
         if self._me.nid in members:  # a node without peers had no address
-            members[self._me.nid] = _peer(self._me)
+            members[self._me.nid] = Peer(self._me.name, self._me.address, self._peers.keys.key_hash)
         settings = dict(status.epoch.settings) if settings is None else settings
         if engine == ETCD:
             settings = await self._preflight(members, settings)
@@ -178,6 +185,7 @@ class Membership:
         try:
             async with asyncio.timeout(CHANGE_S):
                 await self._until(lambda: self._engine.member_status.released)
+                await self._security.record_nodes()
                 await self._engine.change(engine, members, leads, settings)
         except TimeoutError:
             raise TimedOut(
@@ -326,7 +334,8 @@ class Membership:
             role = "member"
         if is_away:
             role = "away"
-        return MemberView(peer.name, nid, peer.address, role, votes, held, heard_ms)
+        admitted_by = self._security.admitted_by(nid)
+        return MemberView(peer.name, nid, peer.address, role, votes, held, heard_ms, admitted_by)
 
     # Joining
 

@@ -35,6 +35,9 @@ PREFLIGHT: Final = "preflight"
 """Test whether the called node can use an etcd; the body is the settings of an epoch."""
 JOIN: Final = "join"
 """Make the calling node a member (``waypost serve --join``)."""
+STAGE: Final = "stage a secret"
+"""Keep a secret that the cluster may decide on, or only tell whether the called node has it."""
+UNSECURED: Final = "list unsecured clients"
 
 ANSWER_S: Final = 3.0
 SEND_TRIES: Final = 60

@@ -9,12 +9,13 @@ import msgspec
 from waypost.cluster.client_rebalance import ClientRebalance
 from waypost.cluster.membership import Membership
 from waypost.cluster.peer_calls import ANSWER_S, RENEW, SEEN, PeerCalls
+from waypost.cluster.security import ClusterSecurity
 from waypost.cluster.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from waypost.consensus.epoch import encode_epoch
 from waypost.epochs.peer_messages import PeerMessage, decode_message, encode_message
 from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, WaypostError
 from waypost.log.member_engine import MemberEngine
-from waypost.pki.node_keys import NodeKeys, require_proof
+from waypost.pki.node_keys import proof_of
 from waypost.registry.node import Node
 from waypost.storage.snapshots import SnapshotStore
 from waypost.transport import peer_frames
@@ -56,23 +57,23 @@ class Cluster:
         *,
         clock: Callable[[], int],
         draw: Callable[[], float],
-        keys: NodeKeys | None,
     ) -> None:
         self._me = me
         self._node = node
         self._engine = engine
         self._clock = clock
         self._addresses = addresses
-        self.peers = Peers(me, self, clock=clock, draw=draw, keys=keys)
+        self.peers = Peers(me, self, clock=clock, draw=draw, keys=node.keys)
         self.calls = PeerCalls(self.peers.send)
-        self.membership = Membership(me, engine, self.peers, self.calls, clock=clock)
+        self.security = ClusterSecurity(node, engine, self.peers, self.calls)
+        self.membership = Membership(me, engine, self.peers, self.calls, self.security, clock=clock)
         self._snapshot_sender = SnapshotSender(snapshots, self.peers.send, engine.snapshot_sent)
         self._snapshot_receiver = SnapshotReceiver(
             snapshots, self.peers.send, engine.snapshot_staged
         )
         self._snapshot_receiver.is_allowed = lambda: not engine.is_taking_snapshot
         self._rebalance = ClientRebalance()
-        self._joining: asyncio.Task[None] | None = None
+        self._tasks = [asyncio.create_task(self.security.keep_recording())]
         self.serve = self.calls.serve
         self.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
@@ -82,13 +83,13 @@ class Cluster:
 
     def join(self) -> None:
         """Ask to become a member once this node has caught up."""
-        self._joining = asyncio.get_running_loop().create_task(self.membership.join())
+        self._tasks.append(asyncio.create_task(self.membership.join()))
 
     async def close(self) -> None:
         """Close every connection to other nodes."""
-        if self._joining is not None:
-            self._joining.cancel()
-            await asyncio.gather(self._joining, return_exceptions=True)
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
         self.calls.close()
         await self._snapshot_sender.close()
         await self._snapshot_receiver.close()
@@ -200,15 +201,21 @@ class Cluster:
         """Take over a connection that another node has opened."""
         self.peers.accept(transport, body)
 
-    def key_of(self, nid: int) -> bytes:
-        """The key of a member, as its epoch has it; empty for other nodes."""
-        member = self._engine.member_status.epoch.members.get(nid)
-        return b"" if member is None else member.key
+    def validate_peer(self, nid: int, key: bytes) -> None:
+        """Raise ``Invalid`` unless the owner of a key may speak as this node."""
+        self._node.catalog.trust.validate_peer(nid, key, self._engine.member_status.epoch.members)
+
+    @property
+    def removal(self) -> str:
+        """Why the others refuse this node for good; empty if they do not."""
+        return self.peers.removal
 
     def genesis(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
         """Answer a node that is looking for its cluster; raises ``Invalid`` for a stranger."""
-        require_proof(self.peers.keys, transport)
+        proof = proof_of(transport)
+        self.peers.require_secret(proof)
         asked = peer_frames.decode_genesis(body)
+        self.validate_peer(asked.nid, proof.key)
         status = self._engine.member_status
         log.info("%s (%08x) at %s asks for its cluster", asked.name, asked.nid, asked.address)
         epoch = encode_epoch(status.epoch) if status.epoch.number else b""

@@ -14,6 +14,7 @@ import msgspec
 
 from waypost.catalog.snapshot_format import dump, load
 from waypost.catalog.state import Catalog
+from waypost.catalog.trust import Trust
 from waypost.cluster.directory_identity import (
     DirectoryIdentity,
     draw_nid,
@@ -25,7 +26,8 @@ from waypost.consensus.core import NO_BALLOT, Hard, Snap, Write
 from waypost.consensus.entry import KIND_BATCH, Ballot
 from waypost.consensus.epoch import Epoch, Peer
 from waypost.errors import Invalid
-from waypost.pki.node_keys import draw_cluster_secret, keep_cluster_secret
+from waypost.pki.cluster_secret import ClusterSecret, draw_cluster_secret
+from waypost.pki.node_keys import NodeKeys
 from waypost.storage.disk import RealDisk
 from waypost.storage.read_only_disk import ReadOnlyDisk
 from waypost.storage.snapshots import SnapshotStore, chunks_of, read_snapshot_info
@@ -40,12 +42,17 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     from_cluster: str
     contents: Contents
+    identities: list[str] = []
+    """Those whose tokens work again, even if they were revoked after the backup."""
 
 
-def restore(source: Path, data_dir: Path, *, name: str, secret: str = "") -> Restored:
+def restore(
+    source: Path, data_dir: Path, *, name: str, secret: str = "", revoke_all: bool = False
+) -> Restored:
     """Make a data directory from a snapshot file; raises ``Invalid`` if it is not empty.
 
-    ``secret`` is the cluster's.  A secured registry gets a new one without it.
+    ``secret`` is the cluster's.  A secured registry gets a new one without it.  With
+    ``revoke_all`` no token works any more; the identities keep their grants and their instances.
     """
     validate_member_name(name)
     if data_dir.exists() and (not data_dir.is_dir() or any(data_dir.iterdir())):
@@ -59,16 +66,21 @@ def restore(source: Path, data_dir: Path, *, name: str, secret: str = "") -> Res
     stranger = read_snapshot_info(disk, source.name)
     catalog = load(chunks_of(disk, source.name))
     _adopt_sessions(catalog, name)
+    catalog.trust = Trust(is_secured=catalog.trust.is_secured)  # without old nodes and invites
+    identities = catalog.identities
+    if revoke_all:
+        for identity in list(identities.by_name.values()):
+            identities.put(msgspec.structs.replace(identity, proofs=()))
     making = data_dir.absolute().with_name(f".{data_dir.name}.restoring")
     if making.exists():
         shutil.rmtree(making)  # from a restore that was interrupted
     making.parent.mkdir(parents=True, exist_ok=True)
     cluster = secrets.token_hex(8)
     _fill(making, catalog, Snap(stranger.snap.index, NO_BALLOT, KIND_BATCH, 0), cluster, name)
-    if catalog.identities.is_enforced:
+    if catalog.mode != "open":
         secret = secret or draw_cluster_secret()
     if secret:
-        keep_cluster_secret(str(making), secret)
+        NodeKeys(str(making), name).use(ClusterSecret(secret))
     making.rename(data_dir)
     _sync_directory(data_dir.absolute().parent)
     return Restored(
@@ -77,6 +89,7 @@ def restore(source: Path, data_dir: Path, *, name: str, secret: str = "") -> Res
         cluster=cluster,
         from_cluster=f"{stranger.cluster:016x}",
         contents=contents_of(catalog),
+        identities=sorted(set(identities.by_proof.values())),
     )
 
 

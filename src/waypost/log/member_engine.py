@@ -204,6 +204,11 @@ class MemberEngine:
         finally:
             self._changes.pop(token, None)
 
+    async def require_private_log(self) -> None:
+        """Raise ``Invalid`` if the log is an external one to which strangers can write."""
+        if self._external_logs is not None and self._external is not None:
+            await self._external_logs.require_private(self._external.epoch.settings)
+
     def transfer(self, to: int) -> None:
         """Hand leadership over to this node, if this one leads."""
         self._tell(self._member.transfer, to)

@@ -10,6 +10,7 @@ fingerprint can check it (``node_proof``).  No other certificate that the regist
 have that: it is what tells a node from everything else.
 """
 
+import contextlib
 import datetime
 import hashlib
 import ipaddress
@@ -17,12 +18,21 @@ from collections.abc import Iterable
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.backends import default_backend
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    load_der_public_key,
+)
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from waypost.errors import Invalid
 
 SigningKey = ec.EllipticCurvePrivateKey
 REGISTRY_OF_NODE: Final = x509.ObjectIdentifier("2.25.319923966416164619129701922861794796112")
@@ -32,7 +42,8 @@ _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC6325
 """Of the curve P-256 (FIPS 186-5)."""
 _DRAWN_BYTES: Final = 48
 """16 more than the order has, so that the remainder favours no key (FIPS 186-5, A.2.1)."""
-_BEGINS: Final = datetime.datetime(2000, 1, 1, tzinfo=datetime.UTC)
+_BEGINS: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+"""Where the clock of a machine without a battery begins."""
 _ENDS: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
 """What RFC 5280, section 4.1.2.5, has for a certificate without an end."""
 _SERIAL_BYTES: Final = 16
@@ -50,27 +61,49 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
 """Without it, Python 3.13 and others do not take the registry's certificate."""
 
 
+def derive(secret: bytes, label: bytes, length: int) -> bytes:
+    """Derive bytes from a secret (RFC 5869).  Those of one label tell nothing about another's."""
+    return HKDF(hashes.SHA256(), length, None, label).derive(secret)
+
+
 def registry_key(secret: bytes) -> SigningKey:
     """Derive the key by which a cluster's nodes are signed."""
-    drawn = HKDF(hashes.SHA256(), _DRAWN_BYTES, None, b"waypost registry").derive(secret)
-    number = int.from_bytes(drawn, "big") % (_ORDER - 1) + 1
+    return _derived_key(secret, b"waypost registry")
+
+
+def clients_key(secret: bytes) -> SigningKey:
+    """Derive the key by which a cluster's clients are signed."""
+    return _derived_key(secret, b"waypost clients")
+
+
+def _derived_key(secret: bytes, label: bytes) -> SigningKey:
+    number = int.from_bytes(derive(secret, label, _DRAWN_BYTES), "big") % (_ORDER - 1) + 1
     return ec.derive_private_key(number, ec.SECP256R1())
 
 
-def registry_certificate(key: SigningKey) -> x509.Certificate:
-    """The certificate of a cluster, which its nodes' certificates are checked against."""
-    public = key.public_key()
-    name = _name(f"waypost {fingerprint(key)}")
+def draw_key() -> SigningKey:
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def key_pem(key: SigningKey) -> bytes:
+    return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+
+def registry_certificate(key: SigningKey, issuer: SigningKey | None = None) -> x509.Certificate:
+    """The certificate of a key that signs others.
+
+    With ``issuer``, the key of the previous secret vouches for it.
+    """
+    public, issuer = key.public_key(), issuer or key
+    number = int.from_bytes(key_hash(public)[:_SERIAL_BYTES], "big")
     # All nodes make the same one, so that a file which has it does not change for no reason.
     is_repeatable = default_backend().ecdsa_deterministic_supported()
     return (
-        _certificate(
-            name, key, name, number=int.from_bytes(key_hash(public)[:_SERIAL_BYTES], "big")
-        )
-        .add_extension(x509.BasicConstraints(True, 0), True)
+        _certificate(_name_of(key), public, issuer, number=number)
+        .add_extension(x509.BasicConstraints(True, 1), True)
         .add_extension(_SIGNS_CERTIFICATES, True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(public), False)
-        .sign(key, hashes.SHA256(), ecdsa_deterministic=is_repeatable)
+        .sign(issuer, hashes.SHA256(), ecdsa_deterministic=is_repeatable)
     )
 
 
@@ -78,7 +111,7 @@ def node_certificate(name: str, key: SigningKey, registry: SigningKey) -> x509.C
     """Sign the key of a node."""
     uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     builder = (
-        _certificate(_name(name), key, _name(f"waypost {fingerprint(registry)}"))
+        _certificate(_name(name), key.public_key(), registry)
         .add_extension(x509.BasicConstraints(False, None), True)
         .add_extension(x509.ExtendedKeyUsage(uses), False)
         .add_extension(
@@ -100,26 +133,61 @@ def door_certificate(
     ``names`` are host names and addresses.
     """
     builder = (
-        _certificate(
-            _name("waypost"),
-            key,
-            _name(f"waypost {fingerprint(registry)}"),
-            begins=begins,
-            ends=ends,
-        )
+        _certificate(_name("waypost"), key.public_key(), registry, begins=begins, ends=ends)
         .add_extension(x509.BasicConstraints(False, None), True)
         .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH]), False)
         .add_extension(x509.SubjectAlternativeName(list(map(_client_name, sorted(names)))), False)
-        .add_extension(
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(registry.public_key()), False
-        )
     )
     return builder.sign(registry, hashes.SHA256())
 
 
-def is_of_node(certificate: x509.Certificate) -> bool:
-    """Whether a certificate that the registry key has signed is of a node."""
-    return any(each.oid == REGISTRY_OF_NODE for each in certificate.extensions)
+def client_certificate(
+    token_sha256: bytes, key: ec.EllipticCurvePublicKey, clients: SigningKey
+) -> x509.Certificate:
+    """Sign the key of a client.  It stands for a token, so it ends when that token does."""
+    return (
+        _certificate(_name(token_sha256.hex()), key, clients)
+        .add_extension(x509.BasicConstraints(False, None), True)
+        .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False)
+        .sign(clients, hashes.SHA256())
+    )
+
+
+def signing_request(key: SigningKey, purpose: bytes) -> bytes:
+    """Show a public key, and prove to own it (RFC 2986).  It is good for one purpose only."""
+    builder = x509.CertificateSigningRequestBuilder().subject_name(_name_of_purpose(purpose))
+    return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.DER)
+
+
+def requested_key(request: bytes, purpose: bytes) -> ec.EllipticCurvePublicKey:
+    """The key of a ``signing_request``; raises ``Invalid`` unless its owner has made that."""
+    with contextlib.suppress(Exception):  # a stranger has sent it, and it may be wrong in any way
+        found = x509.load_der_x509_csr(request)
+        key = found.public_key()
+        is_meant = found.subject == _name_of_purpose(purpose)
+        if is_meant and isinstance(key, ec.EllipticCurvePublicKey) and found.is_signature_valid:
+            return key
+    raise Invalid("key: the request is not signed by the key that it shows", field="key")
+
+
+def is_signed_by(certificate: x509.Certificate, key: ec.EllipticCurvePublicKey) -> bool:
+    signed = certificate.tbs_certificate_bytes
+    try:
+        key.verify(certificate.signature, signed, ec.ECDSA(hashes.SHA256()))
+    except InvalidSignature:
+        return False
+    return True
+
+
+def registry_of_node(certificate: x509.Certificate) -> str:
+    """The fingerprint of the registry that has signed a node's certificate; empty for any other."""
+    for extension in certificate.extensions:
+        if extension.oid == REGISTRY_OF_NODE:
+            encoded = extension.value.public_bytes()
+            key = load_der_public_key(encoded)
+            if isinstance(key, ec.EllipticCurvePublicKey) and is_signed_by(certificate, key):
+                return fingerprint_of(encoded)
+    return ""
 
 
 def fingerprint(key: SigningKey) -> str:
@@ -145,6 +213,14 @@ def _name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text)])
 
 
+def _name_of(key: SigningKey) -> x509.Name:
+    return _name(f"waypost {fingerprint(key)}")
+
+
+def _name_of_purpose(purpose: bytes) -> x509.Name:
+    return _name(hashlib.sha256(purpose).hexdigest())
+
+
 def _client_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(name))
@@ -154,8 +230,8 @@ def _client_name(name: str) -> x509.GeneralName:
 
 def _certificate(
     subject: x509.Name,
-    key: SigningKey,
-    issuer: x509.Name,
+    key: ec.EllipticCurvePublicKey,
+    issuer: SigningKey,
     *,
     number: int = 0,
     begins: datetime.datetime = _BEGINS,
@@ -164,9 +240,12 @@ def _certificate(
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .issuer_name(issuer)
-        .public_key(key.public_key())
+        .issuer_name(_name_of(issuer))
+        .public_key(key)
         .serial_number(number or x509.random_serial_number())
         .not_valid_before(begins)
         .not_valid_after(ends)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key()), False
+        )
     )

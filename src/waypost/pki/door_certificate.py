@@ -7,21 +7,20 @@ open keep the old one.
 
 import datetime
 import logging
-import os
 import ssl
-import tempfile
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import IO, Any, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from waypost.errors import Invalid
-from waypost.pki.certificates import SigningKey, door_certificate
+from waypost.pki.certificates import door_certificate, draw_key, key_pem, registry_certificate
+from waypost.pki.node_keys import NodeKeys
+from waypost.pki.private_files import load_chain
 
 log = logging.getLogger("waypost")
 
@@ -31,6 +30,7 @@ _EARLIER_S: Final = 86_400
 """Clients whose clocks are late by less than this take a new certificate, too."""
 _LOOK_EVERY_S: Final = 1.0
 WARN_S: Final = 14 * 86_400
+_HTTP: Final = "http/1.1"
 
 
 class Shown(msgspec.Struct, frozen=True, gc=False):
@@ -62,31 +62,30 @@ class Source(Protocol):
 class SignedByRegistry:
     """Certificates that the registry's key signs, for keys that never leave the memory."""
 
-    def __init__(self, registry: SigningKey, names: Callable[[], Collection[str]]) -> None:
+    def __init__(self, keys: NodeKeys, names: Callable[[], Collection[str]]) -> None:
         """``names`` tells how clients may address this node now."""
-        self._registry = registry
+        self._keys = keys
         self._names = names
 
     def newest(self, shown: Shown | None, now_s: float) -> Shown:
         names = frozenset(self._names())
         if shown and shown.names == names and 0 <= now_s - shown.begins_s < LIFE_S / 2:
             return shown
-        key = ec.generate_private_key(ec.SECP256R1())
+        key, present, previous = draw_key(), self._keys.present, self._keys.previous
+        assert present is not None, "no door speaks TLS before there is a secret"
         begins = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
         certificate = door_certificate(
             names,
             key,
-            self._registry,
+            present.registry_key,
             begins - datetime.timedelta(seconds=_EARLIER_S),
             begins + datetime.timedelta(seconds=LIFE_S),
         )
-        return Shown(
-            key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
-            certificate.public_bytes(Encoding.PEM),
-            names,
-            now_s,
-            now_s + LIFE_S,
-        )
+        chain = [certificate]
+        if previous is not None:  # clients may still trust the certificate of that one alone
+            chain.append(registry_certificate(present.registry_key, previous.registry_key))
+        pem = b"".join(each.public_bytes(Encoding.PEM) for each in chain)
+        return Shown(key_pem(key), pem, names, now_s, now_s + LIFE_S)
 
 
 class UsersFiles:
@@ -126,18 +125,28 @@ class DoorCertificate:
         self._now = now
         self._looked_s = now()
         self._trouble = ""
-        shown = source.newest(None, self._looked_s)
-        self._present = shown, _context(shown)
+        self._contexts: dict[str, ssl.SSLContext] = {}
+        self._show(source.newest(None, self._looked_s))
 
     def shown(self) -> Shown:
-        """It, for a server that reads keys itself."""
         self._look()
-        return self._present[0]
+        return self._shown
 
-    def context(self) -> ssl.SSLContext:
-        """It, for the connection that begins now."""
-        self._look()
-        return self._present[1]
+    def context(
+        self, protocol: str = _HTTP, prepare: Callable[[ssl.SSLContext], None] | None = None
+    ) -> ssl.SSLContext:
+        """For a connection that begins now; ``protocol`` is its name in ALPN (RFC 7301)."""
+        shown = self.shown()
+        if protocol not in self._contexts:
+            self._contexts[protocol] = _context(shown, protocol)
+            if prepare is not None:
+                prepare(self._contexts[protocol])
+        return self._contexts[protocol]
+
+    def renew(self) -> None:
+        """Make everything anew, because the secret of the cluster has changed."""
+        self._contexts = {}
+        self._take_newest(None)
 
     def left_s(self) -> float:
         """How long it is still valid."""
@@ -156,10 +165,17 @@ class DoorCertificate:
         if 0 <= now_s - self._looked_s < _LOOK_EVERY_S:
             return
         self._looked_s = now_s
+        self._take_newest(self._shown)
+
+    def _show(self, shown: Shown) -> None:
+        self._contexts = {_HTTP: _context(shown, _HTTP)}
+        self._shown = shown
+
+    def _take_newest(self, before: Shown | None) -> None:
         try:
-            shown = self._source.newest(self._present[0], now_s)
-            if shown is not self._present[0]:
-                self._present = shown, _context(shown)
+            shown = self._source.newest(before, self._now())
+            if shown is not before:
+                self._show(shown)
                 log.info("connections by TLS are shown a new certificate from now on")
             self._trouble = ""
         except Invalid as error:  # its files may be on their way: the old one goes on
@@ -168,27 +184,17 @@ class DoorCertificate:
             self._trouble = error.message
 
 
-def _context(shown: Shown) -> ssl.SSLContext:
+def _context(shown: Shown, protocol: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2  # Java 8 has no later one
-    context.set_alpn_protocols(["http/1.1"])
-    with _file_in_memory() as file:
-        file.write(shown.key + b"\n" + shown.chain)
-        file.flush()
-        name = file.name if isinstance(file.name, str) else f"/proc/self/fd/{file.name}"
-        try:
-            context.load_cert_chain(name, password="")  # or OpenSSL asks for one on the terminal
-        except ssl.SSLError as error:
-            raise Invalid(
-                f"tls-key: it does not fit the certificate, or needs a password ({error.reason}): "
-                "name the key of that certificate, without a password",
-                field="tls-key",
-            ) from None
+    context.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would skip the queue
+    context.set_alpn_protocols([protocol])
+    try:
+        load_chain(context, shown.key, shown.chain)
+    except ssl.SSLError as error:
+        raise Invalid(
+            f"tls-key: it does not fit the certificate, or needs a password ({error.reason}): "
+            "name the key of that certificate, without a password",
+            field="tls-key",
+        ) from None
     return context
-
-
-def _file_in_memory() -> IO[Any]:
-    """A file that OpenSSL can read: it takes keys in no other way."""
-    if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("waypost"), "wb")
-    return tempfile.NamedTemporaryFile()

@@ -11,13 +11,11 @@ from functools import lru_cache
 from typing import Final
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from waypost.errors import Unavailable
-from waypost.pki.certificates import REGISTRY_OF_NODE, fingerprint_of
+from waypost.pki.certificates import REGISTRY_OF_NODE, fingerprint_of, is_signed_by
 
 _NODES_KEPT: Final = 64
 
@@ -34,10 +32,8 @@ def check_node(certificate: bytes, fingerprint: str) -> None:
         raise _impostor(fingerprint, f"it is of the registry {fingerprint_of(registry)}")
     key = load_der_public_key(registry)
     assert isinstance(key, ec.EllipticCurvePublicKey), "the registry with this fingerprint made it"
-    try:
-        key.verify(shown.signature, shown.tbs_certificate_bytes, ec.ECDSA(hashes.SHA256()))
-    except InvalidSignature:
-        raise _impostor(fingerprint, "the registry has not signed its certificate") from None
+    if not is_signed_by(shown, key):
+        raise _impostor(fingerprint, "the registry has not signed its certificate")
 
 
 def _impostor(fingerprint: str, why: str) -> Unavailable:

@@ -1,29 +1,29 @@
-"""The operator's token: whoever can read a node's data directory may do everything there.
+"""Tokens of operators: whoever has a cluster's secret, or reaches a node's socket, is an admin.
 
-So a lost admin token is no disaster.  Each start of the node draws another one.  It works at this
-node alone, and no log and no backup has it.
+So a lost admin token is no disaster.  No log and no backup has such a token: it is a user id and an
+HMAC of it, which every node can check by a key that follows from the secret.
 """
 
-import secrets
-from pathlib import Path
+import hmac
+import re
+from collections.abc import Iterable
 from typing import Final
 
-from waypost.credentials import SECRET_BYTES
-from waypost.identities import sha256_of, token_of
-from waypost.pki.node_keys import KEYS
-from waypost.pki.private_files import replace_private
-
-OPERATOR_FILE: Final = "operator"
-_ANY: Final = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
+NO_USER: Final = 0xFFFF_FFFF
+"""In place of the user id, for somebody who has made the token from the secret."""
+_FORM: Final = re.compile(r"[0-9a-f]{72}")
 
 
-def write_operator_token(data_dir: str, address: str, fingerprint: str) -> bytes:
-    """Write a connection string with a new token for this node; returns the token's hash."""
-    token = token_of(secrets.token_bytes(SECRET_BYTES))
-    host, _, port = address.rpartition(":")
-    folder = Path(data_dir) / KEYS
-    folder.mkdir(0o700, exist_ok=True)
-    mark = "#" if fingerprint else ""
-    line = f"{token}@{_ANY.get(host, host)}:{port}{mark}{fingerprint}\n"
-    replace_private(folder / OPERATOR_FILE, line.encode())
-    return sha256_of(token)
+def operator_token(key: bytes, uid: int = NO_USER) -> str:
+    """The token of the operator with this user id."""
+    user = uid.to_bytes(4, "big")
+    return (user + hmac.digest(key, user, "sha256")).hex()
+
+
+def operator_of(token: str, keys: Iterable[bytes]) -> int | None:
+    """The user id in a token that was made with one of these keys; None for any other token."""
+    if not _FORM.fullmatch(token):
+        return None
+    uid = int(token[:8], 16)
+    is_valid = any(hmac.compare_digest(token, operator_token(key, uid)) for key in keys)
+    return uid if is_valid else None

@@ -33,11 +33,11 @@ from waypost.health_checks import (
     validate_node_name,
 )
 from waypost.model import InstanceId, Revision, ServiceName
-from waypost.registry.callers import require
+from waypost.registry.callers import CALLER, Caller, require
 from waypost.registry.check_listeners import CheckListener
 from waypost.registry.log_errors import unwrap
 from waypost.registry.node import Node
-from waypost.transport.allowed_addresses import AllowedAddresses
+from waypost.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost.wire import Outcomes
 
 Write = Callable[[list[Command]], Awaitable[Outcomes]]
@@ -49,13 +49,17 @@ class CheckVerbs:
         self._write = write
         self._allowed = allowed
 
-    def checks_from(self, client: str, checks: Iterable[Check]) -> tuple[Check, ...]:
+    def checks_from(
+        self, client: str, checks: Iterable[Check], caller: Caller | None = None
+    ) -> tuple[Check, ...]:
         """Record in checks that a client at this address defined them.
 
         Every door calls this, because a client could write anything there.  ``client`` is empty
         if it sent them on behalf of somebody else.
         """
-        host = self._allowed.registered_from(client)
+        caller = caller or CALLER.get()
+        is_trusted = caller is not None and caller.may_operate("")
+        host = ANYWHERE if is_trusted else self._allowed.registered_from(client)
         return tuple(
             structs.replace(check, registered_from=host if check.kind in DIALLED_KINDS else "")
             for check in checks

@@ -126,6 +126,10 @@ class Engine(OrderedLog, Protocol):
         """How often the log was made durable, and how many seconds that took in total."""
         ...
 
+    async def require_private_log(self) -> None:
+        """Raise ``Invalid`` if the log is an external one to which strangers can write."""
+        ...
+
     async def stop(self) -> None:
         """Finish the writes that are on their way to the disk, and close the log."""
         ...

@@ -1,17 +1,20 @@
-"""The verbs for identities: an admin asks who may do what, and changes it.
+"""The verbs of an admin: who may do what, and how far the registry is secured.
 
-While nothing is enforced and there is no admin yet, everybody may: so the first one is made.
+While the registry is open and has no admin, everybody is one: that is how the first is made.
 """
 
-import asyncio
 from collections.abc import Iterator
+from typing import Final
 
-from waypost.access import session_of
 from waypost.commands import (
     AddProof,
     Command,
+    FinishRotation,
     PutIdentity,
+    PutInvite,
+    Reopen,
     RevokeIdentity,
+    Secure,
     SetAccess,
 )
 from waypost.errors import Denied, Invalid, Rejected
@@ -24,11 +27,14 @@ from waypost.identities import (
     validate_identity_name,
 )
 from waypost.registry.audit_trail import time_text
-from waypost.registry.callers import CALLER
+from waypost.registry.callers import CALLER, OperatorCaller
 from waypost.registry.check_verbs import Write
 from waypost.registry.log_errors import unwrap
 from waypost.registry.node import Node
+from waypost.registry.peer_interfaces import PeerSecurity
 from waypost.wire import AccessAsk, AccessState, IdentityView
+
+INVITE_MS: Final = 3_600_000
 
 
 class IdentityVerbs:
@@ -41,20 +47,44 @@ class IdentityVerbs:
     async def ask(self, ask: AccessAsk) -> AccessState:
         """Do what is asked, and tell how it is then."""
         self._require_admin()
-        outcome = 0
-        if ask.verb == "list":
-            await self._node.barrier()
-        else:
-            done = await self._write([_command_of(ask)])
-            outcome = 0 if _ends_implied(ask) else unwrap(done.outcomes[0])
-        table = self._node.catalog.identities
+        node, caller = self._node, CALLER.get()
+        await node.barrier()
+        if caller is not None:
+            caller.refresh()
+        self._require_admin()  # this node may have been behind
+        outcome, sent_to = 0, list[str]()
+        match ask.verb:
+            case "list":
+                pass
+            case "secure":
+                sent_to = await self._secure(ask)
+            case "enforce":
+                await self._enforce(ask)
+            case "open":
+                await self._step_back()
+            case "invite" | "rotate-secret" | "finish-rotation":
+                sent_to = await self._change_trust(ask)
+            case "allow" | "rotate" | "revoke":
+                outcome = await self._commit(_command_of(ask, has_operators=bool(node.fingerprint)))
+        table = node.catalog.identities
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
-        shown = [each for name, each in sorted(known.items()) if ask.name in ("", name)]
-        counts = await self._count_instances({each.name for each in shown})
-        views = [self._view(each, counts[each.name]) for each in shown]
-        return AccessState(table.is_enforced, views, outcome, self._node.fingerprint)
+        left_ms = node.tokens_left_ms()
+        views = [
+            self._view(each, left_ms.get(name, -1))
+            for name, each in sorted(known.items())
+            if ask.name in ("", name)
+        ]
+        return AccessState(
+            table.is_enforced,
+            views,
+            0 if _ends_implied(ask) else outcome,
+            node.fingerprint,
+            node.catalog.mode,
+            sent_to,
+            node.native_addresses or tuple(filter(None, [node.address])),
+        )
 
-    def audit(self, ago_ms: int) -> Iterator[bytes]:
+    def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
         """Whole lines of the audit trail of this node, from so long ago on."""
         self._require_admin()
         trail = self._node.audit_trail
@@ -62,36 +92,103 @@ class IdentityVerbs:
             raise Rejected(
                 f"{self._node.name} has no data directory, and so no audit trail: ask another node"
             )
-        return trail.lines(time_text(max(0, self._node.wall_ms() - ago_ms)))
+        since = time_text(max(0, self._node.wall_ms() - ago_ms))
+        return trail.sightings(since) if of_this_node else trail.lines(since)
+
+    # From open to enforced, and back
+
+    async def _secure(self, ask: AccessAsk) -> list[str]:
+        security = self._security()
+        if not ask.anyway:
+            _refuse_lockout(await security.unsecured_clients("without TLS"))
+        return await security.secure(may_send=ask.sends_secret)
+
+    async def _enforce(self, ask: AccessAsk) -> None:
+        node = self._node
+        if node.peers is not None and not node.catalog.identities.is_enforced:
+            if node.catalog.mode == "mixed" and not ask.anyway:
+                _refuse_lockout(await node.peers.security.unsecured_clients(""))
+            if not node.fingerprint or node.catalog.trust.is_reopened:
+                raise Rejected(
+                    "its nodes still believe anybody who says that he is a node: run 'waypost "
+                    "secure' first"
+                )
+        if not ask.anyway and node.engine.status.engine == "etcd":
+            await node.engine.require_private_log()
+        await self._commit(SetAccess(True, has_operators=bool(node.fingerprint)))
+
+    async def _step_back(self) -> None:
+        node = self._node
+        if not node.fingerprint:
+            await self._commit(SetAccess(False))
+            return
+        _require_operator("make a registry less secure")
+        if node.catalog.mode == "enforced":
+            await self._commit(SetAccess(False), Secure(node.fingerprint))
+        else:
+            await self._commit(Reopen())
+
+    # The secret of the cluster
+
+    async def _change_trust(self, ask: AccessAsk) -> list[str]:
+        security = self._security()
+        if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
+            raise Rejected(
+                "secret: the nodes of this registry need none: run 'waypost secure' first"
+            )
+        if self._node.catalog.mode == "open":  # where anybody can make himself an admin
+            _require_operator("hand out the secret of an open registry")
+        if ask.verb == "rotate-secret":
+            return await security.rotate(ask.secret, ask.without, ask.learners)
+        if ask.verb == "invite":
+            await self._commit(PutInvite(ask.sha256, ask.name, INVITE_MS))
+        else:
+            await self._commit(FinishRotation())
+        return []
+
+    def _security(self) -> PeerSecurity:
+        if self._node.peers is None:
+            raise Rejected(
+                "this node has no data directory, so it cannot keep a secret or hand one on: start "
+                "it with --data-dir, or with --secret-file"
+            )
+        return self._node.peers.security
+
+    async def _commit(self, *commands: Command) -> int:
+        done = await self._write(list(commands))
+        return max(map(unwrap, done.outcomes))
 
     def _require_admin(self) -> None:
-        caller, table = CALLER.get(), self._node.catalog.identities
+        caller, catalog = CALLER.get(), self._node.catalog
         if caller is not None and caller.identity.grants.admin:
             return
-        if table.has_admin or table.is_enforced:
+        if catalog.identities.has_admin or catalog.mode != "open":
             raise Denied(
-                "identities: only an admin may see and change who may do what: use the token of one"
+                "identities: only an admin may see and change who may do what: use the token of "
+                "one, --secret-file FILE, or --data-dir DIR on the machine of a node"
             )
 
-    def _view(self, identity: Identity, instances: int) -> IdentityView:
-        ends = [proof.until_ms for proof in identity.proofs]
-        ends_in_ms = -1
-        if ends and all(ends):
-            ends_in_ms = max(0, max(ends) - self._node.writes.cluster_ms(self._node.clock()))
-        return IdentityView(identity.name, identity.grants, len(ends), ends_in_ms, instances)
+    def _view(self, identity: Identity, left_ms: int) -> IdentityView:
+        instances = self._node.catalog.owners.total_of(identity.name).instances
+        return IdentityView(
+            identity.name, identity.grants, len(identity.proofs), left_ms, instances
+        )
 
-    async def _count_instances(self, names: set[str]) -> dict[str, int]:
-        """Count what the sessions of these identities keep registered."""
-        catalog, counts = self._node.catalog, dict.fromkeys(names, 0)
-        own = session_of("", "")[:-1]
-        for shard in catalog.sessions.shards:
-            for session in list(shard.values()):
-                if session.id.startswith(own):
-                    name = session.id.removeprefix(own).partition(":")[0]
-                    if name in counts:
-                        counts[name] += len(catalog.held(session))
-            await asyncio.sleep(0)  # there may be a million sessions
-        return counts
+
+def _require_operator(what: str) -> None:
+    if not isinstance(CALLER.get(), OperatorCaller):
+        raise Denied(
+            f"no token may {what}: use --secret-file FILE, or --data-dir DIR on the machine of a "
+            "node"
+        )
+
+
+def _refuse_lockout(clients: list[str]) -> None:
+    if clients:
+        raise Rejected(
+            f"this would lock clients out: {'; '.join(clients)}: give them their lines first, or "
+            "say --anyway"
+        )
 
 
 def _ends_implied(ask: AccessAsk) -> bool:
@@ -99,15 +196,13 @@ def _ends_implied(ask: AccessAsk) -> bool:
     return ask.verb == "revoke" and ask.name in IMPLIED
 
 
-def _command_of(ask: AccessAsk) -> Command:
+def _command_of(ask: AccessAsk, *, has_operators: bool) -> Command:
     """The command that does what is asked for; raises ``Invalid``."""
-    if ask.verb in ("enforce", "open"):
-        return SetAccess(ask.verb == "enforce")
     validate_identity_name(ask.name)
     if _ends_implied(ask):
         return PutIdentity(ask.name, Grants(), b"", replaces=True)
     if ask.verb == "revoke":
-        return RevokeIdentity(ask.name)
+        return RevokeIdentity(ask.name, has_operators)
     if len(ask.sha256) not in (0, 32) or (ask.name in WITHOUT_TOKEN and ask.sha256):
         raise Invalid(
             f"sha256: {len(ask.sha256)} bytes: send the SHA-256 of the token, and none for "

@@ -29,10 +29,10 @@ def with_new_incarnation(
     catalog: Catalog, command: Register | RegisterChecked
 ) -> Register | RegisterChecked:
     """Give a registration from another address a new incarnation, without the older checks."""
-    register = command.register if isinstance(command, RegisterChecked) else command
+    register = command if isinstance(command, Register) else command.register
     given = register.instance
-    records = None if given.incarnation else catalog.service(given.service)
-    before = records.get(given.id) if records else None
+    service = None if given.incarnation else catalog.services.by_name.get(given.service)
+    before = None if service is None else service.records.get(given.id)
     if before is None:
         return command
     held = before.instance

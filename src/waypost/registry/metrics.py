@@ -4,6 +4,8 @@ from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from waypost.identities import WARN_OF_END_MS
+
 if TYPE_CHECKING:
     from waypost.registry.node import Node
 
@@ -19,7 +21,8 @@ class Metric(msgspec.Struct, frozen=True, gc=False):
 
 def metrics_of(node: "Node") -> list[Metric]:
     """Every metric of a node, including those of its log."""
-    status = node.status()
+    status = node.status(names_clients=False)
+    ending = sum(left_ms < WARN_OF_END_MS for left_ms in node.tokens_left_ms().values())
     catalog = node.catalog
     syncs, sync_s = node.engine.syncs
     shed: list[tuple[dict[str, str], float]] = [
@@ -38,6 +41,7 @@ def metrics_of(node: "Node") -> list[Metric]:
         _gauge("keys", "Keys that are set.", len(catalog.keys)),
         _gauge("keys_bytes", "What they take, of what --keys-max allows.", catalog.keys.size),
         _gauge("holders", "Holders of keys that are open.", len(catalog.lock_sessions)),
+        _gauge("tokens_ending", "Identities whose last token ends within 7 days.", ending),
         _gauge("writable", "1 while writes are taken.", float(status.writable)),
         _gauge(
             "hears_majority",

@@ -13,6 +13,7 @@ Invariant: doors see the catalog between two entries, never in the middle of one
 import asyncio
 import contextlib
 import logging
+import secrets
 import time
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -23,7 +24,9 @@ from waypost.catalog.snapshot_format import dump, load
 from waypost.catalog.state import Catalog
 from waypost.consensus.core import FOREVER
 from waypost.errors import CutOff, ReadOnly, TooStale, Unavailable, WaypostError
+from waypost.identities import IMPLIED, WITHOUT_TOKEN, grants_text
 from waypost.model import Attachment, Revision, Source
+from waypost.pki.node_keys import NodeKeys
 from waypost.registry.admission import Admission, Kind
 from waypost.registry.audit_trail import AuditTrail
 from waypost.registry.check_listeners import CheckEvents
@@ -35,6 +38,7 @@ from waypost.registry.liveness import Liveness
 from waypost.registry.peer_interfaces import PeerNodes
 from waypost.registry.replica import Replica
 from waypost.registry.session_leases import OwnedSession, SessionConnection
+from waypost.registry.visitors import Visitors
 from waypost.registry.watches import Watches
 from waypost.registry.write_queue import WriteQueue
 from waypost.transport.files import Files
@@ -70,6 +74,7 @@ class Node:
         data_dir: str = "",
         clock: Callable[[], int] = time.monotonic_ns,
         wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        keys: NodeKeys | None = None,
     ) -> None:
         self.name = name
         self.cluster = cluster
@@ -113,11 +118,13 @@ class Node:
         self.admission = Admission()
         self._engine: Engine | None = None
         self._is_leaving = self.is_stopping = False
-        self.operator_sha256 = b""
-        self.certificate = b""
-        """The registry's, as PEM; empty without a cluster secret."""
-        self.fingerprint = ""
-        """By which clients know this registry; empty without a secret to prove it by."""
+        self.keys = keys or NodeKeys("", name)
+        self._own_operator_key = secrets.token_bytes()
+        self.visitors = Visitors(self)
+        self.address = ""
+        """Where other machines reach its native port."""
+        self.http_port = self.https_port = 0
+        self.has_users_certificate = False
         self.audit_trail: AuditTrail | None = None
         """None for a node without a data directory."""
         self._failure: WaypostError | None = None
@@ -127,8 +134,7 @@ class Node:
         self._ticked_s = 0.0
         self._bookmarked_ns = self._rebalanced_ns = self._started_ns
         self._timer: asyncio.TimerHandle | None = None
-        self.commands_applied = 0
-        self.stalls = 0
+        self.commands_applied = self.stalls = 0
 
     # Start and stop
 
@@ -193,6 +199,7 @@ class Node:
         applied = self.replica.committed(index, payload, token)
         self.commands_applied += sum(map(len, applied.outcomes))
         if applied.changed:
+            self.catalog.history.weigh(index, len(payload))
             self.answers.forget(applied.changed)
             self.watches.publish(index, applied.changed)
         self.check_events.applied(index, applied, self.catalog)
@@ -251,6 +258,45 @@ class Node:
     def _tell_of_new_access(self) -> None:
         for listener in self.on_new_access:
             listener()
+
+    # Access
+
+    @property
+    def fingerprint(self) -> str:
+        """By which clients know this registry; empty without a secret to prove it by."""
+        return self.keys.fingerprint
+
+    @property
+    def certificate(self) -> bytes:
+        """The registry's, as PEM; empty without a secret."""
+        return b"" if self.keys.present is None else self.keys.present.certificate
+
+    @property
+    def operator_keys(self) -> list[bytes]:
+        """The keys that tokens of operators are made with; the first is for new ones."""
+        if self.keys.present is not None:
+            return [self.keys.present.operator_key]
+        given = [] if self.keys.given is None else [self.keys.given.operator_key]
+        return [self._own_operator_key, *given]
+
+    def left_ms(self, until_ms: int) -> int:
+        """How long it is until a moment of cluster time, but at least 1; 0 stands for never."""
+        return until_ms and max(1, until_ms - self.writes.cluster_ms(self.clock()))
+
+    def tokens_left_ms(self) -> dict[str, int]:
+        """How long the last token works, for each identity whose tokens all end."""
+        table = self.catalog.identities
+        return {
+            name: self.left_ms(max(proof.until_ms for proof in identity.proofs))
+            for name, identity in (table.by_name.items() if table.next_end_ms else ())
+            if identity.proofs and all(proof.until_ms for proof in identity.proofs)
+        }
+
+    def _without_token(self) -> list[str]:
+        table = self.catalog.identities
+        found = [table.by_name.get(name) or IMPLIED.get(name) for name in WITHOUT_TOKEN]
+        texts = [f"{each.name} may {grants_text(each.grants)}" for each in found if each]
+        return texts if table.is_enforced else []
 
     # Freshness
 
@@ -393,6 +439,8 @@ class Node:
             self._fresh_ns = now  # if peers join, it stays this fresh until they are heard
         self._liveness.tick(now)
         self.writes.tick(now)
+        if self.audit_trail is not None:
+            self.audit_trail.tick()
         is_due = now - self._rebalanced_ns >= REBALANCE_NS
         if is_due and self.peers is not None and self.is_ready()[0]:
             self._rebalanced_ns = now
@@ -428,7 +476,10 @@ class Node:
         if self._is_leaving or self.is_stopping:
             return False, "stopping"
         if self.is_cut_off:
-            return False, f"{self._silence}: writes fail, and reads may be out of date"
+            if self.peers is not None and self.peers.removal:
+                return False, f"{self.peers.removal}: stop it, and erase its data directory"
+            unheard = "" if self.catalog.mode == "open" else ", revoked tokens may still read"
+            return False, f"{self._silence}: writes fail{unheard}, and reads may be out of date"
         status = self._engine.status
         if not status.leader and status.role != "member":  # on an etcd every node writes
             return False, "no leader"
@@ -454,7 +505,8 @@ class Node:
         status = self.engine.status
         return self.name if status.role == "member" else status.leader
 
-    def status(self) -> NodeStatus:
+    def status(self, *, names_clients: bool = True) -> NodeStatus:
+        tellers = [*self.on_status, self.visitors.warnings] if names_clients else self.on_status
         engine = self.engine.status
         trouble = self.trouble
         return NodeStatus(
@@ -479,7 +531,13 @@ class Node:
             released=engine.released,
             age_ms=self.age_ms,
             trouble=trouble,
-            warnings=[text for tell in self.on_status for text in tell()],
+            warnings=[text for tell in tellers for text in tell()],
+            mode=self.catalog.mode,
+            wall_ms=self.wall_ms(),
+            https_port=self.https_port,
+            http_port=self.http_port,
+            has_users_certificate=self.has_users_certificate,
+            without_token=self._without_token(),
         )
 
     @property

@@ -1,6 +1,6 @@
 """What the log, the node and its doors need of other nodes.
 
-``cluster.peer_nodes`` implements both interfaces.
+``cluster`` implements these interfaces.
 """
 
 import asyncio
@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from waypost.epochs.peer_messages import PeerMessage
+from waypost.transport.peer_frames import Admitted, Invited
 from waypost.wire import ClusterAsk, ClusterState
 
 
@@ -32,8 +33,30 @@ class LogPeers(Protocol):
         ...
 
 
+class PeerSecurity(Protocol):
+    """What the verbs of an admin need of the other nodes; see ``cluster.security``."""
+
+    async def secure(self, *, may_send: bool) -> list[str]: ...
+
+    async def rotate(
+        self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
+    ) -> list[str]: ...
+
+    async def unsecured_clients(self, flaw: str) -> list[str]: ...
+
+    async def admit(self, invited: Invited, address: str) -> Admitted: ...
+
+
 class PeerNodes(Protocol):
     """What a node and its doors need of the other nodes."""
+
+    @property
+    def security(self) -> PeerSecurity: ...
+
+    @property
+    def removal(self) -> str:
+        """Why the others refuse this node for good; empty if they do not."""
+        ...
 
     def accept(self, transport: asyncio.Transport, body: bytes) -> None:
         """Take over a connection that began with ``PEER_HELLO``."""

@@ -12,6 +12,7 @@ from waypost.model import Record
 from waypost.registry.watches import Burst, Watches
 from waypost.wire import Changes, Snapshot
 
+FEEDS_MAX: Final = 1024
 _PENDING_CHANGES_MAX: Final = 256
 
 FeedItem = Snapshot | Changes | int
@@ -21,12 +22,14 @@ FeedItem = Snapshot | Changes | int
 class Feed:
     """One watch and the items that its reader has not taken yet."""
 
-    def __init__(self, watches: Watches, service: str, since: int) -> None:
+    def __init__(
+        self, watches: Watches, service: str, since: int, *, sees_by: bool = False
+    ) -> None:
         self._watches = watches
         self._pending: list[FeedItem] = []
         self._pending_changes = 0
         self._wake = asyncio.Event()
-        self._watcher = watches.begin(service, self, since, confirms=False)
+        self._watcher = watches.begin(service, self, since, confirms=False, sees_by=sees_by)
 
     @property
     def is_slow(self) -> bool:

@@ -75,6 +75,8 @@ class Proposal:
     def cut(self, size_max: int, count_max: int | None = None) -> "Proposal":
         """Keep at least one write and at most ``size_max`` bytes, and return the rest."""
         rest = Proposal()
+        if count_max is None and sum(map(len, self.parts)) <= size_max:
+            return rest
         sizes = accumulate(map(len, islice(self.parts, count_max)))
         count = max(1, sum(size <= size_max for size in sizes))
         if count >= len(self.parts):
@@ -160,7 +162,7 @@ class Replica:
         self._open = batch.cut(BATCH_BYTES_MAX, _up_to_a_transaction(batch.commands))
         self._last_token += 1
         origins = batch.origins if any(batch.origins) else []
-        if not any(part and type(part[0]) is ActFor for part in batch.commands):
+        if ActFor not in [type(part[0]) for part in batch.commands if part]:
             wall_ms = 0
         sealed = LogBatch(stamp_ms, batch.commands, origins, wall_ms)
         self._sealed[self._last_token] = batch, sealed

@@ -24,7 +24,7 @@ async def wait_until_secured(node: Node, write: Write) -> None:
     complaint = ""
     while node.waits_until_secured:
         identities = node.catalog.identities
-        if identities.is_enforced:
+        if node.catalog.mode != "open":
             node.waits_until_secured = False
             return
         try:
@@ -41,10 +41,10 @@ async def wait_until_secured(node: Node, write: Write) -> None:
 
 
 def _require_secured(node: Node) -> None:
-    if not node.catalog.identities.is_enforced:
+    if node.catalog.mode == "open":
         raise Invalid(
             "access: everybody who reaches this registry may read and change everything: start "
             "this node with --insecure if you trust the whole network, or secure the registry "
-            "first, with 'waypost allow NAME --admin' and 'waypost secure --enforce'",
+            "first, with 'waypost secure'",
             field="access",
         )

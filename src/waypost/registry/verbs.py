@@ -29,6 +29,7 @@ from waypost.commands import (
 )
 from waypost.consensus.core import KIND_BATCH, NO_BALLOT, Snap
 from waypost.errors import (
+    Denied,
     Rejected,
     Superseded,
     TimedOut,
@@ -41,15 +42,16 @@ from waypost.errors import (
 from waypost.health_checks import Check
 from waypost.model import Attachment, Health, Instance, Record, Revision, Source, validate_instance
 from waypost.registry.admission import Backups
-from waypost.registry.callers import CALLER, Caller, caller_of, require, require_request
+from waypost.registry.callers import CALLER, SOCKET, Caller, require, require_request
 from waypost.registry.check_verbs import CheckVerbs
 from waypost.registry.identity_verbs import IdentityVerbs
 from waypost.registry.incarnations import validate_incarnation, with_new_incarnation
 from waypost.registry.key_verbs import KeyVerbs
+from waypost.registry.limits import share_of
 from waypost.registry.log_errors import unwrap
 from waypost.registry.metrics import Metric, metrics_of
 from waypost.registry.node import Node
-from waypost.registry.pull_watch import Feed, FeedItem
+from waypost.registry.pull_watch import FEEDS_MAX, Feed, FeedItem
 from waypost.registry.reachability import Reachability
 from waypost.registry.visible_node import VisibleNode
 from waypost.registry.watches import Reader
@@ -86,6 +88,7 @@ class NodeRegistry:
 
     def __init__(self, node: Node, dialer: Dialer | None = None) -> None:
         self.files = node.files
+        self.visitors = node.visitors
         self._dialer = dialer or Dialer()
         self._reachability = Reachability(self._dialer)
         self.backups = Backups()
@@ -142,7 +145,7 @@ class NodeRegistry:
         plain = Register(instance, session, health, why)
         register = plain if checks is None else RegisterChecked(plain, checks)
         require(register)
-        commands: list[Command] = [with_new_incarnation(self.catalog, register)]
+        commands: list[Command] = [with_new_incarnation(self._node.whole_catalog, register)]
         held = self._node.owned(session)
         if held is not None and held.ttl_ns == ttl_ms * 1_000_000:
             self._node.sessions.renewed(held, self._node.clock())
@@ -267,24 +270,7 @@ class NodeRegistry:
 
         Raises ``Denied`` if the caller of this task may not give all of them.
         """
-        caller = CALLER.get()
-        if caller is not None:
-            caller.require(commands)
-        is_leaving = all(isinstance(c, Deregister | Detach) for c in commands)
-        self._node.admit("deregister" if is_leaving else "register")
-        waiter = Waiter()
-        if caller is None:
-            self._node.offer(encode_part(commands), commands, waiter, 0)
-        else:
-            caller.offer(commands, waiter, 0)
-        try:
-            async with asyncio.timeout(WRITE_TIMEOUT_S):
-                return await waiter.future
-        except TimeoutError:
-            raise TimedOut(
-                f"not committed within {WRITE_TIMEOUT_S:g} s, and it may still be: check the "
-                "state before sending it again"
-            ) from None
+        return await write_for(self._node, CALLER.get(), commands)
 
     # Reads
 
@@ -363,6 +349,8 @@ class NodeRegistry:
     async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
         """Return the revision and the bytes of a snapshot file of the present state."""
         require_request(wire.BACKUP, "take a snapshot")
+        if CALLER.get() is None and self._node.whole_catalog.mode == "mixed":
+            raise Denied("take a snapshot: this needs the token of an admin")
         if consistency == "linearizable":
             await self._node.barrier()
         revision, chunks = self._node.dump()
@@ -402,16 +390,21 @@ class NodeRegistry:
         self._node.admit("watch")
         if not await self.has_reached(since):
             since = 0
-        feed = Feed(self._node.watches, service, since)
-        try:
-            while True:
-                yield await feed.take()
-        finally:
-            feed.close()
+        caller = CALLER.get()
+        sees_by = caller is not None and caller.may_operate(service)
+        with share_of(None if caller is None else caller.usage, "event streams", FEEDS_MAX):
+            feed = Feed(self._node.watches, service, since, sees_by=sees_by)
+            try:
+                while True:
+                    yield await feed.take()
+            finally:
+                feed.close()
 
-    def find_caller(self, token: str, *, is_local: bool = False) -> Caller | None:
-        """Tell for whom a request is; see ``callers``."""
-        return caller_of(self._node, token, is_local=is_local)
+    def note_read(self, key: str) -> None:
+        """Tell the audit trail that the caller of this task reads a key."""
+        caller, trail = CALLER.get(), self._node.audit_trail
+        if caller is not None and trail is not None:
+            trail.saw(caller.identity.name, "read-key", caller.door, caller.address, key)
 
     # The node itself
 
@@ -451,8 +444,11 @@ class NodeRegistry:
         watcher = watches.begin(service, reader, self._node.revision, confirms=False)
         return functools.partial(watches.end, watcher)
 
-    def status(self) -> NodeStatus:
-        return self._node.status()
+    def status(self, caller: Caller | None = None) -> NodeStatus:
+        """How this node is.  Only who may operate everything is told about other clients."""
+        caller = caller or CALLER.get()
+        is_told = caller is None or not caller.is_limited or caller.may_operate("")
+        return self._node.status(names_clients=is_told)
 
     def is_ready(self) -> tuple[bool, str]:
         """Whether this node takes writes, and the reason if it does not."""
@@ -465,8 +461,11 @@ class NodeRegistry:
 
     @property
     def scripts_on(self) -> str:
-        """This node's name if it runs scripts as health checks, otherwise empty."""
-        return self._node.name if self._node.runs_scripts else ""
+        """This node's name if it runs scripts for the caller of this task, otherwise empty."""
+        caller = CALLER.get()
+        is_by_socket = caller is not None and caller.door == SOCKET
+        is_trusted = is_by_socket or self._node.whole_catalog.mode == "open"
+        return self._node.name if self._node.runs_scripts and is_trusted else ""
 
     @property
     def age_ms(self) -> int:
@@ -484,6 +483,27 @@ class NodeRegistry:
     def count_also(self, metrics: Callable[[], list[Metric]]) -> None:
         """Add the metrics of a door."""
         self._metrics.append(metrics)
+
+
+async def write_for(node: Node, caller: Caller | None, commands: list[Command]) -> Outcomes:
+    """Commit commands for a caller; see ``NodeRegistry.write``."""
+    if caller is not None:
+        caller.require(commands)
+    is_leaving = all(isinstance(c, Deregister | Detach) for c in commands)
+    node.admit("deregister" if is_leaving else "register")
+    waiter = Waiter()
+    if caller is None:
+        node.offer(encode_part(commands), commands, waiter, 0)
+    else:
+        caller.offer(commands, waiter, 0)
+    try:
+        async with asyncio.timeout(WRITE_TIMEOUT_S):
+            return await waiter.future
+    except TimeoutError:
+        raise TimedOut(
+            f"not committed within {WRITE_TIMEOUT_S:g} s, and it may still be: check the state "
+            "before sending it again"
+        ) from None
 
 
 def _lease_of(service: str, instance_id: str) -> str:

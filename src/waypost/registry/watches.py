@@ -18,6 +18,8 @@ import asyncio
 from collections.abc import Iterator
 from typing import Any, Final, Protocol
 
+from msgspec.structs import replace
+
 from waypost.catalog.state import Catalog
 from waypost.model import Change, Record
 
@@ -34,6 +36,10 @@ class Burst:
         self.revision = revision
         self.changes = changes
         self.encoded: dict[str, Any] = {}
+
+    def anonymous(self) -> "Burst":
+        """The same without who made the changes."""
+        return Burst(self.revision, [replace(c, by="") if c.by else c for c in self.changes])
 
 
 class Reader(Protocol):
@@ -60,9 +66,11 @@ class Reader(Protocol):
 class Watcher:
     """One watch, and how far its reader has come."""
 
-    __slots__ = ("confirms", "is_lagging", "reader", "seen", "sent", "service")
+    __slots__ = ("confirms", "is_lagging", "reader", "seen", "sees_by", "sent", "service")
 
-    def __init__(self, service: str, reader: Reader, *, confirms: bool) -> None:
+    def __init__(self, service: str, reader: Reader, *, confirms: bool, sees_by: bool) -> None:
+        self.sees_by = sees_by
+        """Whether it may know who made a change."""
         self.service = service
         self.reader = reader
         self.confirms = confirms
@@ -102,12 +110,13 @@ class Watches:
         *,
         confirms: bool,
         may_be_ahead: bool = False,
+        sees_by: bool = False,
     ) -> Watcher:
         """Start a watch: bring the reader up to the catalog's revision, and then send each change.
 
         Set ``may_be_ahead`` if ``since`` may come from another node with the same data.
         """
-        watcher = Watcher(service, reader, confirms=confirms)
+        watcher = Watcher(service, reader, confirms=confirms, sees_by=sees_by)
         self._by_service.setdefault(service, {})[watcher] = None
         if since > self._catalog.revision and may_be_ahead:
             watcher.sent = since
@@ -153,12 +162,13 @@ class Watches:
             self._tell(watchers, Burst(revision, every))
 
     def _tell(self, watchers: dict[Watcher, None], burst: Burst) -> None:
+        anonymous = burst.anonymous()
         for watcher in watchers:
             reader = watcher.reader
             if watcher.is_lagging or reader.is_slow:
                 watcher.is_lagging = True
             elif watcher.sent < burst.revision:
-                reader.send_burst(burst)
+                reader.send_burst(burst if watcher.sees_by else anonymous)
                 watcher.sent = burst.revision
 
     def catch_up(self, watcher: Watcher) -> None:
@@ -226,7 +236,8 @@ class Watches:
             return
         watcher.sent = self._catalog.revision
         if latest:
-            watcher.reader.send_burst(Burst(watcher.sent, latest))
+            burst = Burst(watcher.sent, latest)
+            watcher.reader.send_burst(burst if watcher.sees_by else burst.anonymous())
         else:
             watcher.reader.send_bookmark(watcher.sent)
 

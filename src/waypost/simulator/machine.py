@@ -91,7 +91,7 @@ class Machine:
     @staticmethod
     def peer_of(number: int) -> Peer:
         """Return the name and address of a machine."""
-        return Peer(f"m{number}", f"m{number}:8300")
+        return Peer(f"m{number}", f"m{number}:8300", b"key %d" % number)
 
     @property
     def is_up(self) -> bool:

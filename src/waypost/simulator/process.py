@@ -138,6 +138,8 @@ class Process:
         self._timers = VirtualTimers(lambda: self.now, self._call_later)
         self.writes = WriteQueue(self._replica, lambda: self.now, lambda: 0, self._timers)
         self.writes.forwarding.send = environment.send_frame
+        self.offer = self.writes.offer
+        self.operator_keys: tuple[bytes, ...] = ()
         self._heard: dict[str, Ns] = {}
         self._fresh: Ns = 0
         self._connections = SimulatedConnections(self, draw, marks)

@@ -39,6 +39,7 @@ from waypost.simulator.operator import EVERY, Operator
 from waypost.simulator.oracle import Oracle
 from waypost.simulator.plan import MS, Plan, Task, stream
 from waypost.simulator.quiescence import leaders, reason_for_unrest, unanswered_requests
+from waypost.simulator.strangers import STRANGERS_EVERY, Strangers
 from waypost.simulator.trace import Trace
 from waypost.simulator.violation import Violation
 
@@ -109,6 +110,7 @@ class World:
             self._machine_of_node[nid] = machine.number
             machine.new_disk(nid)
         self.operator = Operator(self.machines, self.oracle, self.marks, stream(seed, "operator"))
+        self._strangers = Strangers(self) if seed % STRANGERS_EVERY == 3 else None
         self.clients = [
             SimulatedClient(
                 n,
@@ -155,6 +157,8 @@ class World:
         for fault in self.plan.faults:
             self.call(fault.at, lambda _, fault=fault: inject(self, fault))  # type: ignore[misc]
         self.call(EVERY, self._operate)
+        if self._strangers is not None:
+            self.call(EVERY, self._strangers.act)
         self.call(self.plan.horizon, self._heal)
         events = self._events
         while events and not self._is_over:
@@ -163,11 +167,15 @@ class World:
             if self.trace.steps > STEPS_MAX:
                 raise Violation("rest", f"more than {STEPS_MAX} steps")
         self._compare()
+        if self._strangers is not None:
+            self._strangers.check()
 
     # The network
 
     def post(self, source: int, target: Nid, parcel: object) -> None:
         """Send something to the machine of a node."""
+        if self._strangers is not None and isinstance(parcel, MemberMessage | PeerFrame):
+            self._strangers.overheard.append(parcel)
         home = self._machine_of_node.get(target)
         if home is not None:
             self.network.send(self.now, source, home, parcel)

@@ -8,8 +8,8 @@ the metadata service of a cloud, which gives credentials to any program on the m
   are written.
 - A node that listens on loopback alone connects to all others, or only to those of
   ``--check-allow``.  Its clients are programs on the same machine, and could do so themselves.
-- Any other node connects to the address that the registration came from, and to those of
-  ``--check-allow``.
+- Any other node connects to the address that the registration came from, to those of
+  ``--check-allow``, and to what an identity has registered that may operate all services.
 
 This module judges addresses, not names: see ``dialer``.
 """
@@ -33,6 +33,8 @@ Network = IPv4Network | IPv6Network
 Verdict = Literal["always", "registrant", "never"]
 """``registrant``: only for a registration that came from this address."""
 
+ANYWHERE: Final = "*"
+"""In place of the host that a registration came from, if its identity may name any address."""
 _METADATA: Final = frozenset(
     map(
         IPv4Address,
@@ -118,6 +120,12 @@ def is_loopback(host: str) -> bool:
     """Whether a host is this machine's loopback interface, by its address or as ``localhost``."""
     found = read_address(host)
     return host == "localhost" if found is None else found.is_loopback
+
+
+def network_of(host: str) -> str:
+    """What counts as one client where only the address is known.  In IPv6 that is a whole /64."""
+    found = read_address(host)
+    return str(IPv6Network((found, 64), False) if isinstance(found, IPv6Address) else found or host)
 
 
 @lru_cache(maxsize=65_536)

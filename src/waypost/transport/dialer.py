@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 
 from waypost.errors import Rejected
 from waypost.transport.allowed_addresses import (
+    ANYWHERE,
     Address,
     AllowedAddresses,
     is_loopback,
@@ -71,7 +72,9 @@ class Dialer:
         addresses = await self._names.resolve(host)
         verdicts = {address: self.allowed.judge(address) for address in addresses}
         theirs: set[Address | None] = set()
-        if "registrant" in verdicts.values():
+        if registered_from == ANYWHERE:
+            theirs = set(map(read_address, addresses))
+        elif "registrant" in verdicts.values():
             theirs = await self._addresses_of(registered_from)
             if self.allowed.is_own(registered_from):
                 theirs.update(read_address(each) for each in addresses if _is_of_this_machine(each))

@@ -23,6 +23,8 @@ PEER_HELLO: Final = 64
 PEER_WELCOME: Final = 65
 GENESIS: Final = 66
 GENESIS_TOLD: Final = 67
+INVITED: Final = 68
+ADMITTED: Final = 69
 
 # Frames between members
 PEER_PING: Final = 72
@@ -84,6 +86,23 @@ class GenesisTold(msgspec.Struct, frozen=True, array_like=True, gc=False):
     released: bool = False
     addresses: dict[int, str] = {}
     """The addresses of nodes by id: a node that was alone has no address in its epoch."""
+
+
+class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Sent by a machine with an invite, by TLS, to a node that has proved the fingerprint."""
+
+    invite: str
+    name: str
+    request: bytes
+    """Shows its key, and proves that it owns it."""
+
+
+class Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The answer to ``Invited``."""
+
+    secret: str
+    previous: str = ""
+    """The secret before a rotation that is not finished yet."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -185,6 +204,8 @@ encode = msgspec.msgpack.Encoder().encode
 decode_peer_hello = msgspec.msgpack.Decoder(PeerHello).decode
 decode_genesis = msgspec.msgpack.Decoder(Genesis).decode
 decode_genesis_told = msgspec.msgpack.Decoder(GenesisTold).decode
+decode_invited = msgspec.msgpack.Decoder(Invited).decode
+decode_admitted = msgspec.msgpack.Decoder(Admitted).decode
 decode_forward = msgspec.msgpack.Decoder(Forward).decode
 decode_forwarded = msgspec.msgpack.Decoder(Forwarded).decode
 decode_forward_failed = msgspec.msgpack.Decoder(ForwardFailed).decode

@@ -9,8 +9,12 @@ What a slow or dead peer makes this node buffer is limited by ``UNSENT_BYTES_MAX
 that are dropped, and the protocols of the members send them again.  If two running processes have
 the same nid, only one of them is accepted.  Nodes of another cluster or lineage are refused.
 
-Any program can introduce itself as a peer.  If the unfinished frames of all peers take more than
-``UNFINISHED_BYTES_MAX``, the peer with the longest one is disconnected, unless it is expected.
+In a cluster with a secret, nothing of a peer is decoded before it has proved that secret.  When the
+secret changes, each link is replaced by one that is already up, so no frame is lost.
+
+In an open cluster, any program can introduce itself as a peer.  If the unfinished frames of all
+peers take more than ``UNFINISHED_BYTES_MAX``, the peer with the longest one is disconnected, unless
+it is expected.
 
 This module does not know the content of the frames.
 """
@@ -20,13 +24,13 @@ import contextlib
 import errno
 import logging
 from collections.abc import Callable, Iterable
-from typing import Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 import msgspec
 
 from waypost import wire
 from waypost.errors import Invalid, ProtocolViolation, WaypostError
-from waypost.pki.node_keys import NodeKeys, require_proof
+from waypost.pki.node_keys import NodeKeys, NodeProof, proof_of, require_secret
 from waypost.transport import peer_frames
 from waypost.transport.frames import FrameReader, encode_frame
 from waypost.transport.peer_frames import PEER_BYTES_MAX, PEER_HELLO, PEER_WELCOME, PeerHello
@@ -47,13 +51,15 @@ BACKOFF_MIN_S: Final = 0.02
 BACKOFF_MAX_S: Final = 0.5
 STABLE_S: Final = 1.0
 """A link that breaks sooner than this is not renewed at once."""
+REPLACE_S: Final = 1.0
+"""How long a connection from before a change of the secret may take to be replaced."""
 
 
 class PeerListener(Protocol):
     """Receives what happens on the connections."""
 
-    def key_of(self, nid: int) -> bytes:
-        """The key that the members agreed on for a node; empty if they agreed on none."""
+    def validate_peer(self, nid: int, key: bytes) -> None:
+        """Raise ``Invalid`` unless the owner of a key may speak as this node."""
         ...
 
     def peer_said(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
@@ -89,9 +95,14 @@ class Peers:
         draw: Callable[[], float],
         keys: NodeKeys | None = None,
     ) -> None:
-        """With ``keys``, peers must prove who they are."""
         self.me = me
-        self.keys = keys
+        self.keys = keys or NodeKeys("", "")
+        self.takes_plain = False
+        """Whether nodes without the secret are peers, too."""
+        self.removal = ""
+        """What a peer has said when it refused this node for good."""
+        self._successors: dict[int, PeerLink] = {}
+        self._replaced: set[_Inbound] = set()
         self._listener = listener
         self._clock = clock
         self._draw = draw
@@ -130,6 +141,57 @@ class Peers:
             if address and nid not in self._links and not self._is_closing:
                 self._links[nid] = PeerLink(self, nid, address)
 
+    def reconsider(self) -> None:
+        """End the connections of peers that are no longer trusted; replace those that must be."""
+        for inbound in (*self._inbound.values(), *self._replaced):
+            if not self._is_trusted(inbound.hello.nid, inbound.proof):
+                inbound.abort()
+            elif self._is_outdated(inbound.proof):
+                is_expected = inbound.hello.nid in self._wanted
+                self._loop.call_later(REPLACE_S if is_expected else 0, inbound.abort)
+        for nid, link in self._links.items():
+            if link.is_up and not self._is_trusted(nid, link.proof):
+                link.abort()
+            elif link.is_up and self._is_outdated(link.proof) and nid not in self._successors:
+                self._successors[nid] = PeerLink(self, nid, link.address)
+                self._loop.call_later(REPLACE_S, self._replace_link, self._successors[nid])
+
+    def is_proven(self, nid: int) -> bool:
+        """Whether a peer is connected by the present secret, if there is one, and still trusted."""
+        inbound = self._inbound.get(nid)
+        if inbound is None or inbound.proof.fingerprint != self.keys.fingerprint:
+            return False
+        return self._is_trusted(nid, inbound.proof)
+
+    def _is_outdated(self, proof: NodeProof) -> bool:
+        is_excused = self.takes_plain and not proof.key
+        return proof.fingerprint != self.keys.fingerprint and not is_excused
+
+    def _is_trusted(self, nid: int, proof: NodeProof) -> bool:
+        try:
+            if proof.key:
+                self._listener.validate_peer(nid, proof.key)
+        except Invalid:
+            return False
+        return True
+
+    def _replace_link(self, successor: "PeerLink") -> None:
+        if self._successors.get(successor.nid) is not successor:
+            return
+        del self._successors[successor.nid]
+        before = self._links.get(successor.nid)
+        self._links[successor.nid] = successor
+        if before is not None:
+            before.flush()
+            before.close()
+        self._update_links()
+
+    def dial_options(self, nid: int) -> dict[str, Any]:
+        """How to connect to a peer: by TLS, unless it may come without the secret and has."""
+        inbound = self._inbound.get(nid)
+        is_plain = self.takes_plain and inbound is not None and not inbound.proof.key
+        return {} if is_plain else self.keys.dials
+
     def heard_ns(self, nid: int) -> int:
         """Return when a peer was last heard from, by this node's clock; 0 if never."""
         return self._heard_ns.get(nid, 0)
@@ -166,9 +228,13 @@ class Peers:
     def accept(self, transport: asyncio.Transport, body: bytes) -> None:
         """Take over a connection whose first frame is ``PEER_HELLO``, or refuse it."""
         try:
-            key = require_proof(self.keys, transport)
-            hello = msgspec.structs.replace(peer_frames.decode_peer_hello(body), key=key)
-            self.check_key(hello)
+            proof = proof_of(transport)
+            # A peer dials with a new secret only once the log has decided on it.  This node may not
+            # be able to learn that from the log, since the others refuse its old secret by now.
+            self.keys.use_staged(proof.fingerprint)
+            self.require_secret(proof)
+            hello = msgspec.structs.replace(peer_frames.decode_peer_hello(body), key=proof.key)
+            self._listener.validate_peer(hello.nid, proof.key)
             self._check(hello)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             _refuse(transport, Invalid(f"peer hello: {error}", field="hello"))
@@ -181,9 +247,12 @@ class Peers:
             _refuse(transport, error)
             return
         before = self._inbound.pop(hello.nid, None)
-        if before is not None:
+        if before is not None and before.proof != proof:  # its last frames may be on their way
+            self._replaced.add(before)
+            self._loop.call_later(REPLACE_S, before.abort)
+        elif before is not None:
             before.abort()
-        inbound = _Inbound(self, hello, transport)
+        inbound = _Inbound(self, hello, proof, transport)
         self._inbound[hello.nid] = inbound
         self._heard_ns[hello.nid] = self._clock()
         transport.set_protocol(inbound)
@@ -193,15 +262,21 @@ class Peers:
         if link is not None:
             link.connect_now()
 
-    def check_key(self, hello: PeerHello) -> None:
-        """Raise ``Invalid`` if a node has another key than its name and id stand for."""
-        agreed = self._listener.key_of(hello.nid)
-        if agreed and hello.key != agreed:
-            raise Invalid(
-                f"peer {hello.name!r} has not the key of node {hello.nid:08x}: empty its data "
-                "directory to let it join as a new node",
-                field="key",
-            )
+    def require_secret(self, proof: NodeProof) -> None:
+        """Raise ``Invalid`` unless a node has proved the secret, or need not."""
+        if self._is_outdated(proof):
+            require_secret(proof, self.keys.fingerprint)
+
+    def require_peer(self, nid: int, proof: NodeProof) -> None:
+        """Raise ``Invalid`` unless a node has proved to be this one, or need not."""
+        self.require_secret(proof)
+        self._listener.validate_peer(nid, proof.key)
+
+    def refused(self, error: Invalid) -> None:
+        """A peer has refused this node."""
+        if error.field == "removed" and not self.removal:
+            self.removal = error.message.replace("key: it", "this node")
+            log.error("%s: stop it, and erase its data directory", self.removal)
 
     def _check(self, hello: PeerHello) -> None:
         who = f"peer {hello.name!r} at {hello.address or 'an unknown address'}"
@@ -252,6 +327,7 @@ class Peers:
     def left(self, inbound: "_Inbound") -> None:
         """A connection that a peer had opened has ended."""
         nid = inbound.hello.nid
+        self._replaced.discard(inbound)
         if self._inbound.get(nid) is inbound:
             del self._inbound[nid]
             if not self._is_closing:
@@ -261,6 +337,7 @@ class Peers:
 
     def link_up(self, link: "PeerLink") -> None:
         if not self._is_closing:
+            self._replace_link(link)
             self._listener.peer_came(link.nid)
 
     def link_down(self, link: "PeerLink") -> None:
@@ -291,11 +368,12 @@ class Peers:
         """Send what is still to be sent, and close every connection."""
         self._is_closing = True
         self._timer.cancel()
-        links, self._links = list(self._links.values()), {}
+        links = [*self._links.values(), *self._successors.values()]
+        self._links, self._successors = {}, {}
         for link in links:
             link.flush()
             link.close()
-        for inbound in list(self._inbound.values()):
+        for inbound in (*self._inbound.values(), *self._replaced):
             inbound.abort()
         await asyncio.gather(*(link.task for link in links), return_exceptions=True)
 
@@ -306,6 +384,7 @@ class PeerLink(asyncio.Protocol):
     def __init__(self, peers: Peers, nid: int, address: str) -> None:
         self.nid = nid
         self.address = address
+        self.proof = NodeProof()
         self.is_up = False
         self._peers = peers
         self._transport: asyncio.Transport | None = None
@@ -357,20 +436,22 @@ class PeerLink(asyncio.Protocol):
         self._lost.clear()
         self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
         async with asyncio.timeout(CONNECT_S):
-            keys = self._peers.keys
-            await self._loop.create_connection(
-                lambda: self, host.strip("[]"), int(port), ssl=None if keys is None else keys.dials
+            options = self._peers.dial_options(self.nid)
+            transport, _ = await self._loop.create_connection(
+                lambda: self, host.strip("[]"), int(port), **options
             )
-            assert self._transport is not None
-            key = require_proof(keys, self._transport)
+            if transport.is_closing():
+                raise ConnectionResetError("closed by the peer")
+            self.proof = proof_of(transport)
+            self._peers.require_secret(self.proof)
             hello = msgspec.structs.replace(self._peers.me, wants=self.nid)
-            self._transport.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
+            transport.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
             welcome = await self._welcomed
         if welcome.nid != self.nid:
             raise Invalid(
                 f"{self.address} is node {welcome.name!r} ({welcome.nid:08x}) now", field="nid"
             )
-        self._peers.check_key(msgspec.structs.replace(welcome, key=key))
+        self._peers.require_peer(self.nid, self.proof)
         self._why = ""
         self.is_up = True
         self._peers.link_up(self)
@@ -445,7 +526,9 @@ class PeerLink(asyncio.Protocol):
                     self._welcomed.set_result(peer_frames.decode_peer_hello(body))
                 elif kind == wire.FAULT and not self._welcomed.done():
                     fault = wire.decode_fault(body)
-                    self._welcomed.set_exception(Invalid(fault.message, field=fault.field))
+                    error = Invalid(fault.message, field=fault.field)
+                    self._peers.refused(error)
+                    self._welcomed.set_exception(error)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
             self.abort()
 
@@ -460,8 +543,11 @@ class PeerLink(asyncio.Protocol):
 class _Inbound(asyncio.Protocol):
     """A connection that a peer has opened.  It only receives on it."""
 
-    def __init__(self, peers: Peers, hello: PeerHello, transport: asyncio.Transport) -> None:
+    def __init__(
+        self, peers: Peers, hello: PeerHello, proof: NodeProof, transport: asyncio.Transport
+    ) -> None:
         self.hello = hello
+        self.proof = proof
         self._peers = peers
         self._transport = transport
         self._reader = FrameReader(PEER_BYTES_MAX)

@@ -9,37 +9,30 @@ that of TLS would be larger than any frame may be.
 """
 
 import asyncio
-import logging
+import os
 import socket
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Final, cast
 
 from waypost.pki.node_keys import NodeKeys
 from waypost.transport.frames import GREETING_BYTES_MAX
+from waypost.transport.tls_listener import BACKLOG, HandshakeQueue, Rank, TlsListener
 
-log = logging.getLogger("waypost.native")
-
-BACKLOG: Final = 4096
 WAITING_BYTES_MAX: Final = GREETING_BYTES_MAX
 """A client that sends more than this before it can be answered is disconnected."""
 _UNSENT_BYTES_MAX: Final = 128 << 10
-_TLS: Final = b"\x16"
-"""The first byte of TLS (RFC 8446, section 5.1)."""
-_FIRST_BYTE_S: Final = 5.0
-_HANDSHAKE_S: Final = 5.0
-_ACCEPT_AGAIN_S: Final = 0.1
 
 
 class NativePort:
     """One listening port."""
 
     def __init__(self, host: str, port: int, keys: NodeKeys | None = None) -> None:
-        self.keys = keys
-        """What this node proves itself with; None in a cluster without a secret."""
+        self.keys = keys or NodeKeys("", "")
+        self.handshakes = HandshakeQueue()
+        """The node's other ports share it."""
         self._host = host
         self._port = port
-        self._listener: socket.socket | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._listeners: list[TlsListener] = []
         self._server: asyncio.Server | None = None
         self._enter: Callable[[], asyncio.Protocol] | None = None
         self._waiting: dict[_WaitingConnection, None] = {}
@@ -54,63 +47,40 @@ class NativePort:
 
     async def open(self) -> tuple[str, int]:
         """Listen, and return the host and port.  Port 0 asks for any free port."""
-        if self.keys is not None:
-            return self._open_for_tls()
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(self._made, self._host, self._port, backlog=BACKLOG)
         for listener in self._server.sockets:
             _keep_little_unsent(listener)
         address = self._server.sockets[0].getsockname()
+        self.keys.on_change.append(self._take_tls)
+        self._take_tls()
         return address[0], address[1]
 
-    def _open_for_tls(self) -> tuple[str, int]:
-        family = socket.AF_INET6 if ":" in self._host else socket.AF_INET
-        self._listener = socket.create_server(
-            (self._host, self._port), family=family, backlog=BACKLOG
-        )
-        self._listener.setblocking(False)
-        _keep_little_unsent(self._listener)
-        self._start(self._accept_all(self._listener))
-        address = self._listener.getsockname()
-        return address[0], address[1]
-
-    def _start(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def _accept_all(self, listener: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                client, _ = await loop.sock_accept(listener)
-            except OSError as error:  # such as no free file descriptor
-                log.warning("no connection can be accepted: %s", error)
-                await asyncio.sleep(_ACCEPT_AGAIN_S)
-            else:
-                self._start(self._begin(client))
-
-    async def _begin(self, client: socket.socket) -> None:
-        """Find out whether a client speaks TLS, and begin its connection."""
-        assert self.keys is not None
-        loop = asyncio.get_running_loop()
-        try:
-            client.setblocking(False)
-            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            async with asyncio.timeout(_FIRST_BYTE_S):
-                is_tls = await _first_byte(client) == _TLS
-            await loop.connect_accepted_socket(
+    def _take_tls(self) -> None:
+        """Once there is a secret, go on with the same sockets, so that no connection is refused."""
+        if self.keys.accepts is None or self._server is None or not self._server.is_serving():
+            return
+        sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in self._server.sockets]
+        self._server.close()
+        self._listeners = [
+            TlsListener(
+                each,
+                self.handshakes,
+                lambda: self.keys.accepts,
                 self._made,
-                client,
-                ssl=self.keys.accepts if is_tls else None,
-                ssl_handshake_timeout=_HANDSHAKE_S if is_tls else None,
+                rank=self._rank,
+                takes_plain=True,
             )
-        except (OSError, TimeoutError) as error:
-            log.debug("a connection did not begin: %s", error)
-            client.close()
-        except asyncio.CancelledError:
-            client.close()
-            raise
+            for each in sockets
+        ]
+
+    def _rank(self, client_hello: bytes) -> Rank:
+        for secret in self.keys.trusted:
+            if secret.peer_name.encode() in client_hello:
+                return "node"
+            if secret.fingerprint.encode() in client_hello:
+                return "client"
+        return "stranger"
 
     def _made(self) -> asyncio.Protocol:
         return _WaitingConnection(self._waiting) if self._enter is None else self._enter()
@@ -118,10 +88,8 @@ class NativePort:
     def close(self) -> None:
         for connection in list(self._waiting):
             connection.abort()
-        for task in self._tasks:
-            task.cancel()
-        if self._listener is not None:
-            self._listener.close()
+        for listener in self._listeners:
+            listener.close()
         if self._server is not None:
             self._server.close()
 
@@ -164,18 +132,6 @@ class _WaitingConnection(asyncio.Protocol):
     def abort(self) -> None:
         self._waiting.pop(self, None)
         self._transport.abort()
-
-
-async def _first_byte(client: socket.socket) -> bytes:
-    """Wait for the first byte that a client sends, and leave it to be read again."""
-    loop = asyncio.get_running_loop()
-    is_readable = asyncio.Event()
-    loop.add_reader(client, is_readable.set)
-    try:
-        await is_readable.wait()
-    finally:
-        loop.remove_reader(client)
-    return client.recv(1, socket.MSG_PEEK)
 
 
 def _keep_little_unsent(listener: socket.socket) -> None:

@@ -4,7 +4,7 @@ from dnslib import RCODE
 from tests.doors.dns.serving import World, run, serving
 
 from waypost.identities import DNS, Grants, sha256_of, token_of
-from waypost.registry.callers import CALLER
+from waypost.registry.callers import CALLER, caller_of
 from waypost.wire import AccessAsk
 
 TOKEN = sha256_of(token_of(bytes(32)))
@@ -21,7 +21,7 @@ def test_dns_tells_all_services_until_it_may_tell_only_some() -> None:
             await world.register("pay", "p-1", "10.0.0.2")
             ask = world.registry.identities.ask
             await ask(AccessAsk("allow", "ann", Grants(admin=True), TOKEN))
-            CALLER.set(world.registry.find_caller(token_of(bytes(32))))
+            CALLER.set(caller_of(world.registry._node, token_of(bytes(32))))
             await ask(AccessAsk("enforce"))
             assert await code(world, "orders.service.consul") == "NOERROR"
             assert await code(world, "pay.service.consul") == "NOERROR"

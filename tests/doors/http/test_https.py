@@ -17,7 +17,7 @@ from waypost.cluster.bootstrap import NodeConfig
 from waypost.doors.web.hosts import addresses_of_this_machine
 from waypost.errors import Invalid
 from waypost.identities import sha256_of, token_of
-from waypost.pki.node_keys import draw_cluster_secret
+from waypost.pki.cluster_secret import draw_cluster_secret
 from waypost.standalone import new_event_loop
 from waypost.wire import AccessAsk
 

@@ -85,9 +85,7 @@ def check_problem(answer: httpx2.Response) -> None:
 
 
 def server_of(registry: NodeRegistry, host: str = "127.0.0.1", port: int = 0) -> HttpServer:
-    return HttpServer(
-        Doors(JsonDoor(registry), {}, Hosts(), registry.find_caller), registry.files, host, port
-    )
+    return HttpServer(Doors(JsonDoor(registry), {}, Hosts()), registry.files, host, port)
 
 
 @asynccontextmanager

@@ -62,6 +62,8 @@ BODIES: dict[int, object] = {
     wire.CLUSTER: wire.ClusterAsk("status"),
     wire.BACKUP: "default",
     wire.ACCESS: wire.AccessAsk("list"),
+    wire.AUDIT: 1_000,
+    wire.SIGHTINGS: 1_000,
 }
 
 

@@ -9,7 +9,7 @@ from tests.doors.xds.test_server import Registry, Stream, ports, registry
 
 from waypost.doors.xds.resources import CDS, EDS
 from waypost.identities import Grants, sha256_of, token_of
-from waypost.registry.callers import CALLER
+from waypost.registry.callers import CALLER, caller_of
 from waypost.wire import AccessAsk
 
 __all__ = ["registry"]
@@ -23,7 +23,7 @@ def ask(registry: Registry, ask: AccessAsk) -> None:
     async def asking() -> None:
         there = registry.standalone.registry
         if there.catalog.identities.by_name:
-            CALLER.set(there.find_caller(TOKENS["ann"]))
+            CALLER.set(caller_of(there._node, TOKENS["ann"]))
         await there.identities.ask(ask)
 
     registry._thread.submit(asking()).result()

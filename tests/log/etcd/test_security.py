@@ -6,15 +6,22 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.cluster.nodes import World, tell
 from tests.log.etcd.logs import writer
 from tests.log.etcd.servers import EtcdServer
 from tests.log.etcd.world import run
+from tests.security.secured import allow, line_of
 
-from waypost.errors import Invalid, TimedOut
+from waypost.client.admin import read_status
+from waypost.cluster.bootstrap import NodeConfig
+from waypost.errors import Invalid, TimedOut, Unauthenticated
 from waypost.log.etcd import rpc
 from waypost.log.etcd.etcd_client import EtcdClient
 from waypost.log.etcd.etcd_settings import EtcdSettings
 from waypost.log.etcd.preflight import preflight
+from waypost.pki.cluster_secret import draw_cluster_secret
+from waypost.standalone import Standalone
+from waypost.wire import ClusterAsk
 
 
 class Certificates:
@@ -99,6 +106,59 @@ def test_without_a_certificate_or_tls_nobody_gets_in(
             client.close()
 
     run(story)
+
+
+def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_write(
+    certificates: Certificates, tmp_path: Path
+) -> None:
+    files = [
+        f"--{what}-file={certificates.path(f'server.{end}')}"
+        for what, end in (("cert", "crt"), ("key", "key"))
+    ]
+    etcd = EtcdServer(tmp_path, "m0", *files, scheme="https").start()
+
+    async def story(world: World) -> None:
+        async def switch(**settings: str) -> str:
+            ask = ClusterAsk("switch", engine="etcd", settings=settings)
+            return (await world.up["a"].registry.cluster(ask)).engine
+
+        access = EtcdSettings(endpoints=(), ca=certificates.path("ca.crt"))
+        await world.start("a", must_be_secured=True, etcd=access)
+        with pytest.raises(Invalid, match="speaks no TLS"):
+            await switch(endpoints=etcd.endpoint.replace("https", "http"))
+        with pytest.raises(Invalid, match="takes a write without credentials"):
+            await switch(endpoints=etcd.endpoint)
+        assert await switch(endpoints=etcd.endpoint, anyway="yes") == "etcd"
+
+    try:
+        tell(story, tmp_path)
+    finally:
+        etcd.stop()
+
+
+def test_nodes_without_a_disk_are_secured_by_the_secret_file(
+    secure: str, certificates: Certificates, tmp_path: Path
+) -> None:
+    ca, cert, key = map(certificates.path, ("ca.crt", "client.crt", "client.key"))
+    etcd = EtcdSettings(endpoints=(secure,), prefix="/secured", ca=ca, cert=cert, key=key)
+    (tmp_path / "secret").write_text(draw_cluster_secret())
+
+    async def story(world: World) -> None:
+        for name in "ab":
+            config = NodeConfig(
+                name=name, etcd=etcd, secret_file=str(tmp_path / "secret"), must_be_secured=True
+            )
+            node = Standalone(config, native_port=0, http_port=None)
+            await node.start()
+            world.up[name] = node
+        token = await allow(world.up["a"], "orders")
+        await node.node.barrier()
+
+        assert (await read_status(line_of(node, token)))[0].mode == "enforced"
+        with pytest.raises(Unauthenticated):
+            await read_status(node.native_address)
+
+    tell(story, tmp_path)
 
 
 def test_files_that_cannot_be_are_told_by_name() -> None:

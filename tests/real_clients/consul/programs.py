@@ -124,7 +124,13 @@ class Traefik(Program):
     """Traefik with its provider ``consulCatalog``, or ``consul`` for keys."""
 
     def __init__(
-        self, directory: Path, consul: str, *, watches: bool = True, of_keys: bool = False
+        self,
+        directory: Path,
+        consul: str,
+        *,
+        watches: bool = True,
+        of_keys: bool = False,
+        more: Sequence[str] = (),
     ) -> None:
         def install(place: Path) -> None:
             pip = [sys.executable, "-m", "pip", "install", "-q", "--target", str(place), TRAEFIK]
@@ -136,7 +142,7 @@ class Traefik(Program):
         how = ["watch=true"] if watches else ["refreshInterval=500ms"]
         options = [f"endpoint.address={consul}", "cache=false", "exposedByDefault=true", *how]
         self._provider = "consulcatalog"
-        provider = [f"--providers.consulCatalog.{option}" for option in options]
+        provider = [f"--providers.consulCatalog.{option}" for option in (*options, *more)]
         if of_keys:
             self._provider = "consul"
             provider = [f"--providers.consul.endpoints={consul}"]

@@ -6,6 +6,7 @@ py_client.py HOST:PORT do               does what each line says: [method, argum
 
 import functools
 import json
+import os
 import sys
 import time
 
@@ -14,7 +15,7 @@ import consul
 
 def main() -> None:
     host, _, port = sys.argv[1].rpartition(":")
-    client = consul.Consul(host=host, port=int(port))
+    client = consul.Consul(host=host, port=int(port), **json.loads(os.environ.get("OPTIONS", "{}")))
     if sys.argv[2] == "watch":
         watch(client, sys.argv[3])
     for line in sys.stdin:

@@ -16,6 +16,7 @@ PAGE = Path(__file__).parents[3] / "docs/doors/dns.md"
 SETTINGS = Path("/etc/systemd")
 STATE = Path("/run/systemd/resolve")
 NOBODY = 65534
+PROGRAM = ("systemd-resolved", "usr/lib/systemd/systemd-resolved")
 SETUP = f"""
 ip link set lo up
 ip link add outside type veth peer name inside
@@ -55,7 +56,7 @@ def main(directory: Path) -> None:
             *("setpriv", f"--reuid={NOBODY}", "--clear-groups"),
             *(f"--inh-caps={able}", f"--ambient-caps={able}"),
         ]
-        resolved = current("systemd-resolved", "usr/lib/systemd/systemd-resolved")
+        resolved = current(*PROGRAM)
         with Resolved(directory, [*as_nobody, *resolved]) as program:
             names = ("orders.service.waypost", "web.service.elsewhere")
             eventually(

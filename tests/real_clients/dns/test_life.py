@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 from tests.processes.cluster import ClusterProcesses
 from tests.real_clients.dns.programs import HOSTS, Backends, Proxy, dig, haproxy, kdig, nginx
+from tests.real_clients.dns.resolved import PROGRAM
+from tests.real_clients.dns.sid import current
 from tests.real_clients.life import SERVICE, Told, killer, live_through, usable
 from tests.real_clients.over_http import Api, eventually
 from tests.real_clients.port_53 import run_at_port_53
@@ -57,6 +59,7 @@ def test_libc_follows_whatever_servers_etc_resolv_conf_names(tmp_path: Path) -> 
 def test_systemd_resolved_set_up_as_the_page_says_asks_us_beside_other_servers(
     tmp_path: Path,
 ) -> None:
+    current(*PROGRAM)  # in its own network it could not be fetched
     unshare = [installed("unshare", "util-linux"), "--mount", "--net"]
     module = [sys.executable, "-m", "tests.real_clients.dns.resolved", str(tmp_path)]
     done = subprocess.run([*unshare, *module], capture_output=True, text=True, check=False)

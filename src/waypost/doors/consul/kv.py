@@ -50,6 +50,7 @@ def pair_view(pair: Pair) -> PairView:
 async def get(call: Call) -> WholeAnswer:
     """Read a key; with ``recurse`` all that begin with it, with ``keys`` only their names."""
     query, prefix = call.query, call.rest
+    call.registry.note_read(prefix)
     if "keys" in query:
         index = await call.read(PrefixTopic(call.registry.keys, prefix))
         names = _names(call, prefix, query.one("separator") or query.one("seperator"))

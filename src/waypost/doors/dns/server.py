@@ -4,6 +4,7 @@ import asyncio
 import errno
 import ipaddress
 import time
+from functools import partial
 from typing import Final
 
 from waypost.chance import draw
@@ -31,8 +32,10 @@ from waypost.doors.dns.replies import Alias, Replies
 from waypost.doors.dns.reply_rate import ReplyRate
 from waypost.doors.dns.settings import DnsSettings
 from waypost.doors.dns.zone import Zone
-from waypost.identities import DNS
+from waypost.identities import DNS, Mode
+from waypost.pki.door_certificate import DoorCertificate
 from waypost.registry.verbs import NodeRegistry
+from waypost.transport.tls_listener import HandshakeQueue, TlsListener, listen
 
 _TRIES: Final = 16
 
@@ -68,6 +71,7 @@ class DnsServer:
         self._reply_rate = ReplyRate(time.monotonic, draw)
         self._datagrams: list[Datagrams] = []
         self._server: asyncio.Server | None = None
+        self._tls_listener: TlsListener | None = None
         self._connections: set[DnsConnection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -83,6 +87,16 @@ class DnsServer:
             asyncio.get_running_loop().add_reader(each, each.on_readable)
         self._registry.count_also(self._counts.metrics)
         return address
+
+    def start_tls(
+        self, port: int, certificate: DoorCertificate, handshakes: HandshakeQueue
+    ) -> tuple[str, int]:
+        """Listen for DNS over TLS (RFC 7858), too; otherwise like ``start``."""
+        context = partial(certificate.context, "dot")
+        self._tls_listener = TlsListener(
+            listen(self._host, port), handshakes, context, self._connected
+        )
+        return self._tls_listener.address
 
     async def _open(self) -> tuple[str, int] | None:
         """Open both; None if the port that TCP got by chance is taken for UDP."""
@@ -123,18 +137,20 @@ class DnsServer:
             own = read_host(self._known.advertised_host)
         return own if isinstance(own, bytes) and any(own) else None
 
-    def obey(self, is_enforced: bool) -> None:
+    def obey(self, mode: Mode) -> None:
         """While grants are enforced, tell what the identity ``dns`` may see.
 
         To be called after each change of an identity, too.
         """
-        seen = self._registry.seen_without_token(DNS) if is_enforced else self._registry
+        seen = self._registry.seen_without_token(DNS) if mode == "enforced" else self._registry
         # Nothing is told of checks here: so who sees all services sees all, and that is faster.
         self._known.look_at(self._registry if seen.catalog.shows("") else seen)
         self._replies.forget()
 
     async def stop(self) -> None:
         """Close everything; queries that wait for other servers get no answer."""
+        if self._tls_listener is not None:
+            self._tls_listener.close()
         for each in self._datagrams:
             asyncio.get_running_loop().remove_reader(each)
         self._close_datagrams()

@@ -576,13 +576,14 @@ class ServiceAnswer(msgspec.Struct, frozen=True, gc=False):
     instances: list[InstanceView]
 
 
-class ChangeEvent(msgspec.Struct, frozen=True, gc=False):
+class ChangeEvent(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The data of a ``change`` event."""
 
     revision: Revision
     kind: ChangeKind
     at_ms: int
     instance: InstanceView
+    by: str = ""
 
 
 class Alive(msgspec.Struct, frozen=True, gc=False):

@@ -6,6 +6,7 @@ registry, and tells the outcome.  Errors are raised, and become problem document
 
 import asyncio
 from collections.abc import Coroutine, Iterable
+from functools import lru_cache
 from importlib import resources
 from typing import Any, Final
 
@@ -235,6 +236,7 @@ def service_answer(
     )
 
 
+@lru_cache(16)
 def etag(instances: bytes) -> str:
     """A tag of a service's instances, encoded; it moves with them and not with the revision.
 
@@ -251,11 +253,10 @@ def has_current(headers: Iterable[tuple[bytes, bytes]], tag: str) -> bool:
     quotes out.  The digits alone tell: no other tag contains them but what a proxy made of this
     one, such as ``"DIGITS-gzip"``.
     """
-    digits = tag[3:-1].encode()
-    return any(
-        name == b"if-none-match" and (digits in value or value.strip() == b"*")
-        for name, value in headers
-    )
+    for name, value in headers:
+        if name == b"if-none-match" and (tag[3:-1].encode() in value or value.strip() == b"*"):
+            return True
+    return False
 
 
 async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001

@@ -22,13 +22,13 @@ from waypost.doors.http.bodies import ChangeEvent
 from waypost.doors.web.disconnects import run_until_disconnect
 from waypost.errors import Overloaded
 from waypost.model import Change, Record, Revision
-from waypost.registry.pull_watch import FeedItem
+from waypost.registry.pull_watch import FEEDS_MAX, FeedItem
 from waypost.views import instance_view
 from waypost.wire import Changes, Snapshot
 
 log = logging.getLogger("waypost.http")
 
-STREAMS_MAX: Final = 1024
+STREAMS_MAX: Final = FEEDS_MAX
 PIECE_BYTES: Final = 65_536
 BOOKMARK_S: Final = 10.0
 """No reader of some services waits longer for a bookmark while others change."""
@@ -149,7 +149,7 @@ def _changes(revision: Revision, changes: list[Change]) -> Iterator[bytes]:
     for position, change in enumerate(changes, 1):
         is_last = position == len(changes)
         view = instance_view(change.record)
-        data = _encode(ChangeEvent(change.revision, change.kind, change.at_ms, view))
+        data = _encode(ChangeEvent(change.revision, change.kind, change.at_ms, view, change.by))
         if is_last or changes[position].revision != change.revision:
             id_ = revision if is_last else change.revision
             yield b"event: change\nid: %d\ndata: %b\n\n" % (id_, data)

@@ -12,12 +12,23 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING, Final, cast
 
+import msgspec
+
 from waypost import wire
 from waypost.doors.native.conversation import Conversation
-from waypost.errors import Invalid, Overloaded, ProtocolViolation, WaypostError
+from waypost.errors import (
+    Denied,
+    Invalid,
+    Overloaded,
+    ProtocolViolation,
+    Unauthenticated,
+    WaypostError,
+)
 from waypost.model import Instance
+from waypost.registry.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost.registry.node import Node
 from waypost.registry.verbs import NodeRegistry
+from waypost.registry.visitors import NATIVE, Visitor
 from waypost.transport.frames import GREETING_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost.transport.peer_frames import GENESIS, GENESIS_TOLD, PEER_HELLO
 
@@ -31,6 +42,8 @@ SILENT_MS: Final = 2_000
 LINGER_S: Final = 1.0
 """How long a client may take to read why its connection ends."""
 WRITES_UNDER_WAY_MAX: Final = 1_024
+_RECORD_BYTES: Final = 16 << 10
+"""The most that one record of TLS carries."""
 
 
 class NativeConnection(asyncio.Protocol):
@@ -42,18 +55,23 @@ class NativeConnection(asyncio.Protocol):
         "_held_back",
         "_is_leaving",
         "_is_open",
+        "_is_pipelining",
         "_is_reading",
         "_is_resuming",
         "_node",
         "_opened_ns",
+        "_outbox",
         "_reader",
         "_under_way",
+        "_unfinished_bytes",
         "_unsent",
         "echoed",
         "heard_ns",
         "is_slow",
+        "is_tls",
         "is_told_to_go",
         "transport",
+        "visitor",
     )
 
     def __init__(self, node: Node, registry: NodeRegistry, door: "NativeServer") -> None:
@@ -69,6 +87,12 @@ class NativeConnection(asyncio.Protocol):
         self._is_reading = True
         self._is_resuming = False
         self._unsent = 0
+        self._unfinished_bytes = 0
+        self._outbox = bytearray()
+        self.is_tls = False
+        self._is_pipelining = False
+        """Whether its last requests came together, so that their answers probably will, too."""
+        self.visitor: Visitor
         self.transport: asyncio.Transport | None = None
         self.is_slow = False
         self.is_told_to_go = False
@@ -85,6 +109,8 @@ class NativeConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
         self._is_open = True
+        self.is_tls = transport.get_extra_info("ssl_object") is not None
+        self.visitor = self._node.visitors.enter_by(NATIVE, transport)
         self._door.entered(self)
         self._node.connections += 1
 
@@ -102,6 +128,18 @@ class NativeConnection(asyncio.Protocol):
             self._take(frames)
         else:
             self._held_back += frames
+        if self.visitor.caller is not None:
+            self._count_unfinished(self._reader.unfinished_bytes)
+
+    def _count_unfinished(self, count: int) -> None:
+        usage = None if self.visitor.caller is None else self.visitor.caller.usage
+        if count != self._unfinished_bytes and usage is not None:
+            try:
+                usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, count - self._unfinished_bytes)
+                self._unfinished_bytes = count
+            except Overloaded as error:
+                self._reader = FrameReader(0)
+                self.hang_up(error)
 
     def pause_writing(self) -> None:
         """The client does not read what it is sent."""
@@ -115,18 +153,25 @@ class NativeConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """The grace period of its session begins."""
+        self._leave()
+        self._held_back.clear()
+        self._conversation.end(is_node_leaving=self._is_leaving)
+
+    def _leave(self) -> None:
         self._is_open = False
         self.transport = None
-        self._held_back.clear()
+        self._reader = FrameReader(0)
+        self._count_unfinished(0)
+        self.visitor.leave()
         self._door.left(self)
         self._node.connections -= 1
-        self._conversation.end(is_node_leaving=self._is_leaving)
 
     # Taking what came
 
     def _take(self, frames: list[Frame]) -> None:
         if not self._conversation.has_greeted and self._is_no_client(frames):
             return
+        self._is_pipelining = len(frames) > 1
         coming = iter(frames)
         take = self._conversation.take
         try:
@@ -156,10 +201,7 @@ class NativeConnection(asyncio.Protocol):
             return False
         kind, frame_id, body = frames[0]
         if kind == PEER_HELLO:
-            self._is_open = False
-            self.transport = None
-            self._door.left(self)
-            self._node.connections -= 1
+            self._leave()
             peers.accept(transport, body)
             return True
         if kind == GENESIS:
@@ -167,6 +209,8 @@ class NativeConnection(asyncio.Protocol):
                 told = peers.genesis(transport, body)
             except Invalid as error:
                 self.hang_up(error)
+            except (msgspec.MsgspecError, UnicodeDecodeError):
+                self.abort()
             else:
                 self.send(GENESIS_TOLD, frame_id, told)
             return True
@@ -237,6 +281,10 @@ class NativeConnection(asyncio.Protocol):
         if not self._conversation.has_greeted:
             if self._is_one_too_many():
                 return
+            try:
+                self.visitor.count_as_stranger()  # only now: another node would have spoken
+            except Overloaded as error:
+                self.hang_up(error)
             if self._node.clock() - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
                 self.abort()
                 return
@@ -274,11 +322,30 @@ class NativeConnection(asyncio.Protocol):
     def send(self, kind: int, frame_id: int, body: bytes = b"") -> None:
         """Write one frame, unless the connection is over."""
         transport = self.transport
-        if transport is not None and self._is_open:
+        if transport is None or not self._is_open:
+            return
+        if not (self.is_tls or self._is_pipelining or self._outbox):
             transport.write(encode_frame(kind, frame_id, body))
+            return
+        # A call of the transport costs more than most answers do, above all by TLS.
+        if not self._outbox:
+            self._door.flush_soon(self)
+        self._outbox += encode_frame(kind, frame_id, body)
+        if len(self._outbox) >= _RECORD_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Write the frames that have waited for each other."""
+        frames, self._outbox = self._outbox, bytearray()
+        if frames and self.transport is not None and not self.transport.is_closing():
+            self.transport.write(frames)
 
     def fault(self, frame_id: int, error: WaypostError) -> None:
         """Say why a request failed, or with an id of 0 why the connection ends."""
+        if isinstance(error, Denied):
+            self.visitor.note("denied", error.message.partition(": ")[0])
+        elif isinstance(error, Unauthenticated):
+            self.visitor.note_refusal(error)
         fault = wire.Fault(
             error.code,
             error.message,
@@ -297,14 +364,14 @@ class NativeConnection(asyncio.Protocol):
         if not self._is_open or transport is None:
             return
         self.fault(0, why)
+        self.flush()
         self._is_open = False
         self._held_back.clear()
         try:
             transport.write_eof()
         except (OSError, NotImplementedError):  # it is broken already; TLS cannot shut one side
             transport.close()
-        else:
-            asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
+        asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
 
     def going(self, *, is_stopping: bool, to: str = "") -> None:
         """Tell the client to move, if possible ``to`` that address.
@@ -317,6 +384,7 @@ class NativeConnection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection, after what is buffered."""
+        self.flush()
         if self.transport is not None:
             self.transport.close()
 

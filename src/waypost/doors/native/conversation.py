@@ -10,9 +10,10 @@ proposed.
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from waypost import wire
 from waypost.access import may_ask, session_of
@@ -38,9 +39,12 @@ from waypost.commands import (
 from waypost.doors.native.backup import Backup
 from waypost.doors.native.watch import NativeWatches
 from waypost.errors import (
+    Denied,
     Invalid,
     Overloaded,
     ProtocolViolation,
+    Rejected,
+    Unauthenticated,
     Unavailable,
     UnknownSession,
     WaypostError,
@@ -54,12 +58,14 @@ from waypost.model import (
     validate_ttl,
     validate_why,
 )
+from waypost.pki.certificates import client_certificate, requested_key
 from waypost.registry.callers import CALLER, Caller, caller_of
 from waypost.registry.check_verbs import validate_check_command
 from waypost.registry.incarnations import with_new_incarnation
 from waypost.registry.node import Node
 from waypost.registry.replica import Owner
 from waypost.registry.verbs import NodeRegistry
+from waypost.transport import peer_frames
 
 if TYPE_CHECKING:
     from waypost.doors.native.connection import NativeConnection
@@ -67,7 +73,6 @@ if TYPE_CHECKING:
 TASKS_MAX: Final = 256
 _ABOUT_A_SERVICE: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY)
 """Whoever sends these needs permission for that service."""
-_REGISTRATIONS: Final = (Register, RegisterChecked)
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
@@ -113,13 +118,15 @@ class Conversation:
 
     def take(self, kind: int, frame_id: int, body: bytes) -> None:
         """Take one frame.  Raises ``ProtocolViolation`` when the connection must end."""
-        if not self.has_greeted and kind != wire.HELLO:
+        if not self.has_greeted and kind not in (wire.HELLO, peer_frames.INVITED):
             raise ProtocolViolation("the first frame must be HELLO: send it, then ask")
         try:
             if kind == wire.WRITE:
                 self._write(frame_id, body)
             elif kind == wire.RESOLVE:
                 self._resolve(frame_id, wire.decode_resolve(body))
+            elif kind == wire.PING:
+                self._connection.send(wire.PONG, frame_id)
             else:
                 self._request(kind, frame_id, body)
         except _UNREADABLE as error:
@@ -153,37 +160,42 @@ class Conversation:
         if not self.has_greeted:
             return
         try:
+            self._connection.visitor.require_tls(caller)
             if caller is None:
-                caller_of(self._node, "")
+                if caller_of(self._node, "") is not None:
+                    raise Unavailable("this registry enforces its grants now: connect again")
                 return
             caller.refresh()
+            if caller.identity.grants.admin != (caller.usage is None):
+                raise Unavailable("the limits of this client have changed: connect again")
             if self.session:
                 caller.require([Detach(self.session)])
-            for service in self._watches.services:
-                caller.require_request(wire.WATCH, "watch", service)
+            self._watches.reconsider(caller)
         except WaypostError as error:
             self._connection.hang_up(error)
 
     # Writes
 
     def _write(self, frame_id: int, body: bytes) -> None:
-        commands = wire.decode_write(body)
-        self._check(commands)
+        commands: list[Any] = wire.decode_write(body)
+        if not 0 < len(commands) <= wire.COMMANDS_PER_WRITE_MAX:
+            raise Invalid(
+                f"commands: a write of {len(commands)}; send 1 to {wire.COMMANDS_PER_WRITE_MAX} "
+                "in one frame",
+                field="commands",
+            )
+        self._node.admit("register" if self._prepare(commands) else "deregister")
+        if self._caller is not None:
+            self._caller.require(commands)
         if self.client and not frame_id:
             raise Invalid("id: 0 tells no write from another: count from 1", field="id")
         self._connection.write_began()
-        commands = [
-            with_new_incarnation(self._node.catalog, command)
-            if isinstance(command, _REGISTRATIONS)
-            else command
-            for command in commands
-        ]
         origin = Origin(self.client, frame_id) if self.client else None
         if self._caller is None:
             part = wire.encode(commands)
-            self._node.offer(part, cast("list[Command]", commands), self, frame_id, origin)
+            self._node.offer(part, commands, self, frame_id, origin)
         else:
-            self._caller.offer(cast("list[Command]", commands), self, frame_id, origin)
+            self._caller.offer(commands, self, frame_id, origin)
 
     def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """A write of this connection was committed."""
@@ -195,43 +207,19 @@ class Conversation:
         self._connection.write_ended()
         self._connection.fault(ticket, error)
 
-    def _check(self, commands: list[ClientCommand]) -> None:
-        if not 0 < len(commands) <= wire.COMMANDS_PER_WRITE_MAX:
-            raise Invalid(
-                f"commands: a write of {len(commands)}; send 1 to {wire.COMMANDS_PER_WRITE_MAX} "
-                "in one frame",
-                field="commands",
-            )
-        self._node.admit("register" if self._is_registering(commands) else "deregister")
-        if self._caller is not None:
-            self._caller.require(commands)
-
-    def _is_registering(self, commands: list[ClientCommand]) -> bool:
-        """Check each, find the service that it names, and tell whether any adds to what is."""
-        is_registering = False
-        attached = (self.session, self._attaching)
+    def _prepare(self, commands: list[ClientCommand]) -> bool:
+        """Validate each, and give it its form for the log; tell whether any adds something."""
+        is_registering, catalog = False, self._node.catalog
         for place, command in enumerate(commands):
             if isinstance(command, Register):
                 is_registering = True
-                instance = validate_instance(command.instance)
-                if instance is not command.instance:
-                    commands[place] = msgspec.structs.replace(command, instance=instance)
-                if command.why:
-                    validate_why(command.why)
-                session = self._id_of(command.session)
-                if session and session not in attached:
-                    raise Invalid(
-                        "session: it is not attached to this connection: attach it first",
-                        field="session",
-                    )
-                if session != command.session:
-                    commands[place] = Register(instance, session, command.health, command.why)
+                commands[place] = with_new_incarnation(catalog, self._registration(command))
             elif isinstance(command, RegisterChecked):
+                is_registering = True
                 validate_checks(command.checks)
-                inner: list[ClientCommand] = [command.register]
-                is_registering = self._is_registering(inner)
-                checks = self._registry.checks_from(self._seen_as, command.checks)
-                commands[place] = RegisterChecked(cast("Register", inner[0]), checks)
+                checks = self._registry.checks_from(self._seen_as, command.checks, self._caller)
+                checked = RegisterChecked(self._registration(command.register), checks)
+                commands[place] = with_new_incarnation(catalog, checked)
             elif isinstance(command, CheckCommand):
                 is_registering = True
                 validate_check_command(command)
@@ -244,10 +232,27 @@ class Conversation:
                     validate_why(command.why)
         return is_registering
 
+    def _registration(self, command: Register) -> Register:
+        """The same command, for the service and the session that its names mean."""
+        instance = validate_instance(command.instance)
+        if command.why:
+            validate_why(command.why)
+        session = command.session
+        if self._caller is not None:
+            is_attached = self.session and session == self._session_name
+            session = self.session if is_attached else self._id_of(session)
+        if session and session not in (self.session, self._attaching):
+            raise Invalid(
+                "session: it is not attached to this connection: attach it first", field="session"
+            )
+        if instance is command.instance and session is command.session:
+            return command
+        return Register(instance, session, command.health, command.why)
+
     def _check_command(self, command: CheckCommand) -> CheckCommand:
         """The same command, for the service that its name means, with whose check it is."""
         if isinstance(command, PutCheck):
-            (check,) = self._registry.checks_from(self._seen_as, (command.check,))
+            (check,) = self._registry.checks_from(self._seen_as, (command.check,), self._caller)
             command = msgspec.structs.replace(command, check=check)
         if isinstance(command, PutNode | DropNode) or not command.service:
             return command
@@ -265,8 +270,6 @@ class Conversation:
         if kind not in _ABOUT_A_SERVICE:
             self._require(kind, f"request {kind}")
         match kind:
-            case wire.PING:
-                send(wire.PONG, frame_id)
             case wire.PONG:
                 self._connection.echoed = frame_id or self._connection.echoed
             case wire.SEEN:
@@ -287,7 +290,7 @@ class Conversation:
                 watch = wire.decode_watch(body)
                 service = watch.service and validate_service(watch.service)
                 self._require(kind, "watch", service)
-                self._watches.begin(frame_id, watch)
+                self._watches.begin(frame_id, watch, self._caller)
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
@@ -295,21 +298,22 @@ class Conversation:
             case wire.VERIFY:
                 self._verify(frame_id, wire.decode_verify(body))
             case wire.CLUSTER:
-                ask = wire.decode_cluster_ask(body)
-                self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(ask))
+                self._cluster(frame_id, wire.decode_cluster_ask(body))
+            case peer_frames.INVITED:
+                self._invited(frame_id, peer_frames.decode_invited(body))
             case wire.BACKUP:
                 what = wire.decode_text(body)
                 self._later(frame_id, wire.PIECE, lambda: self._backup.ask(what))
             case wire.ACCESS:
                 access = wire.decode_access_ask(body)
                 self._later(frame_id, wire.ALLOWED, lambda: self._registry.identities.ask(access))
-            case wire.AUDIT:
+            case wire.AUDIT | wire.SIGHTINGS:
                 ago_ms = wire.decode_number(body)
-                self._later(frame_id, wire.PIECE, lambda: self._audit(ago_ms))
+                self._later(frame_id, wire.PIECE, lambda: self._audit(kind, ago_ms))
             case wire.STATUS:
-                send(wire.STATE, frame_id, wire.encode(self._registry.status()))
+                send(wire.STATE, frame_id, wire.encode(self._registry.status(self._caller)))
             case wire.CERTIFICATE:
-                send(wire.PIECE, frame_id, wire.encode(self._node.certificate))
+                send(wire.PIECE, frame_id, wire.encode(self._certificate(body)))
             case _:
                 raise Invalid(
                     f"kind: {kind} is not a request of protocol version "
@@ -334,9 +338,10 @@ class Conversation:
             )
         if self.has_greeted and (hello.token or self._caller is not None):
             raise ProtocolViolation("token: the first HELLO says for whom a connection is")
-        self._caller = caller_of(self._node, hello.token)
-        if self._caller is not None:
-            self._caller.door, self._caller.address = "native", self._seen_as
+        try:
+            self._caller = self._connection.visitor.identify(hello.token)
+        except Denied as error:  # a client keeps what it knew, and waits for another line
+            raise Unauthenticated(error.message) from None
         self.has_greeted = True
         if len(hello.client) > wire.CLIENT_CHARS_MAX:
             raise ProtocolViolation(
@@ -354,13 +359,44 @@ class Conversation:
             wire.DEADLINE_MS,
             self._node.native_addresses,
             self._node.leader,
+            0 if self._caller is None else self._node.left_ms(self._caller.until_ms),
         )
-        self._connection.send(wire.WELCOME, frame_id, wire.encode(welcome))
+        self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 
-    async def _audit(self, ago_ms: int) -> bytes:
+    def _invited(self, frame_id: int, invited: peer_frames.Invited) -> None:
+        """A machine wants to become a node.  The answer has the cluster's secret."""
+        peers, address = self._node.peers, self._seen_as
+        if peers is None or not self._connection.is_tls or self._tasks:
+            raise ProtocolViolation("invite: send one, by TLS, to a node with a data directory")
+        self._later(frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address))
+
+    def _cluster(self, frame_id: int, ask: wire.ClusterAsk) -> None:
+        is_admin = self._caller is not None and self._caller.identity.grants.admin
+        if ask.verb != "status":
+            if not is_admin and self._node.catalog.mode != "open":
+                raise Denied("members: only an admin may change them: use the token of one")
+            if self._caller is not None:
+                self._connection.visitor.note(f"cluster-{ask.verb}", ask.name or ask.engine)
+        self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(ask))
+
+    def _certificate(self, body: bytes) -> bytes:
+        """That of the registry, or for a signing request one that stands for the caller's token."""
+        if not body:
+            return self._node.certificate
+        caller, secret = self._caller, self._node.keys.present
+        if secret is None or caller is None or not caller.identity.proofs:
+            raise Rejected(
+                "certificate: it stands for a token: set $WAYPOST to the whole line that 'waypost "
+                "allow' printed for this client"
+            )
+        key = requested_key(wire.decode_bytes(body), caller.sha256)
+        return client_certificate(caller.sha256, key, secret.clients_key).public_bytes(Encoding.PEM)
+
+    async def _audit(self, kind: int, ago_ms: int) -> bytes:
         """The next piece of the audit trail, or the first one since a while ago."""
         if ago_ms >= 0:
-            self._audit_pieces = self._registry.identities.audit(ago_ms)
+            audit = self._registry.identities.audit
+            self._audit_pieces = audit(ago_ms, of_this_node=kind == wire.SIGHTINGS)
         return await asyncio.to_thread(next, self._audit_pieces, b"")
 
     # The session
@@ -530,9 +566,7 @@ class Conversation:
     @property
     def _seen_as(self) -> str:
         """The address of the client."""
-        transport = self._connection.transport
-        peer = transport.get_extra_info("peername") if transport else None
-        return str(peer[0]) if peer else ""
+        return self._connection.visitor.address
 
     def _later(
         self, frame_id: int, kind: int, work: Callable[[], Coroutine[Any, Any, object]]
@@ -546,6 +580,8 @@ class Conversation:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
                 self._connection.fault(frame_id, error)
+            if kind == wire.ALLOWED:  # an operator who has changed the secret has ended his token
+                self.reconsider()
 
         task = asyncio.get_running_loop().create_task(run())
         self._tasks.add(task)

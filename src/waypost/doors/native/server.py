@@ -42,6 +42,7 @@ class NativeServer:
         self._port = port
         self._connections: set[NativeConnection] = set()
         self._all_left = asyncio.Event()
+        self._to_flush: list[NativeConnection] = []
         self._to_tell: list[NativeConnection] = []
         """Those that are to go to other nodes, and do not know it yet."""
         self._sent: deque[list[NativeConnection]] = deque(maxlen=_SENT_KEPT)
@@ -75,6 +76,17 @@ class NativeServer:
         """End the connections whose clients may not go on as they are."""
         for connection in self.connections:
             connection.conversation.reconsider()
+
+    def flush_soon(self, connection: NativeConnection) -> None:
+        """Let a connection write what it has collected by the end of this turn of the loop."""
+        if not self._to_flush:
+            asyncio.get_running_loop().call_soon(self._flush_all)
+        self._to_flush.append(connection)
+
+    def _flush_all(self) -> None:
+        connections, self._to_flush = self._to_flush, []
+        for connection in connections:
+            connection.flush()
 
     def _enter(self) -> NativeConnection:
         return NativeConnection(self._node, self._registry, self)

@@ -5,6 +5,8 @@ from typing import TYPE_CHECKING
 from waypost import wire
 from waypost.errors import Invalid, Overloaded
 from waypost.model import Record, validate_service
+from waypost.registry.callers import Caller
+from waypost.registry.limits import Usage
 from waypost.registry.node import Node
 from waypost.registry.watches import ALL, Burst, Watcher
 
@@ -37,7 +39,7 @@ class NativeWatch:
         """What changed; the body is the same for every connection."""
         body = burst.encoded.get("native")
         if body is None:
-            body = wire.encode(wire.Changes(burst.revision, burst.changes))
+            body = wire.encode((burst.revision, list(map(wire.without_empty_end, burst.changes))))
             burst.encoded["native"] = body
         self._connection.send(wire.CHANGES, self._id, body)
 
@@ -48,24 +50,26 @@ class NativeWatch:
 class NativeWatches:
     """All watches of one connection, by their ids."""
 
-    __slots__ = ("_connection", "_node", "_open")
+    __slots__ = ("_connection", "_node", "_open", "_usage")
 
     def __init__(self, connection: "NativeConnection", node: Node) -> None:
         self._connection = connection
         self._node = node
         self._open: dict[int, NativeWatch] = {}
+        self._usage: Usage | None = None
 
     @property
     def have_confirmed(self) -> bool:
         """Whether all have confirmed what they were told."""
         return all(each.watcher.seen >= each.watcher.sent for each in self._open.values())
 
-    @property
-    def services(self) -> list[str]:
-        """What they are watches of; the empty name stands for all services."""
-        return [each.watcher.service for each in self._open.values()]
+    def reconsider(self, caller: Caller) -> None:
+        """Raise ``Denied`` unless the caller may still watch all of them."""
+        for native in self._open.values():
+            caller.require_request(wire.WATCH, "watch", native.watcher.service)
+            native.watcher.sees_by = caller.may_operate(native.watcher.service)
 
-    def begin(self, watch_id: int, watch: wire.Watch) -> None:
+    def begin(self, watch_id: int, watch: wire.Watch, caller: Caller | None) -> None:
         """Open one, and bring it up to date."""
         self._node.admit("watch")
         service = watch.service if watch.service == ALL else validate_service(watch.service)
@@ -76,6 +80,9 @@ class NativeWatches:
                 f"{wire.WATCHES_PER_CONNECTION_MAX} watches are open on this connection: watch all "
                 "services at once, or open another connection"
             )
+        usage = self._usage = None if caller is None else caller.usage
+        if usage is not None:
+            usage.take("watches", usage.limits.watches)
         native = NativeWatch(self._connection, watch_id)
         self._open[watch_id] = native
         native.watcher = self._node.watches.begin(
@@ -83,6 +90,7 @@ class NativeWatches:
             native,
             watch.since,
             confirms=True,
+            sees_by=caller is not None and caller.may_operate(service),
             may_be_ahead=bool(self._node.native_addresses),
         )
 
@@ -91,6 +99,8 @@ class NativeWatches:
         native = self._open.pop(watch_id, None)
         if native is not None:
             self._node.watches.end(native.watcher)
+            if self._usage is not None:
+                self._usage.give_back("watches")
 
     def seen(self, watch_id: int, revision: int) -> None:
         """The client has taken in what it was told up to there."""
@@ -106,6 +116,5 @@ class NativeWatches:
             self._node.watches.catch_up(native.watcher)
 
     def end_all(self) -> None:
-        for native in self._open.values():
-            self._node.watches.end(native.watcher)
-        self._open.clear()
+        for watch_id in list(self._open):
+            self.end(watch_id)

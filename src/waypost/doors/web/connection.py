@@ -18,12 +18,13 @@ from urllib.parse import unquote_to_bytes
 import httptools
 from starlette.types import Scope
 
-from waypost.doors.web.exchange import Exchange, head_of
+from waypost.doors.web.exchange import Exchange, head_of, head_of_repeated
 from waypost.doors.web.repeated import REPEATED_BYTES_MAX
-from waypost.transport.allowed_addresses import is_loopback
+from waypost.errors import Overloaded
+from waypost.registry.callers import Caller
 
 if TYPE_CHECKING:
-    from waypost.doors.web.server import Application, HttpServer
+    from waypost.doors.web.server import HttpServer
 
 log = logging.getLogger("waypost.http")
 
@@ -37,14 +38,18 @@ _UNKNOWN_METHOD: Final = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,32}) /")
 class HttpConnection(asyncio.Protocol):
     """A connection, from its first byte to its last."""
 
-    def __init__(self, server: "HttpServer", *, is_tls: bool = False) -> None:
+    def __init__(
+        self, server: "HttpServer", *, is_tls: bool = False, operator: Caller | None = None
+    ) -> None:
+        """All requests are the ``operator``'s, if the connection has proved one."""
         self._server = server
         self._scheme = "https" if is_tls else "http"
-        self._doors: Application = server.doors
+        self._doors = server.doors
         self._loop = asyncio.get_running_loop()
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
-        self._addresses: dict[str, Any] = {}
+        self._common: dict[str, Any] = {"operator": operator}
+        """What the scopes of all its requests have."""
         self._url = b""
         self._headers: list[tuple[bytes, bytes]] = []
         self._method = b""
@@ -70,21 +75,30 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
+        visitor = self._doors.visitors.enter_by("http", transport)
+        self._common |= {
+            "client": (visitor.address, 0),
+            "visitor": visitor,
+            "is_exposed": visitor.is_exposed,
+        }
         if self._server.is_full:
             self._refuse(503, "this node has as many connections as it serves: try another node")
             return
+        if self._common["operator"] is None:
+            self._common["server"] = transport.get_extra_info("sockname")[:2]
+            try:
+                visitor.count_as_stranger()
+            except Overloaded as error:
+                self._refuse(429, error.message)
+                return
         self._server.connections.add(self)
-        self._addresses = {
-            name: transport.get_extra_info(of)[:2]
-            for name, of in (("client", "peername"), ("server", "sockname"))
-        }
-        if self._scheme == "http" and not _is_within_machine(self._addresses):
-            self._doors = self._server.plain_from_elsewhere
         self._timer = self._loop.call_later(self._server.idle_s, self._look)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._is_deaf = True
         self._server.connections.discard(self)
+        if "visitor" in self._common:
+            self._common["visitor"].leave()
         if self._timer is not None:
             self._timer.cancel()
         for exchange in self._exchanges:
@@ -148,12 +162,13 @@ class HttpConnection(asyncio.Protocol):
         Clients that poll send nothing else, and to read it takes longer than to answer it.
         """
         scope = self._server.repeated.get(data)
+        if scope is not None and self._doors.mode != "open":
+            scope = {**scope, **self._common}
         answer = None if scope is None else self._doors.at_once(scope)
-        if scope is None or answer is None:
+        if answer is None:
             return False
-        exchange = Exchange(self, scope, keeps=True)
-        self._exchanges.append(exchange)
-        exchange.answer(answer)
+        self.write([head_of_repeated(answer), answer.body])
+        self._idle_since_s = self._loop.time()
         return True
 
     def on_message_begin(self) -> None:
@@ -219,7 +234,7 @@ class HttpConnection(asyncio.Protocol):
             "query_string": query,
             "root_path": "",
             "headers": self._headers,
-            **self._addresses,
+            **self._common,
         }
 
     def _go_on(self) -> None:
@@ -320,9 +335,3 @@ class HttpConnection(asyncio.Protocol):
                 self._transport.write_eof()
             self.resume_reading()
             self._loop.call_later(LINGER_S, self._transport.close)
-
-
-def _is_within_machine(addresses: dict[str, Any]) -> bool:
-    """Whether both ends are on this machine, so that nobody can read what passes between them."""
-    client, server = addresses["client"], addresses["server"]
-    return client[0] == server[0] or is_loopback(client[0])

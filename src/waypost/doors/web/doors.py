@@ -2,31 +2,26 @@
 
 import asyncio
 from collections.abc import Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
-from starlette.types import Receive, Scope, Send
+from starlette.responses import PlainTextResponse
+from starlette.types import Message, Receive, Scope, Send
 
 from waypost.doors.web.door import HttpDoor, WholeAnswer
-from waypost.doors.web.errors import UnknownHost
 from waypost.doors.web.hosts import Hosts
-from waypost.doors.web.requests import is_from_here, sender_of
-from waypost.doors.web.tokens import token_of
-from waypost.errors import Denied, Unauthenticated
-from waypost.identities import Grants
+from waypost.doors.web.proxies import Proxies
+from waypost.doors.web.requests import sender_of
+from waypost.doors.web.tokens import sent_token, token_of
+from waypost.errors import Unauthenticated, WaypostError
+from waypost.identities import Grants, Mode
 from waypost.registry.callers import CALLER, Caller
+from waypost.registry.limits import UNFINISHED, UNFINISHED_BYTES_MAX
+from waypost.registry.visitors import Visitor
 
 AnyDoor = HttpDoor[Any]
 _FOR_EVERYBODY: Final = ("/healthz", "/readyz")
 SEEN_MAX: Final = 2_048
 """How many doors are kept as somebody may see them; beyond that, all are dropped."""
-
-
-class FindCaller(Protocol):
-    """Tells for whom a request is, by its token and by where it comes from."""
-
-    def __call__(self, token: str, *, is_local: bool) -> Caller | None:
-        """Raises ``Unauthenticated`` if that may be nobody."""
-        ...
 
 
 class Doors:
@@ -37,62 +32,108 @@ class Doors:
         main: AnyDoor,
         mounted: Mapping[str, AnyDoor],
         hosts: Hosts,
-        find_caller: FindCaller,
+        proxies: Proxies | None = None,
     ) -> None:
         """``mounted`` has the doors by the first segment of their paths; ``main`` has the rest.
 
-        Requests that were sent to a name which is not one of ``hosts`` are refused.
+        Requests without a token that were sent to a name which is not one of ``hosts`` are refused.
         """
         self._main = main
         self._mounted = mounted
         self._hosts = hosts
-        self._find_caller = find_caller
+        self._proxies = proxies or Proxies()
+        self.visitors = main.registry.visitors
         self._requests: dict[asyncio.Task[object], tuple[Caller | None, Grants | None]] = {}
         """Those that are not over yet, whose they are, and what he could do when they began."""
         self._seen: dict[tuple[str, AnyDoor], AnyDoor] = {}
         """Doors as somebody may see them, by the name of his identity."""
-        self._is_locked = False
+        self.mode: Mode = "open"
 
     def at_once(self, scope: Scope) -> WholeAnswer | None:
         """Answer a request without a body if that needs no waiting; None leaves it to the call."""
         try:
-            self._hosts.check(scope)
-            door = self._door(scope)
-            if self._is_locked:
-                door = self._seen_by(self._caller_of(scope), door)
-            return door.at_once(scope)
-        except (UnknownHost, Unauthenticated, Denied):
+            if self.mode == "open":
+                self._hosts.check(scope)
+                return self._door(scope).at_once(scope)
+            if scope["method"] != "GET" or scope["path"] in _FOR_EVERYBODY:
+                return None
+            caller = self._caller_of(self._proxies.as_sent(scope))
+            return self._seen_by(caller, self._door(scope)).at_once(scope)
+        except WaypostError:
             return None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer one request."""
-        door, caller = self._door(scope), None
+        door = self._door(scope)
+        if self._proxies.networks:
+            scope = self._proxies.as_sent(scope)
         try:
-            self._hosts.check(scope)
-            if self._is_locked and scope["path"] not in _FOR_EVERYBODY:
-                caller = self._caller_of(scope)
-                door = self._seen_by(caller, door)
-                CALLER.set(caller)
-        except (UnknownHost, Unauthenticated) as error:
+            caller = self._caller_of(scope)
+        except WaypostError as error:
+            if self.mode != "open":
+                scope["visitor"].note_refusal(error)
             await door.error_answer(error)(scope, receive, send)
             return
         task = asyncio.current_task()
         assert task is not None
         self._requests[task] = caller, None if caller is None else caller.identity.grants
+        CALLER.set(caller)  # also to None: a task begins with the context of the request before it
         try:
-            await door(scope, receive, send)
+            if caller is not None:
+                await self._answer_caller(caller, scope, receive, send)
+            elif self.mode == "enforced":
+                await self._one_word(scope["path"])(scope, receive, send)
+            else:
+                await door(scope, receive, send)
         finally:
             del self._requests[task]
 
     def _caller_of(self, scope: Scope) -> Caller | None:
-        """Find out for whom a request is; raises ``Unauthenticated``."""
-        headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
-        client = scope.get("client")
-        is_local = client is not None and is_from_here(client[0], headers)
-        caller = self._find_caller(token_of(scope, headers), is_local=is_local)
-        if caller is not None and client is not None:
-            caller.door, caller.address = "http", sender_of(client[0], headers)
+        """Find out for whom a request is; raises the error that refuses it."""
+        caller: Caller | None = scope.get("operator")
+        if caller is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
+            headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
+            visitor: Visitor = scope["visitor"]
+            visitor.address, visitor.is_exposed = scope["client"][0], scope["is_exposed"]
+            visitor.is_relayed = not sender_of(visitor.address, headers)
+            caller = visitor.identify(
+                token_of(scope, headers) if self.mode == "enforced" else sent_token(headers)
+            )
+        if caller is None or not caller.has_token:  # a page in a browser has none
+            self._hosts.check(scope)
         return caller
+
+    async def _answer_caller(
+        self, caller: Caller, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        """Answer within his limits, and tell the audit trail if he is denied."""
+        usage, taken = caller.usage, 0
+
+        async def receive_counted() -> Message:
+            nonlocal taken
+            message = await receive()
+            if usage is not None:
+                usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, len(message.get("body", b"")))
+                taken += len(message.get("body", b""))
+            return message
+
+        async def send_noted(message: Message) -> None:
+            if message.get("status") == 403:
+                scope["visitor"].note("denied", f"{scope['method']} {scope['path']}")
+            await send(message)
+
+        try:
+            await self._seen_by(caller, self._door(scope))(scope, receive_counted, send_noted)
+        finally:
+            if usage is not None:
+                usage.give_back(UNFINISHED, taken)
+
+    def _one_word(self, path: str) -> PlainTextResponse:
+        """Answer a health check.  Kubelets have no token, and one word tells a stranger nothing."""
+        if path == "/healthz":
+            return PlainTextResponse("alive\n")
+        is_ready, _ = self._main.registry.is_ready()
+        return PlainTextResponse("ready\n") if is_ready else PlainTextResponse("busy\n", 503)
 
     def _seen_by(self, caller: Caller | None, door: AnyDoor) -> AnyDoor:
         """The door as a caller may see it: the same for all of his requests."""
@@ -106,22 +147,18 @@ class Doors:
             seen = self._seen[key] = door.seen_by(door.registry.seen_by(caller))
         return seen
 
-    def lock(self, is_enforced: bool) -> None:
-        """Ask everybody for a token while grants are enforced, but for health checks.
-
-        To be called after each change of an identity, too: what was asked by who may no longer do
-        the same ends.
-        """
-        self._is_locked = is_enforced
+    def obey(self, mode: Mode) -> None:
+        """The mode or an identity has changed: end the requests that may not go on."""
+        self.mode = mode
         self._seen.clear()
-        for task, (caller, grants) in self._requests.items() if is_enforced else ():
+        for task, (caller, grants) in self._requests.items():
             try:
-                if caller is None:
-                    raise Unauthenticated("it was asked for nobody")
-                caller.refresh()
-                if caller.identity.grants != grants:
-                    task.cancel()
+                if caller is not None:
+                    caller.refresh()
             except Unauthenticated:
+                task.cancel()
+            is_changed = caller is not None and caller.identity.grants != grants
+            if is_changed or (caller is None and mode == "enforced"):
                 task.cancel()
 
     def close(self) -> None:

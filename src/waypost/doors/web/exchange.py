@@ -38,7 +38,7 @@ class Exchange:
         self.scope = scope
         self.keeps = keeps
         """Whether the connection stays open after it."""
-        self.has_body = any(name in _OF_BODIES for name, _ in scope["headers"])
+        self.has_body = not dict(scope["headers"]).keys().isdisjoint(_OF_BODIES)
         self.is_over = False
         self.task: asyncio.Task[None] | None = None
         self._connection = connection
@@ -169,6 +169,14 @@ _names: Final = _Names()
 @functools.lru_cache(1)
 def _date(second: int) -> bytes:
     return b"Date: " + formatdate(second, usegmt=True).encode() + b"\r\n\r\n"
+
+
+def head_of_repeated(answer: WholeAnswer) -> bytes:
+    """The head of the answer to a GET of HTTP/1.1, on a connection that stays open."""
+    headers, request = tuple(answer.headers), ("GET", "1.1", True)
+    return _framed(answer.status_code, headers, len(answer.body), request)[0] + _date(
+        int(time.time())
+    )
 
 
 def head_of(status: int, headers: Iterable[Header]) -> bytes:

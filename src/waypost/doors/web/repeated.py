@@ -10,6 +10,8 @@ from starlette.types import Scope
 
 REPEATED_BYTES_MAX: Final = 1_024
 _REPEATED_MAX: Final = 1_024
+_OF_CONNECTION: Final = ("client", "server", "visitor", "is_exposed", "operator")
+"""The next connection that sends the same bytes may be somebody else's."""
 _HEAD_END: Final = b"\r\n\r\n"
 
 
@@ -26,7 +28,6 @@ class RepeatedRequests:
         if is_one and scope["http_version"] == "1.1":
             if len(self._scopes) >= _REPEATED_MAX:
                 self._scopes.clear()
-            # The addresses are those of one connection, and the next one may have others.
             self._scopes[data] = {
-                name: value for name, value in scope.items() if name not in ("client", "server")
+                name: value for name, value in scope.items() if name not in _OF_CONNECTION
             }

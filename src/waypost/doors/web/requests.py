@@ -23,7 +23,6 @@ from waypost.doors.web.errors import (
 )
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.health_checks import PROBE_HEADER
-from waypost.transport.allowed_addresses import is_loopback
 
 URL_BYTES_MAX: Final = 8192
 HEAD_BYTES_MAX: Final = 32_768
@@ -63,12 +62,6 @@ def check_head(scope: Scope) -> None:
 def sender_of(client: str, headers: Mapping[str, str]) -> str:
     """The address of whoever sends a request; empty if ``client`` sends it for somebody else."""
     return "" if any(name in headers for name in _RELAYED) else client
-
-
-def is_from_here(client: str, headers: Mapping[str, str]) -> bool:
-    """Whether whoever sends a request is on this machine, as far as that can be known."""
-    sender = sender_of(client, headers)
-    return bool(sender) and is_loopback(sender)
 
 
 def check_origin(headers: Mapping[str, str]) -> None:

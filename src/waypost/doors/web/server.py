@@ -3,23 +3,19 @@
 import asyncio
 import logging
 import socket
-from collections.abc import Coroutine
 from functools import partial
-from typing import Final, Protocol
-
-from starlette.types import Receive, Scope, Send
+from typing import Final
 
 from waypost.doors.web.connection import HttpConnection
-from waypost.doors.web.door import WholeAnswer
 from waypost.doors.web.doors import Doors
 from waypost.doors.web.repeated import RepeatedRequests
 from waypost.doors.web.requests import HEAD_BYTES_MAX, URL_BYTES_MAX
 from waypost.pki.door_certificate import DoorCertificate
 from waypost.transport.files import Files
+from waypost.transport.tls_listener import BACKLOG, HandshakeQueue, TlsListener, listen
 
 log = logging.getLogger("waypost.http")
 
-BACKLOG: Final = 1024
 CONNECTIONS_MAX: Final = 16_384
 IDLE_MS: Final = 620_000
 """How long a connection may be idle between two requests, or take to send the head of one.
@@ -30,25 +26,8 @@ minutes, those of Google 10.  What bounds idle connections is their number.
 """
 UNREAD_MS: Final = 30_000
 """How long a client may leave what it was sent unread before the kernel drops it (RFC 5482)."""
-HANDSHAKE_S: Final = 10.0
-HANDSHAKE_PAUSE_S: Final = 0.002
-"""A handshake takes the event loop 0.7 ms.  With this pause after each, those of strangers take a
-third of its time at most: the rest is for clients that are connected and for the other nodes."""
-_ACCEPT_AGAIN_S: Final = 0.1
 STOP_S: Final = 0.8
 _STEP_S: Final = 0.005
-
-
-class Application(Protocol):
-    """What answers requests."""
-
-    def at_once(self, scope: Scope) -> WholeAnswer | None:
-        """Answer a request without a body if that needs no waiting; None leaves it to the call."""
-        ...
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request."""
-        ...
 
 
 class HttpServer:
@@ -56,8 +35,6 @@ class HttpServer:
 
     def __init__(self, doors: Doors, files: Files, host: str, port: int) -> None:
         self.doors = doors
-        self.plain_from_elsewhere: Application = doors
-        """Answers requests of other machines that do not come by TLS."""
         self._files = files
         self.connections: set[HttpConnection] = set()
         self.repeated = RepeatedRequests()
@@ -67,8 +44,7 @@ class HttpServer:
         self._host = host
         self._port = port
         self._server: asyncio.Server | None = None
-        self._tls_listener: socket.socket | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tls_listener: TlsListener | None = None
 
     @property
     def is_full(self) -> bool:
@@ -80,55 +56,27 @@ class HttpServer:
 
         Raises ``OSError`` at once if the address is taken or is not one of this machine.
         """
-        listener = await _listen(self._host, self._port)
+        listener = _listen(self._host, self._port)
         address: tuple[str, int] = listener.getsockname()[:2]
         self._server = await asyncio.get_running_loop().create_server(
             lambda: HttpConnection(self), sock=listener, backlog=BACKLOG
         )
         return address
 
-    async def start_tls(self, port: int, certificate: DoorCertificate) -> tuple[str, int]:
+    def start_tls(
+        self, port: int, certificate: DoorCertificate, handshakes: HandshakeQueue
+    ) -> tuple[str, int]:
         """Listen for TLS, too, on a port of its own; otherwise like ``start``."""
-        listener = self._tls_listener = await _listen(self._host, port)
-        listener.setblocking(False)
-        self._begin(self._accept_all(listener, certificate))
-        address: tuple[str, int] = listener.getsockname()[:2]
+        make = partial(HttpConnection, self, is_tls=True)
+        self._tls_listener = TlsListener(
+            _listen(self._host, port), handshakes, certificate.context, make
+        )
+        address = self._tls_listener.address
+        self.doors.visitors.ways_to_tls["http"] = (
+            f"use https and port {address[1]}, and let the client trust the certificate that "
+            "'waypost ca' prints"
+        )
         return address
-
-    async def _accept_all(self, listener: socket.socket, certificate: DoorCertificate) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                client, _ = await loop.sock_accept(listener)
-            except OSError as error:  # such as no free file descriptor
-                log.warning("no connection can be accepted: %s", error)
-                await asyncio.sleep(_ACCEPT_AGAIN_S)
-                continue
-            if self.is_full:
-                client.close()  # to tell why would take a handshake
-                continue
-            self._begin(self._shake_hands(client, certificate))
-            await asyncio.sleep(HANDSHAKE_PAUSE_S)
-
-    async def _shake_hands(self, client: socket.socket, certificate: DoorCertificate) -> None:
-        try:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                partial(HttpConnection, self, is_tls=True),
-                client,
-                ssl=certificate.context(),
-                ssl_handshake_timeout=HANDSHAKE_S,
-            )
-        except OSError as error:
-            log.debug("no connection by TLS: %s", error)
-            client.close()
-        except asyncio.CancelledError:
-            client.close()
-            raise
-
-    def _begin(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     async def stop(self) -> None:
         """Take no more connections, end every stream, and let answers that are due go out.
@@ -140,8 +88,6 @@ class HttpServer:
         self.is_closing = True
         self.doors.close()
         self._server.close()
-        for task in self._tasks:
-            task.cancel()
         if self._tls_listener is not None:
             self._tls_listener.close()
         deadline_s = asyncio.get_running_loop().time() + STOP_S
@@ -158,13 +104,8 @@ class HttpServer:
         self._server = None
 
 
-async def _listen(host: str, port: int) -> socket.socket:
-    loop = asyncio.get_running_loop()
-    found = await loop.getaddrinfo(
-        host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE | socket.AI_NUMERICSERV
-    )
-    family, _, _, _, address = found[0]
-    listener = socket.create_server((address[0], port), family=family, backlog=BACKLOG)
+def _listen(host: str, port: int) -> socket.socket:
+    listener = listen(host, port)
     # Connections inherit these from the socket that accepts them.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):

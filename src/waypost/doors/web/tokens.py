@@ -10,7 +10,8 @@ from starlette.types import Scope
 
 from waypost.errors import Unauthenticated
 
-_CREDENTIALS: Final = re.compile(r"(bearer|basic) +([^ ]+)", re.IGNORECASE)
+_CREDENTIALS: Final = re.compile(r"(bearer +|basic +|)([^ ]+)", re.IGNORECASE)
+"""Prometheus 2.42 leaves out "Bearer" in ``http_sd_configs``, although that is its default."""
 _IN_URL: Final = re.compile(rb"(?:^|&)token=[^&]")
 
 
@@ -32,7 +33,7 @@ def sent_token(headers: Mapping[str, str]) -> str:
     found = _CREDENTIALS.fullmatch(headers.get("authorization", ""))
     if found is None:
         return headers.get("x-consul-token", "")
-    if found[1].lower() == "bearer":
+    if found[1].lower().strip() != "basic":
         return found[2]
     try:
         return b64decode(found[2], validate=True).decode("latin-1").partition(":")[2]

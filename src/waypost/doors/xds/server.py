@@ -5,21 +5,24 @@ through a socket; so it lives beside uvloop, and holds nobody up longer than one
 """
 
 import asyncio
+import contextlib
 import errno
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from functools import partial
 from typing import Final, cast
 from urllib.parse import unquote
 
 import grpc
 import grpc.aio
 
-from waypost.doors.web.requests import is_from_here
+from waypost.doors.web.requests import sender_of
 from waypost.doors.web.tokens import sent_token
 from waypost.doors.xds.delta import DeltaStream
 from waypost.doors.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
 from waypost.doors.xds.sotw import SotwStream
 from waypost.doors.xds.stream import Source
-from waypost.doors.xds.streams import XdsStreams
+from waypost.doors.xds.streams import STREAMS_MAX, XdsStreams
+from waypost.doors.xds.tls_front import INNER_HOST, TlsFront
 from waypost.errors import (
     Denied,
     Invalid,
@@ -28,11 +31,15 @@ from waypost.errors import (
     Unavailable,
     WaypostError,
 )
-from waypost.pki.door_certificate import DoorCertificate, Shown
+from waypost.identities import Mode
+from waypost.pki.client_certificates import ClientCertificates
+from waypost.pki.door_certificate import DoorCertificate
 from waypost.registry.callers import Caller
+from waypost.registry.limits import share_of
 from waypost.registry.node import Node
 from waypost.registry.verbs import NodeRegistry
 from waypost.transport.allowed_addresses import is_loopback
+from waypost.transport.tls_listener import HandshakeQueue, TlsListener, listen
 from waypost.wire import Resolve
 
 SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
@@ -58,79 +65,105 @@ class XdsServer:
     def __init__(self, node: Node, registry: NodeRegistry, host: str) -> None:
         self._node = node
         self._registry = registry
-        self._host = f"[{host}]" if ":" in host else host
+        self._host = host
         self.streams = XdsStreams(node)
-        self.is_locked = False
-        self._has_tls = False
-        connections_max = node.files.max // _FILES_SHARE
-        options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
-        self._server = grpc.aio.server(options=options)
-        methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
-            "StreamAggregatedResources": grpc.stream_stream_rpc_method_handler(self._sotw),
-            "DeltaAggregatedResources": grpc.stream_stream_rpc_method_handler(self._delta),
-        }
-        self._server.add_generic_rpc_handlers(
-            (grpc.method_handlers_generic_handler(SERVICE, methods),),
-        )
+        self.mode: Mode = "open"
+        self._servers: list[grpc.aio.Server] = []
+        self._front: TlsFront | None = None
+        self._listener: TlsListener | None = None
+        self._certificates = ClientCertificates(node.keys)
+        registry.count_also(self.streams.metrics)
 
-    def listen(self, port: int, certificate: DoorCertificate | None = None) -> int:
-        """Take a port, for TLS if there is a certificate; returns it (a port of 0 asks for any).
+    async def start(self, port: int) -> tuple[str, int]:
+        """Listen; returns the host and the port that it got (a port of 0 asks for any).
 
-        To be called before the start.  Raises ``OSError`` if the address is taken or is not one of
-        this machine.
+        Raises ``OSError`` if the address is taken or is not one of this machine.
         """
-        address = f"{self._host}:{port}"
+        return self._host, await self._serve(self._host, port, is_behind_front=False)
+
+    async def start_tls(
+        self,
+        port: int,
+        certificate: DoorCertificate,
+        clients: ClientCertificates,
+        handshakes: HandshakeQueue,
+    ) -> tuple[str, int]:
+        """Listen for TLS, on a port of its own; otherwise like ``start``."""
+        inner_port = await self._serve(INNER_HOST, 0, is_behind_front=True)
+        context = partial(certificate.context, "h2", clients.ask_for)
+        self._front, self._certificates = (
+            TlsFront(self._node.visitors, inner_port, context),
+            clients,
+        )
+        self._node.keys.on_change.append(self._front.verify_again)
+        self._listener = TlsListener(
+            listen(self._host, port), handshakes, context, self._front.make_protocol
+        )
+        self._node.visitors.ways_to_tls["xds"] = (
+            f"use port {self._listener.address[1]}, as 'waypost xds-bootstrap --tls DIR' does"
+        )
+        return self._host, self._listener.address[1]
+
+    async def _serve(self, host: str, port: int, *, is_behind_front: bool) -> int:
+        async def sotw(_: object, context: _Context) -> None:
+            await _Conversation(self, context, SotwStream).run(is_behind_front)
+
+        async def delta(_: object, context: _Context) -> None:
+            await _Conversation(self, context, DeltaStream).run(is_behind_front)
+
+        connections_max = self._node.files.max // _FILES_SHARE
+        options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
+        server = grpc.aio.server(options=options)
+        methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
+            "StreamAggregatedResources": grpc.stream_stream_rpc_method_handler(sotw),
+            "DeltaAggregatedResources": grpc.stream_stream_rpc_method_handler(delta),
+        }
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, methods),))
+        self._servers.append(server)
         try:
-            if certificate is None:
-                return self._server.add_insecure_port(address)
-            self._has_tls = True
-            return self._server.add_secure_port(address, _credentials(certificate))
+            port = server.add_insecure_port(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
         except RuntimeError as error:
             raise OSError(errno.EADDRINUSE, f"xDS cannot listen on port {port}") from error
-
-    async def start(self) -> None:
-        """Answer clients."""
-        await self._server.start()
-        self._registry.count_also(self.streams.metrics)
+        await server.start()
+        return port
 
     async def stop(self) -> None:
         """Take no more streams, and end those that are open: their clients go elsewhere."""
-        await self._server.stop(_STOP_S)
+        if self._listener is not None:
+            self._listener.close()
+        await asyncio.gather(*(server.stop(_STOP_S) for server in self._servers))
+        if self._front is not None:
+            await self._front.close()
 
-    def lock(self, is_enforced: bool) -> None:
-        """Ask everybody for a token while grants are enforced.
-
-        To be called after each change of an identity, too: a stream ends if its client may no
-        longer see the same.
-        """
-        self.is_locked = is_enforced
+    def obey(self, mode: Mode) -> None:
+        """The mode or an identity has changed: end the streams that may no longer see the same."""
+        self.mode = mode
         self.streams.wake_all()
 
-    async def _sotw(self, _: object, context: _Context) -> None:
-        await _Conversation(self, context, SotwStream).run()
-
-    async def _delta(self, _: object, context: _Context) -> None:
-        await _Conversation(self, context, DeltaStream).run()
-
-    def find_caller(self, context: _Context) -> Caller | None:
-        """Tell whose a stream is, by its metadata; None if nobody is asked.
-
-        Raises ``Unauthenticated``, and ``Denied`` for a token that others may have read.
-        """
-        if not self.is_locked:
-            return None
+    @contextlib.contextmanager
+    def admitted(self, context: _Context, is_behind_front: bool) -> Generator[Caller | None]:
+        """Tell whose a stream is, and count it while it lasts; raises the error that refuses it."""
         sent = context.invocation_metadata() or ()
         metadata = {name: value for name, value in sent if isinstance(value, str)}
-        host = unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
-        is_plain = b"ssl" not in context.auth_context().get("transport_security_type", ())
-        if self._has_tls and is_plain and not is_loopback(host):
-            raise Denied(
-                "this registry asks everybody for a token, and takes it from other machines by TLS "
-                "alone: use the port for that, and let the client trust the certificate that "
-                "'waypost ca' prints"
-            )
-        is_local = is_from_here(host, metadata)
-        return self._registry.find_caller(sent_token(metadata), is_local=is_local)
+        with contextlib.ExitStack() as at_end:
+            if not is_behind_front:
+                host = unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
+                is_near = is_loopback(host) or host == self._host
+                visitor, shown = self._node.visitors.enter("xds", host, is_exposed=not is_near), b""
+                at_end.callback(visitor.leave)
+            elif self._front is not None and context.peer() in self._front.clients:
+                visitor, shown = self._front.clients[context.peer()]
+            else:
+                raise Denied("this port is internal: use the one for xDS by TLS")
+            visitor.is_relayed = not sender_of(visitor.address, metadata)
+            proofs = self._certificates.proofs_of(shown) if shown else []
+            try:
+                caller = visitor.identify(sent_token(metadata), proofs)
+            except WaypostError as error:
+                visitor.note_refusal(error)
+                raise
+            with share_of(None if caller is None else caller.usage, "xDS streams", STREAMS_MAX):
+                yield None if self.mode == "open" else caller
 
     def seen_by(self, caller: Caller | None) -> Source:
         """The resources that somebody may see."""
@@ -179,18 +212,18 @@ class _Conversation:
         """There may be something to send."""
         self._due.set()
 
-    async def run(self) -> None:
+    async def run(self, is_behind_front: bool) -> None:
         """Talk until the client leaves or the server stops."""
         status: tuple[grpc.StatusCode, str] | None = None
         streams = self._server.streams
         try:
-            self._caller = self._server.find_caller(self._context)
-            self.stream = self._make(self._server.seen_by(self._caller))
-            streams.begin(self)
-            async with asyncio.TaskGroup() as group:
-                writing = group.create_task(self._write())
-                await self._read()
-                writing.cancel()
+            with self._server.admitted(self._context, is_behind_front) as self._caller:
+                self.stream = self._make(self._server.seen_by(self._caller))
+                streams.begin(self)
+                async with asyncio.TaskGroup() as group:
+                    writing = group.create_task(self._write())
+                    await self._read()
+                    writing.cancel()
         except* WaypostError as errors:
             status = _status_of(errors.exceptions[0])
         finally:
@@ -236,24 +269,13 @@ class _Conversation:
         """Raise an error if the client may no longer see what it was told, or not only that."""
         caller = self._caller
         if caller is None:
-            if self._server.is_locked:
+            if self._server.mode == "enforced":
                 raise Unavailable("this registry asks for a token now: connect again, with one")
             return
         before = caller.identity.grants
         caller.refresh()
         if caller.identity.grants != before:
             raise Unavailable("what this client may see has changed: connect again")
-
-
-def _credentials(certificate: DoorCertificate) -> grpc.ServerCredentials:
-    """What gRPC shows to each new connection: it asks, in a thread of its own."""
-    return grpc.dynamic_ssl_server_credentials(
-        _configuration(certificate.shown()), lambda: _configuration(certificate.shown())
-    )
-
-
-def _configuration(shown: Shown) -> grpc.ServerCertificateConfiguration:
-    return grpc.ssl_server_certificate_configuration([(shown.key, shown.chain)])
 
 
 def _status_of(error: BaseException) -> tuple[grpc.StatusCode, str]:

@@ -48,7 +48,7 @@ from waypost.log.etcd.layout import ballot_in, keys_of
 from waypost.log.etcd.log_reader import Found
 from waypost.log.etcd.log_setup import clear, open_epoch
 from waypost.log.etcd.node_leases import NodeLeases
-from waypost.log.etcd.preflight import preflight
+from waypost.log.etcd.preflight import preflight, require_private
 from waypost.log.member_engine import MemberEngine
 from waypost.registry.node import Node
 
@@ -56,6 +56,7 @@ log = logging.getLogger("waypost.etcd")
 
 ENDPOINTS: Final = "endpoints"
 PREFIX: Final = "prefix"
+ANYWAY: Final = "anyway"
 ETCD: Final = "etcd"
 """Keys of an epoch's settings; under the last is the id of the etcd cluster."""
 TURN_S: Final = 2.0
@@ -283,12 +284,19 @@ class ExternalLogs:
         if self.present is not None and status.epoch.number > self.present.epoch.number:
             self._leave()
 
+    async def require_private(self, settings: dict[str, str]) -> None:
+        """Raise ``Invalid`` if strangers can write to an etcd, unless an admin accepts that."""
+        if ANYWAY not in settings:
+            await require_private(self._where(settings), "say --anyway")
+
     async def preflight(self, settings: dict[str, str]) -> str:
         """Try what this node will do, with its own credentials; return the etcd cluster's id.
 
         Raises ``Invalid`` with all that is wrong.
         """
         await asyncio.to_thread(load_grpc)  # so that this node does not stand still meanwhile
+        if self._me.node.catalog.identities.is_enforced:
+            await self.require_private(settings)
         where = self._where(settings)
         client = self._client(where)
         state_bytes = 0

@@ -4,11 +4,13 @@ Every finding is one sentence that names what is missing and what to do.  Nothin
 """
 
 import asyncio
+import contextlib
 from typing import Final
 
 from waypost.errors import Invalid, WaypostError
 from waypost.log.etcd import rpc
 from waypost.log.etcd.etcd_client import EtcdClient
+from waypost.log.etcd.etcd_settings import EtcdSettings
 from waypost.log.etcd.layout import BATCH_BYTES_MAX, new_ulid
 
 QUOTA_DEFAULT: Final = 2 << 30
@@ -63,6 +65,35 @@ async def check(client: EtcdClient, root: str) -> None:
             f"etcd at {client.endpoint} cannot carry a registry: " + "; ".join(findings),
             field="etcd",
         )
+
+
+async def require_private(settings: EtcdSettings, otherwise: str) -> None:
+    """Raise ``Invalid`` if a stranger could write to an etcd, and so become an admin."""
+    for endpoint in settings.endpoints:
+        if not endpoint.startswith("https://"):
+            flaw = "speaks no TLS"
+        elif await _takes_strangers(
+            EtcdSettings(endpoints=(endpoint,), prefix=settings.prefix, ca=settings.ca)
+        ):
+            flaw = "takes a write without credentials"
+        else:
+            continue
+        raise Invalid(
+            f"etcd: {endpoint} {flaw}, and whoever writes there is an admin of this registry: "
+            f"secure that etcd, or {otherwise}",
+            field="etcd",
+        )
+
+
+async def _takes_strangers(settings: EtcdSettings) -> bool:
+    key = f"{settings.prefix.rstrip('/')}/preflight/{new_ulid().decode()}".encode()
+    with contextlib.closing(EtcdClient(settings)) as client:
+        try:
+            await client.txn([], [rpc.put(key, b"1")])
+        except WaypostError:
+            return False
+        await client.delete(key)
+        return True
 
 
 _ALARMS: Final = {

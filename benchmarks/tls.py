@@ -1,0 +1,171 @@
+"""A secured cluster under stress: a flood of handshakes, a lost node, and a revocation.
+
+Three nodes have 1,000 clients each, by TLS.  A watch counts every instance that is removed or
+doubted, and the logs of the nodes tell of every election.
+"""
+
+import asyncio
+import contextlib
+import gc
+import logging
+import os
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import waypost
+from benchmarks.clusters import NAMES, OurCluster, takes_writes, wait_for
+from benchmarks.servers import PYTHON
+from waypost import wire
+from waypost.client.admin import ask_access, read_status
+from waypost.client.connection import ClientOrigin, open_connection
+from waypost.client.connection_string import parse_connection_string
+from waypost.transport.files import raise_files_max
+
+CLIENTS = 3_000
+PROCESSES = 3
+HANDSHAKES_PER_S = 1_000
+FLOOD_S = 20
+HIGH_LIMITS = ("--limit", "writes=10000000,instances=1000000,bytes=1000000000")
+
+
+def main() -> None:
+    raise_files_max()
+    logging.getLogger("waypost").setLevel(logging.CRITICAL)
+    with contextlib.ExitStack() as stack:
+        secret = stack.enter_context(secret_option())
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        cluster = OurCluster("raft", directory, PYTHON, *secret)
+        for name in NAMES:
+            cluster.start(name)
+            stack.callback(cluster.processes[name].wait)
+            stack.callback(cluster.processes[name].kill)
+        wait_for(lambda: takes_writes(cluster), "a leader")
+        line = enforce(cluster.native("a"), secret)
+        admin = _waypost("allow", "ann", "--admin", *secret, "--server", line)
+        for _ in range(PROCESSES):
+            clients = subprocess.Popen([PYTHON, "-m", "benchmarks.tls", line])
+            stack.callback(clients.wait)
+            stack.callback(clients.kill)
+        asyncio.run(_stress(cluster, admin, directory))
+
+
+@contextlib.contextmanager
+def secret_option() -> Iterator[tuple[str, str]]:
+    with tempfile.NamedTemporaryFile("w", buffering=1) as file:
+        print(_waypost("cluster", "secret"), file=file)
+        yield "--secret-file", file.name
+
+
+def enforce(address: str, secret: Sequence[str]) -> str:
+    """Let a registry ask for tokens; returns the line of a service."""
+    _waypost("secure", "--enforce", *secret, "--server", address)
+    return _waypost("allow", "bench", "--register", "bench*", *secret, "--server", address)
+
+
+def _waypost(*arguments: str) -> str:
+    return subprocess.check_output([PYTHON, "-m", "waypost", *arguments], text=True).strip()
+
+
+async def _stress(cluster: OurCluster, admin: str, directory: Path) -> None:
+    token, fingerprint = admin.partition("@")[0], admin.partition("#")[2]
+    lines = {name: f"{token}@{cluster.native(name)}#{fingerprint}" for name in NAMES}
+    lost: set[str] = set()
+
+    async def until_all_are_there() -> dict[str, wire.NodeStatus]:
+        async with asyncio.timeout(60):
+            while True:
+                with contextlib.suppress(waypost.Unavailable):
+                    nodes = {name: (await read_status(line))[0] for name, line in lines.items()}
+                    if sum(each.sessions for each in nodes.values()) >= CLIENTS:
+                        return nodes
+                await asyncio.sleep(0.1)
+
+    async def count_losses() -> None:
+        async with waypost.connect(admin, cache_dir=None) as registry:
+            async for change in registry.watch("bench"):
+                if change.kind == "down" or change.record.suspect:
+                    lost.add(change.record.instance.id)
+
+    def changes_of_leader() -> int:
+        return sum(log.read_text().count(" leads") for log in directory.glob("*.log"))
+
+    leader = (await until_all_are_there())["a"].leader
+    watch = asyncio.create_task(count_losses())
+    print(f"  a revocation ends connections at three nodes: {await _revocation_ms(admin):.0f} ms")
+
+    before = changes_of_leader()
+    flood = asyncio.create_task(asyncio.to_thread(_flood, cluster.native(leader)))
+    await asyncio.sleep(FLOOD_S / 2)
+    began = time.monotonic()
+    await read_status(lines[leader])
+    print(f"  a new client during the flood: {(time.monotonic() - began) * 1000:.0f} ms")
+    print(
+        f"  {await flood:.0f} handshakes a second at the leader for {FLOOD_S} s: "
+        f"{changes_of_leader() - before} changes of leader, {len(lost)} instances lost or doubted"
+    )
+
+    victim = max((await until_all_are_there()).values(), key=lambda node: node.sessions)
+    del lines[victim.node]
+    cluster.processes[victim.node].kill()
+    began = time.monotonic()
+    await until_all_are_there()
+    took_s = time.monotonic() - began
+    await asyncio.sleep(12)  # longer than a lease
+    assert not watch.done()
+    print(
+        f"  kill -9 of a {victim.role} with {victim.sessions} clients: all back after "
+        f"{took_s:.1f} s, {len(lost)} instances lost or doubted"
+    )
+
+
+async def _revocation_ms(admin: str) -> float:
+    registry = parse_connection_string(_waypost("allow", "gone", "--server", admin))
+    opened = [await open_connection(each, 5, ClientOrigin(registry)) for each in registry.addresses]
+    began = time.monotonic()
+    await ask_access(admin, wire.AccessAsk("revoke", "gone"))
+    await asyncio.gather(*(connection.closed for connection in opened))
+    return (time.monotonic() - began) * 1000
+
+
+def _flood(address: str) -> float:
+    """Send the first message of TLS on ever new connections, which stay open for two seconds."""
+    hello = ssl.MemoryBIO()
+    with contextlib.suppress(ssl.SSLWantReadError):
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.wrap_bio(ssl.MemoryBIO(), hello, server_hostname="any").do_handshake()
+    message, (host, port) = hello.read(), address.split(":")
+    opened: deque[socket.socket] = deque()
+    began = time.monotonic()
+    for number in range(HANDSHAKES_PER_S * FLOOD_S):
+        time.sleep(max(0, began + number / HANDSHAKES_PER_S - time.monotonic()))
+        opened.append(socket.create_connection((host, int(port))))
+        opened[-1].sendall(message)
+        if len(opened) > 2 * HANDSHAKES_PER_S:
+            opened.popleft().close()
+    for each in opened:
+        each.close()
+    return HANDSHAKES_PER_S * FLOOD_S / (time.monotonic() - began)
+
+
+async def _clients(line: str) -> None:
+    async def some(first: int) -> None:
+        for number in range(first, CLIENTS // PROCESSES, 20):
+            client = await stack.enter_async_context(waypost.connect(line, cache_dir=None))
+            await client.register("bench", id=f"{os.getpid()}-{number}", host="127.0.0.1", port=1)
+
+    async with contextlib.AsyncExitStack() as stack:
+        await asyncio.gather(*map(some, range(20)))
+        await asyncio.Event().wait()
+
+
+if __name__ == "__main__":
+    logging.getLogger("waypost").setLevel(logging.CRITICAL)
+    gc.disable()  # no real process has a thousand clients, whose objects stall it for seconds
+    asyncio.run(_clients(sys.argv[1]))

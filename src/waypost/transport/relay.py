@@ -1,0 +1,30 @@
+"""Passes the bytes of one connection on to another, in both directions."""
+
+import asyncio
+import contextlib
+from typing import Final
+
+Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+_CHUNK_BYTES: Final = 64 << 10
+
+
+async def relay(one: Stream, other: Stream) -> None:
+    """Go on until either side ends, and close both.  A slow reader slows the sender down."""
+    tasks = [
+        asyncio.create_task(_copy(one[0], other[1])),
+        asyncio.create_task(_copy(other[0], one[1])),
+    ]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        one[1].close()
+        other[1].close()
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.suppress(OSError):
+        while (data := await reader.read(_CHUNK_BYTES)) and not writer.is_closing():
+            writer.write(data)
+            await writer.drain()

@@ -1,0 +1,41 @@
+"""What the log decides about invites and the keys of nodes."""
+
+from waypost.catalog.snapshot_format import dump, load
+from waypost.catalog.state import Catalog
+from waypost.commands import (
+    AdmitNode,
+    Command,
+    DismissNode,
+    LogBatch,
+    PutInvite,
+    RotateSecret,
+    Secure,
+)
+
+
+def succeeds(catalog: Catalog, at_ms: int, command: Command) -> bool:
+    return catalog.apply(catalog.revision + 1, LogBatch(at_ms, [[command]])).outcomes == [[0]]
+
+
+def test_an_invite_is_good_for_one_key_until_its_time_is_over() -> None:
+    catalog, admit = Catalog(), AdmitNode(b"key", "b", invite=b"i")
+    assert succeeds(catalog, 0, PutInvite(b"i", "", 100))
+    assert succeeds(catalog, 1, admit)
+    catalog = load(dump(catalog))
+
+    assert not succeeds(catalog, 2, AdmitNode(b"another", "b", invite=b"i"))
+    assert succeeds(catalog, 99, admit)
+    assert not succeeds(catalog, 100, admit)
+
+
+def test_a_key_that_was_dismissed_is_not_admitted_again() -> None:
+    catalog = Catalog()
+    assert succeeds(catalog, 0, DismissNode(b"key", "b", 2))
+
+    assert not succeeds(load(dump(catalog)), 1, AdmitNode(b"key", "c", 7))
+
+
+def test_of_two_changes_of_the_secret_at_once_only_the_first_counts() -> None:
+    catalog = Catalog()
+    assert [succeeds(catalog, 0, Secure(each)) for each in "ab"] == [True, False]
+    assert [succeeds(catalog, 0, RotateSecret(each, "a", (), 1)) for each in "cd"] == [True, False]
