@@ -22,6 +22,8 @@ from waypost.transport.files import RESERVE_SHARE, files_max
 log = logging.getLogger("waypost")
 
 BACKLOG: Final = 4096
+_HANDSHAKES_AT_ONCE: Final = 4
+"""A pause takes two turns of the event loop, which on a busy node are longer than a handshake."""
 _PAUSE_S: Final = 0.001
 _PAUSE_PER_SPENT: Final = 2
 """A handshake is followed by a pause twice as long, so they take a third of the time at most."""
@@ -75,8 +77,8 @@ class HandshakeQueue:
         asyncio.get_running_loop().call_later(pause_s, self._next)
 
     def _next(self) -> None:
-        self._is_pausing = False
-        while self._lanes and not self._is_pausing:
+        begun = 0
+        while self._lanes and begun < _HANDSHAKES_AT_ONCE:
             lane = next(iter(self._lanes))
             waiting = self._lanes.pop(lane)
             if not waiting:
@@ -86,10 +88,12 @@ class HandshakeQueue:
                 turn.cancel()
             else:
                 turn.set_result(None)
-                self._is_pausing = True
-                turn.get_loop().call_later(_PAUSE_S, self._pause)
+                begun += 1
             if waiting:
                 self._lanes[lane] = waiting
+        self._is_pausing = begun > 0
+        if self._is_pausing:
+            asyncio.get_running_loop().call_later(_PAUSE_S, self._pause)
 
 
 class TlsListener:

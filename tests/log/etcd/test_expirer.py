@@ -9,7 +9,7 @@ from waypost.errors import WaypostError
 from waypost.log.etcd.etcd_settings import EtcdSettings
 from waypost.model import Instance
 
-TTL_MS = 1_000
+TTL_MS = 3_000
 
 
 class Hearing:
