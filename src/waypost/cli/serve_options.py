@@ -65,7 +65,7 @@ def _networks(text: str) -> list[str]:
     return networks
 
 
-def _limits(_: click.Context, __: click.Parameter, items: tuple[str, ...]) -> Limits:
+def _limits(_context: click.Context, _option: click.Parameter, items: tuple[str, ...]) -> Limits:
     limits: dict[str, int] = {}
     for item in filter(None, ",".join(items).split(",")):
         name, _, number = item.partition("=")
