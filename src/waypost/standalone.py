@@ -221,6 +221,13 @@ class Standalone:
             await has_changed.wait()
             has_changed.clear()
 
+    async def _stop_following_securing(self) -> None:
+        if self._opening is not None:
+            self._opening.cancel()
+            await asyncio.gather(self._opening, return_exceptions=True)
+        if self._operators is not None:
+            self._operators.stop()
+
     async def _open_secured_doors(self) -> None:
         node = self.node
         needs_admins = node.fingerprint or node.catalog.identities.revision
@@ -356,11 +363,7 @@ class Standalone:
 
     async def stop(self) -> None:
         """Transfer the leadership, close the doors, tell the clients to move, and stop the node."""
-        if self._opening is not None:
-            self._opening.cancel()
-            await asyncio.gather(self._opening, return_exceptions=True)
-        if self._operators is not None:
-            self._operators.stop()
+        await self._stop_following_securing()
         await self.node.hand_over()
         if self._dns is not None:
             await self._dns.stop()

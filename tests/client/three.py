@@ -49,6 +49,7 @@ class Three:
                 connection.abort()
             await standalone.native.stop()
             standalone.native = None
+            await standalone._stop_following_securing()
             await standalone.node.stop()
 
     async def stop(self, *names: str) -> None:

@@ -175,6 +175,7 @@ class Cluster:
                 connection.abort()
             await node.native.stop()
             node.native = None
+            await node._stop_following_securing()
             if node._http is not None:  # a listener that is left keeps the loop from closing
                 await node._http.stop()
                 node._http = None

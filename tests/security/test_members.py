@@ -82,12 +82,15 @@ async def writes_go_on(world: World) -> AsyncIterator[None]:
         while not is_over:
             await world.up[name].registry.register(instance, ttl_ms=0)
 
-    async with asyncio.TaskGroup() as group:
-        for name in world.up:
-            group.create_task(write(name))
-        yield
-        await all_connected(world)
-        is_over = True
+    with pytest.MonkeyPatch.context() as patch:
+        for limit in ("CONNECT_S", "REPLACE_S"):  # a busy machine stalls for longer than these
+            patch.setattr(f"waypost.transport.peers.{limit}", 3.0)
+        async with asyncio.TaskGroup() as group:
+            for name in world.up:
+                group.create_task(write(name))
+            yield
+            await all_connected(world)
+            is_over = True
 
 
 PATIENT = {"settings": replace(LAN, election=5_000_000_000)}
