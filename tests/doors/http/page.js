@@ -16,16 +16,12 @@ globalThis.document = {
     return elements.get(id);
   },
 };
-globalThis.location = { origin: "" };
+globalThis.location = { origin: "", hash: "", search: "" };
+globalThis.sessionStorage = { getItem: () => null };
 globalThis.setInterval = () => {};
 globalThis.fetch = async path => ({ status: 200, ok: true,
+  body: new ReadableStream(),  // of events: it stays open and silent
   json: async () => path.endsWith("status") ? JSON.parse(status) : { services: [], revision: 1 } });
-globalThis.EventSource = class {
-  static OPEN = 1;
-  readyState = 1;
-  constructor() { setImmediate(() => this.onopen()); }
-  addEventListener() {}
-};
 
 process.on("exit", () => {
   const { live, trouble } = Object.fromEntries(elements);
