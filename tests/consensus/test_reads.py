@@ -1,6 +1,12 @@
 """Rounds, questions and freshness."""
 
+from waypost.consensus.core import Ballot, Boot, Snap
+from waypost.consensus.entry import KIND_BATCH
+from waypost.consensus.epoch import Epoch, Peer
+from waypost.consensus.follower import Follower
+from waypost.consensus.member_state import MemberState
 from waypost.consensus.reads import FollowerReads, Freshness, ReadRounds
+from waypost.consensus.settings import LAN
 
 
 def test_a_read_is_not_confirmed_by_the_round_under_way_when_it_came() -> None:
@@ -58,3 +64,30 @@ def test_freshness_is_granted_when_what_it_speaks_of_is_applied() -> None:
     assert freshness.at == 300
     freshness.offer(250, commit=5)
     assert freshness.at == 300
+
+
+def started_member(chance: float) -> MemberState:
+    epoch = Epoch(1, 1, "raft", {nid: Peer(str(nid), "") for nid in (1, 2, 3)}, 1)
+    return MemberState(1, epoch, Boot(), now=0, settings=LAN, draw=lambda: chance)
+
+
+def test_an_answer_from_before_a_restart_confirms_no_read() -> None:
+    before = Follower(started_member(0.25), Ballot(1, 1, 2), 2).pending_reads
+    after = Follower(started_member(0.75), Ballot(1, 1, 2), 2).pending_reads
+    before.read(7)
+    after.read(8)
+    old, new = before.next(100), after.next(100)
+
+    assert after.take_answered(old) == []
+    assert after.take_answered(new) == [8]
+
+
+def test_a_member_that_installs_a_snapshot_is_fresh_only_once_its_state_is_loaded() -> None:
+    member = started_member(0.5)
+    member.freshness.offer(500, 10)
+
+    assert member.install(Snap(10, Ballot(1, 1, 2), KIND_BATCH, 0))
+    while_loading = member.freshness.at
+    member.freshness.applied(10)
+
+    assert (while_loading, member.freshness.at) == (0, 500)

@@ -386,7 +386,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "follower",
         "self.pending_reads = FollowerReads(int(state.draw() * (1 << 52)))",
         "self.pending_reads = FollowerReads(0)",
-        ("walk",),
+        ("tests/consensus/test_reads.py", "walk"),
     ),
     Mutant(
         "37",
@@ -624,7 +624,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "member_state",
         "        self.applied = snap.index\n",
         "        self.applied = snap.index\n        self.freshness.applied(snap.index)\n",
-        ("simulate",),
+        ("tests/consensus/test_reads.py", "simulate"),
     ),
     Mutant(
         "G4",
