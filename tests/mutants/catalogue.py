@@ -592,13 +592,15 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "L1",
         "an-attachment-is-compared-with-the-revision",
-        "waypost.registry.session_leases",
-        "            if session is not None and session.node != self._me:\n",
-        "            held = self._held.get(session_id)\n"
-        "            if held is not None and held.attachment > find.__self__.revision:\n"
-        "                continue\n"
-        "            if session is not None and session.node != self._me:\n",
-        ("simulate",),
+        "waypost.registry.liveness",
+        "        self.sessions.reconcile_changed(",
+        "        self.sessions._unchecked = [\n"
+        "            each for each in self.sessions._unchecked\n"
+        "            if each not in self.sessions._held\n"
+        "            or self.sessions._held[each].attachment <= catalog.revision\n"
+        "        ]\n"
+        "        self.sessions.reconcile_changed(",
+        ("tests/doors/native/test_sessions.py", "simulate"),
     ),
     # The driver, and the writes of nodes that do not lead
     Mutant(
