@@ -45,7 +45,7 @@ def test_one_address_is_enough_to_outlive_the_node_that_is_there(tmp_path: Path)
 
 def test_clients_that_are_given_one_address_spread_over_all_nodes(tmp_path: Path) -> None:
     async def test(three: Three) -> None:
-        clients = [waypost.connect(three.addresses["a"], cache_dir=None) for _ in range(12)]
+        clients = [waypost.connect(three.addresses["a"], cache_dir=None) for _ in range(36)]
         opened = [await client.__aenter__() for client in clients]
         try:
             async with asyncio.timeout(20):
