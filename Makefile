@@ -14,7 +14,7 @@ WORKERS ?= 4
 LIGHT = -p no:schemathesis
 
 .PHONY: help demo demo-cluster demo-doors
-.PHONY: test test-processes test-clients test-doors prove bench format clean
+.PHONY: test test-processes test-clients test-doors prove bench wheels format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## What can be made
@@ -26,7 +26,8 @@ $(VENV)/.made:
 	$(BIN)/python -m pip install --quiet --upgrade "pip>=25.1"
 	@touch $@
 
-$(VENV)/.package: $(VENV)/.made pyproject.toml
+$(VENV)/.package: $(VENV)/.made pyproject.toml setup.py $(wildcard src/waypost/compiled/*.[ch])
+	rm -f src/waypost/compiled/*.so
 	$(BIN)/python -m pip install --quiet --editable .
 	@touch $@
 
@@ -80,9 +81,18 @@ check-with-the-others:
 bench: $(STAMP)  ## Measure; beside etcd where it is installed
 	$(BIN)/python -m benchmarks
 
+wheels: $(VENV)/.made  ## Build a pure wheel and a compiled one, in dist/
+	rm -rf build dist
+	WAYPOST_PURE=1 $(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
+	WAYPOST_PURE=0 $(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
+	@$(BIN)/python -m zipfile --list dist/*abi3*.whl | grep -q '_extension.abi3.so' || \
+		{ rm dist/*abi3*.whl; echo "The compiled wheel needs a C compiler and Python's headers"; false; }
+	@rm -rf build && ls dist
+
 format: $(STAMP)  ## Format in place
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
 clean:  ## Remove what the other goals made
+	rm -rf build dist src/waypost/compiled/*.so
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

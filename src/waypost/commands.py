@@ -10,7 +10,7 @@ exception, which would stop the log.  Commands contain no clock and no randomnes
 depends on time uses the stamp of its batch, which is cluster time in milliseconds.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -472,40 +472,49 @@ class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     seq: int
 
 
+Part = list[Command] | bytes | msgspec.Raw
+"""The commands of one write, or their bytes if they have not been decoded."""
+
+
 class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The payload of one log entry."""
 
     stamp_ms: int
-    parts: list[list[Command]]
-    origins: list[Origin | None] = []
+    parts: Sequence[Part]
+    origins: Sequence[Origin | None] = ()
     """One for each part, or empty if no part has one."""
     wall_ms: int = 0
-    """The leader's wall clock, in Unix time, for people to read; 0 if no part says for whom it is.
+    """The leader's wall clock, in Unix time, for people to read; 0 in entries of older versions.
 
     Cluster time is not for them: it stands still while nobody leads.
     """
+    doors: Sequence[str] = ()
+    """The door that each part came by, or empty if none came by one."""
 
 
-_batch_decoder = msgspec.msgpack.Decoder(LogBatch)
+class _ReadBatch(LogBatch, frozen=True, array_like=True, gc=False):
+    parts: list[msgspec.Raw]
+
+
+_batch_decoder = msgspec.msgpack.Decoder(_ReadBatch)
 _part_decoder = msgspec.msgpack.Decoder(list[Command])
 _encoder = msgspec.msgpack.Encoder()
+decode_command: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode
 
 
 def encode_batch(
-    stamp_ms: int, parts: list[bytes], origins: Sequence[Origin | None] = (), wall_ms: int = 0
+    stamp_ms: int,
+    parts: Sequence[bytes],
+    origins: Sequence[Origin | None] = (),
+    wall_ms: int = 0,
+    doors: Sequence[str] = (),
 ) -> bytes:
-    """Build the payload of an entry from parts that are already encoded, each as an array.
-
-    Leave out the origins if no part has one.
-    """
-    stamp, head = _encoder.encode(stamp_ms), _array_head(len(parts))
-    if wall_ms:
-        last = _encoder.encode(origins), _encoder.encode(wall_ms)
-        return b"".join((b"\x94", stamp, head, *parts, *last))
-    if not origins:
-        return b"".join((b"\x92", stamp, head, *parts))
-    assert len(origins) == len(parts)
-    return b"".join((b"\x93", stamp, head, *parts, _encoder.encode(origins)))
+    """Build the payload of an entry from parts that are already encoded, each as an array."""
+    rest: list[object] = [origins, wall_ms, doors]
+    while rest and not rest[-1]:
+        rest.pop()
+    head = _array_head(2 + len(rest)), _encoder.encode(stamp_ms), _array_head(len(parts))
+    return b"".join((*head, *parts, *map(_encoder.encode, rest)))
 
 
 def encode_part(commands: list[Command]) -> bytes:
@@ -513,13 +522,13 @@ def encode_part(commands: list[Command]) -> bytes:
     return _encoder.encode(commands)
 
 
-def decode_part(part: bytes | memoryview) -> list[Command]:
-    """Decode one part of a batch."""
-    return _part_decoder.decode(part)
+def commands_of(part: Part) -> list[Command]:
+    """Decode one part of a batch, unless that has been done."""
+    return part if isinstance(part, list) else _part_decoder.decode(part)
 
 
 def decode_batch(payload: bytes | memoryview) -> LogBatch:
-    """Decode the payload of an entry that ``encode_batch`` built."""
+    """Read the payload of an entry that ``encode_batch`` built.  Its parts stay bytes."""
     return _batch_decoder.decode(payload)
 
 

@@ -325,6 +325,8 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Whether HTTPS shows the certificate of ``--tls-cert``."""
     without_token: list[str] = []
     """What clients without a token may do in an enforced registry."""
+    build: str = ""
+    """``compiled`` if the node uses the compiled part, and ``python`` if it does not."""
 
 
 ClusterVerb = Literal["status", "add", "remove", "replace", "transfer", "switch"]

@@ -1,5 +1,6 @@
 """A catalog with a log in front of it: give it commands, it numbers the entries."""
 
+from waypost.catalog.rows import pack
 from waypost.catalog.state import Applied, Catalog
 from waypost.commands import (
     Attach,
@@ -49,7 +50,7 @@ class Feed:
     def __init__(self, catalog: Catalog | None = None) -> None:
         self.catalog = Catalog() if catalog is None else catalog
         self.now_ms = max(1_000, self.catalog.now_ms)
-        self.last = Applied([], {})
+        self.last = Applied()
         self.log: list[LogBatch] = []
 
     def apply(self, *commands: Command, later_ms: int = 0) -> list[Outcome]:
@@ -79,7 +80,7 @@ class Feed:
     @property
     def changes(self) -> list[Change]:
         """What the last entry changed."""
-        return [change for changes in self.last.changed.values() for change in changes]
+        return self.last.entry.unpacked()
 
     def record(self, instance_id: str = "i-1", service: str = "orders") -> Record:
         records = self.catalog.service(service)
@@ -97,15 +98,16 @@ def check_invariants(catalog: Catalog) -> None:
     held: dict[str, list[tuple[str, str]]] = {}
     for name, service in services.items():
         assert service.name == name
-        assert service.records
+        assert service
         assert 0 < service.revision <= catalog.revision
-        instances += len(service.records)
+        instances += len(service)
         found: list[str] = []
-        for instance_id, record in service.records.items():
+        for instance_id, record in service.items():
             assert (record.instance.service, record.instance.id) == (name, instance_id)
             assert 0 < record.instance.incarnation <= catalog.serial
             assert 0 < record.revision <= service.revision
             assert record.since_ms <= catalog.now_ms
+            assert service.rows[instance_id] == pack(record)
             if record.session:
                 held.setdefault(record.session, []).append((name, instance_id))
             elif record.suspect:
@@ -140,7 +142,7 @@ def check_invariants(catalog: Catalog) -> None:
         assert 0 < len(seqs) <= 16
         assert seqs == sorted(set(seqs))
     _check_checks(catalog)
-    bulk = sum(len(outcomes) + 8 for _, outcomes in catalog.origins.bulk())
+    bulk = sum(count + 8 for _, (count, _) in catalog.origins.bulk())
     assert catalog.origins._bulk_count == bulk
 
 
@@ -161,6 +163,11 @@ def _check_checks(catalog: Catalog) -> None:
                 every = [declared, *(state.status for state in (*own, *of_node))]
                 assert record.health == max(every, key=SEVERITIES.__getitem__)
     assert sorted(checks.instances) == sorted(concerned)
+    indexed = {(*place, key) for place, keys in checks._owners.items() for key in keys}
+    assert all(checks._owners.values())
+    assert indexed == {
+        (node, state.check.id, key) for node in on for key in on[node] for state in checks.own(key)
+    }
     assert {node: nodes.on(node) for node in nodes._on} == {
         node: sorted(keys) for node, keys in on.items()
     }

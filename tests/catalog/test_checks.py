@@ -24,6 +24,7 @@ from waypost.commands import (
     ReportCheck,
     SetHealth,
     Suspect,
+    commands_of,
     decode_batch,
 )
 from waypost.health_checks import CHECKS_PER_OWNER_MAX, Check, CheckState, NodeEntry, cut_output
@@ -81,7 +82,7 @@ def test_a_check_that_says_something_else_is_no_change_of_its_instance(feed: Fee
     feed.one(report("passing", "in 3 ms"), later_ms=10)
 
     assert feed.changes == []
-    assert feed.record() is before
+    assert feed.record() == before
     assert list(feed.last.rechecked) == ["orders"]
     assert feed.catalog.checks.revision == feed.catalog.checks.revisions["orders"] == 3
     (state,) = own(feed)
@@ -169,7 +170,7 @@ def test_a_registration_anew_keeps_the_checks_and_what_they_found(feed: Feed) ->
     assert (feed.record().health, feed.record().instance.port) == ("critical", 81)
     before = feed.record()
     feed.one(Register(instance(port=81), health="passing"))
-    assert feed.record() is before
+    assert feed.record() == before
 
 
 def test_the_checks_go_with_their_instance(feed: Feed) -> None:
@@ -338,7 +339,7 @@ def test_a_node_is_registered_changed_and_dropped() -> None:
     feed.one(DropNode("m-1"))
 
     assert feed.catalog.nodes.entries == {}
-    assert feed.catalog.nodes.names == ["m-1"], "its instance stays"
+    assert feed.catalog.nodes.spellings("m-1") == ["m-1"], "its instance stays"
     assert told(feed) == [("changed", "passing", "")]
 
 
@@ -472,7 +473,7 @@ def test_an_entry_from_before_there_were_nodes_still_decodes() -> None:
         "91a17881a16ba17681a16d0103a0a77761726e696e67a4736c6f77"
     )
 
-    ((command,),) = decode_batch(written).parts
+    ((command,),) = map(commands_of, decode_batch(written).parts)
 
     assert isinstance(command, Register)
     assert (command.instance.node, command.instance.incarnation) == ("", 3)

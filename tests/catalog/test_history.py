@@ -1,22 +1,35 @@
+import random
+import tracemalloc
+from collections.abc import Iterable
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.catalog.feed import instance
+from tests.catalog.feed import Feed, instance
 
-from waypost.catalog.history import History
-from waypost.model import Change, Record
+from waypost.catalog.history import BYTES_MAX, Author, EntryChanges, History, _opened
+from waypost.catalog.rows import pack
+from waypost.catalog.snapshot_format import dump, load
+from waypost.commands import Register
+from waypost.errors import CorruptData
+from waypost.model import Change, Instance, Record
 
 
-def change(revision: int, service: str = "orders", at_ms: int = 0) -> Change:
-    record = Record(instance(service=service), "passing", 0, "", False, "", revision)
+def change(revision: int, service: str = "orders", at_ms: int = 0, why: str = "") -> Change:
+    record = Record(instance(service=service), "passing", 0, why, False, "", revision)
     return Change(revision, "changed", record, at_ms)
 
 
 def add(history: History, *changes: Change) -> None:
-    """Add changes of one revision and service."""
-    history.extend(changes[0].record.instance.service, list(changes))
+    """Add changes of one revision."""
+    packed = [
+        (c.record.instance.service, c.kind, Author("native"), pack(c.record)) for c in changes
+    ]
+    entry = EntryChanges(changes[0].revision, changes[0].at_ms, changes[0].at_ms + 7, packed)
+    history.add(entry, entry.services())
 
 
-def revisions(changes: list[Change] | None) -> list[int] | None:
+def revisions(changes: Iterable[Change] | None) -> list[int] | None:
     return None if changes is None else [each.revision for each in changes]
 
 
@@ -37,7 +50,7 @@ def test_a_cursor_is_told_what_came_after_it_and_nothing_else() -> None:
 
 def test_the_changes_of_the_last_minutes_are_told_or_that_some_may_be_gone() -> None:
     history = History(changes_max=3)
-    assert history.at_or_after(0) == []
+    assert revisions(history.at_or_after(0)) == []
     for revision in range(1, 4):
         add(history, change(revision, at_ms=100 * revision))
 
@@ -49,11 +62,11 @@ def test_the_changes_of_the_last_minutes_are_told_or_that_some_may_be_gone() -> 
     assert history.floor > 0
     assert history.at_or_after(100) is None
     assert revisions(history.at_or_after(400)) == [4]
-    assert History(floor=7).at_or_after(0) is None
 
 
 def test_a_cursor_below_the_floor_gets_no_answer() -> None:
-    history = History(floor=10)
+    history = History()
+    history.begin_after(10, 0)
 
     assert history.since("orders", 9) is None
     assert history.since_all(9) is None
@@ -76,41 +89,55 @@ def test_the_number_of_changes_is_bounded_over_all_services() -> None:
     assert history.since_all(6) is None
 
 
-def test_a_service_remembers_as_far_as_its_own_changes_go() -> None:
-    history = History(changes_max=5)
-    add(history, change(1, "busy"))
-    add(history, change(2, "quiet"))
-    for revision in range(3, 8):
-        add(history, change(revision, "busy"))
-    add(history, change(8, "quiet"))
+def test_a_question_about_a_quiet_service_opens_only_its_own_block() -> None:
+    history = History(changes_max=2_000)
+    for revision in range(1, 1_001):
+        add(history, change(revision, "quiet" if revision == 5 else "busy"))
+    _opened.cache_clear()
 
-    assert history.floor == 3
-    assert revisions(history.since("quiet", 2)) == [8]
-    assert history.since("quiet", 1) is None
-    assert revisions(history.since("busy", 3)) == [4, 5, 6, 7]
-    assert history.since("busy", 2) is None
+    assert revisions(history.since("quiet", 0)) == [5]
+    assert (len(history.blocks), _opened.cache_info().misses) == (100, 1)
 
 
-def test_a_service_that_lost_nothing_since_is_not_held_to_the_common_floor() -> None:
-    history = History(changes_max=4)
-    add(history, change(1, "quiet"))
-    for revision in range(2, 5):
-        add(history, change(revision, "busy"))
-    add(history, change(5, "quiet"))
-    add(history, change(6, "busy"))
+def test_large_instances_are_forgotten_sooner() -> None:
+    history = History()
+    for revision in range(1, 61):
+        add(history, change(revision, why="x" * (1 << 20)))
 
-    assert history.floor == 2
-    assert revisions(history.since("quiet", 1)) == [5]
-    assert history.since("quiet", 0) is None
-    assert history.since("busy", 1) is None
+    assert len(history) == (BYTES_MAX >> 20) - 1
 
 
-def test_a_service_that_is_forgotten_costs_nothing() -> None:
-    history = History(changes_max=3)
-    for revision in range(1, 101):
-        add(history, change(revision, f"service-{revision}"))
+def test_a_change_takes_a_fifth_of_what_it_takes_as_objects() -> None:
+    """As objects, a change in an entry of its own took 430 bytes."""
+    history, draw, at_ms = History(), random.Random(1), 1_800_000_000_000
+    tracemalloc.start()
+    for revision in range(1, 5_001):
+        at_ms += draw.randrange(1_000)
+        service, host = f"service-{draw.randrange(100)}", f"10.0.{draw.randrange(256)}.7"
+        given = Instance(
+            service, f"{service}-{host}", host, 8080, tags=("http",), incarnation=revision
+        )
+        record = Record(given, "passing", at_ms, "", False, draw.randbytes(16).hex(), revision)
+        add(history, Change(revision, "up", record, at_ms))
+    size, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
 
-    assert list(history._logs) == ["service-98", "service-99", "service-100"]
+    assert size / len(history) < 430 / 5
+
+
+def test_a_snapshot_has_the_history_as_it_was_when_the_snapshot_began() -> None:
+    feed = Feed()
+    for number in range(700):
+        feed.one(Register(instance(version=str(number))))
+    before, snapshot = list(feed.catalog.history.entries()), dump(feed.catalog, chunk_bytes=1)
+    for number in range(700):
+        feed.one(Register(instance(zone=str(number))))
+    chunks = list(snapshot)
+
+    assert len(before) == 700
+    assert list(load(chunks).history.entries()) == before
+    with pytest.raises(CorruptData, match="history"):
+        load(chunks[:-1])
 
 
 def test_a_revision_is_told_whole_or_not_at_all() -> None:
@@ -127,40 +154,17 @@ def test_a_revision_is_told_whole_or_not_at_all() -> None:
     assert revisions(history.since("orders", 1)) == [2, 3]
 
 
-def test_what_is_too_old_goes_as_new_changes_come() -> None:
-    history = History(age_ms_max=1_000)
-    for revision in range(1, 11):
-        add(history, change(revision, at_ms=100 * revision))
-
-    add(history, change(11, at_ms=100_000))
-    assert revisions(history.since_all(history.floor)) == [*range(3, 12)]
-
-    for revision in range(12, 16):
-        add(history, change(revision, at_ms=100_000))
-    assert revisions(history.since_all(history.floor)) == [*range(11, 16)]
-
-
-def test_no_entry_pays_for_an_hour_in_which_nothing_happened() -> None:
-    history = History()
-    for revision in range(1, 1_001):
-        add(history, change(revision))
-
-    add(history, change(2_000, at_ms=10 * 3_600_000))
-
-    assert len(history) == 999
-
-
 @given(
     st.lists(
         st.tuples(st.integers(0, 2), st.integers(1, 3), st.integers(0, 400)),
-        max_size=60,
+        max_size=25,
     ),
-    st.integers(1, 12),
+    st.integers(1, 12) | st.just(1_000),
 )
 def test_an_answer_is_complete_or_withheld(
     steps: list[tuple[int, int, int]], changes_max: int
 ) -> None:
-    history = History(changes_max=changes_max, age_ms_max=1_000)
+    history = History(changes_max=changes_max)
     told: list[Change] = []
     at_ms = 0
     for revision, (service, count, later_ms) in enumerate(steps, 1):

@@ -100,7 +100,7 @@ def test_a_write_that_comes_twice_in_one_entry_is_applied_once() -> None:
 
     assert applied.outcomes == [[1], [1]]
     assert not applied.repeated, "it is of this revision"
-    assert len(applied.changed["orders"]) == 1
+    assert len(applied.entry.unpacked(["orders"])) == 1
 
 
 def test_a_write_that_was_refused_is_refused_again_though_it_might_succeed_now() -> None:
@@ -129,7 +129,7 @@ def test_batches_without_origins_have_the_bytes_that_they_always_had() -> None:
     part = encode_part([Register(instance())])
 
     assert encode_batch(5, [part]) == b"\x92\x05\x91" + part
-    assert decode_batch(b"\x92\x05\x91" + part).origins == []
+    assert decode_batch(b"\x92\x05\x91" + part).origins == ()
 
 
 def test_origins_are_read_back_as_they_were() -> None:
@@ -150,7 +150,7 @@ def write(
     """Let a write come; tell what is kept of it if it is not new."""
     part: list[Command] = [Deregister("orders", "i-1")] * count
     batch = LogBatch(1, [part], [Origin(client, seq)])
-    ((outcomes,), repeated) = origins.apply(index, batch, lambda part: [index] * len(part))
+    ((outcomes,), repeated) = origins.apply(index, batch, lambda part, _: [index] * len(part))
     return None if outcomes == [index] * count else (repeated.get(0, 0), outcomes)
 
 
@@ -175,8 +175,7 @@ def test_the_outcomes_of_writes_with_several_commands_are_bounded() -> None:
         assert write(origins, "c-1", number, number, 10) is None
         assert write(origins, "c-2", number, number, 2) is None
 
-    kept = [outcomes for _, outcomes in origins.bulk()]
-    assert 900 < sum(len(outcomes) + 8 for outcomes in kept) <= 1_000
+    assert 900 < sum(count + 8 for _, (count, _) in origins.bulk()) <= 1_000
     assert write(origins, "small", 1, 900) == (1, [1])
     assert write(origins, "c-1", 299, 900, 10) == (299, [299] * 10)
     assert write(origins, "c-1", 280, 900, 10) is not None
@@ -221,4 +220,4 @@ def test_frames_of_windows_are_bounded_by_what_they_tell() -> None:
     for index in range(1, 6):
         catalog.apply(index, LogBatch(1, [part], [Origin(f"c-{index}", 1)]))
 
-    assert len(list(dump(catalog, chunk_bytes=1))) == 1 + 1 + 5
+    assert len(list(dump(catalog, chunk_bytes=1, with_history=False))) == 1 + 1 + 5

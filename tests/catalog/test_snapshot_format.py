@@ -47,7 +47,7 @@ def state(catalog: Catalog) -> object:
         catalog.services.instance_count,
         catalog.services.orphan_count,
         [
-            (name, each.revision, each.bucket, list(each.orphans), list(each.records.items()))
+            (name, each.revision, each.bucket, list(each.orphans), list(each.items()))
             for name, each in catalog.services.by_name.items()
         ],
         [(s.id, s.node, s.attachment, s.ttl_ms, s.grace_ms) for s in catalog.sessions],
@@ -126,14 +126,14 @@ def test_a_catalog_that_was_read_back_goes_on_exactly_as_one_that_was_not() -> N
         if index % 7 == 0:
             loaded = load(dump(loaded))
 
-    assert digest(loaded) == digest(live)
+    assert list(dump(loaded)) == list(dump(live))
     assert state(loaded) == state(live)
 
 
-def test_the_history_of_a_catalog_that_was_read_back_begins_at_its_revision() -> None:
+def test_the_history_of_an_older_snapshot_begins_at_its_revision() -> None:
     catalog = busy(50)
 
-    loaded = load(dump(catalog))
+    loaded = load(dump(catalog, with_history=False))
 
     assert loaded.history.floor == 50
     assert loaded.history.since_all(49) is None
@@ -279,7 +279,8 @@ def test_orphans_are_listed_once_however_many_frames_a_service_takes() -> None:
     feed.one(Expire("s-1", attachment))
     assert feed.catalog.services.orphan_count == 1_050
 
-    frames = [msgspec.msgpack.decode(chunk[8:]) for chunk in dump(feed.catalog, chunk_bytes=1)]
+    chunks = dump(feed.catalog, chunk_bytes=1, with_history=False)
+    frames = [msgspec.msgpack.decode(chunk[8:]) for chunk in chunks]
 
     assert [len(frame[4]) for frame in frames[1:]] == [1_050, 0, 0, 0, 0]
     assert [len(frame[5]) for frame in frames[1:]] == [256, 256, 256, 256, 26]
@@ -395,7 +396,7 @@ def test_the_format_is_the_one_described() -> None:
     assert again.repeated == {0: 6, 1: 5, 2: 4}
     assert again.outcomes == [[4], [3, 4], [Refused("invalid", "port: 0")]]
     loaded = load(framed(*written))
-    assert list(dump(loaded)) == [b"".join(framed(*written))]
+    assert list(dump(loaded, with_history=False)) == [b"".join(framed(*written))]
 
 
 def test_a_snapshot_that_an_older_build_wrote_still_loads() -> None:
@@ -459,7 +460,7 @@ def test_what_cannot_be_is_refused_though_its_checksum_is_right(
         load(framed(*payloads))
 
 
-@pytest.mark.parametrize("head", [[0, "waypost catalog", 7, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
+@pytest.mark.parametrize("head", [[0, "waypost catalog", 8, *HEAD[3:]], [0, "x", 1, *HEAD[3:]]])
 def test_a_format_of_another_release_is_refused_by_name(head: list[object]) -> None:
     with pytest.raises(CorruptData, match="use the release that wrote it"):
         load(framed(head))

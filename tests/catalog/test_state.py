@@ -127,7 +127,7 @@ def test_an_identical_registration_moves_no_revision_but_the_catalogs() -> None:
         later_ms=5,
     )
 
-    assert feed.record() is before
+    assert feed.record() == before
     assert feed.catalog.service_revision("orders") == before.revision
     assert feed.catalog.revision == before.revision + 1
 
@@ -327,7 +327,7 @@ def test_the_same_health_for_the_same_reason_is_not_told() -> None:
     assert feed.one(SetHealth("orders", "i-1", "critical", "disk full"), later_ms=10) == 0
 
     assert not feed.changes
-    assert feed.record() is before
+    assert feed.record() == before
 
 
 @pytest.mark.parametrize("health", ["starting", "passing", "warning", "critical", "draining"])
@@ -718,7 +718,7 @@ def test_cluster_time_never_runs_backwards() -> None:
     applied = catalog.apply(2, LogBatch(4_000, [[Register(instance())]]))
 
     assert catalog.now_ms == 5_000
-    assert applied.changed["orders"][0].at_ms == 5_000
+    assert applied.entry.unpacked(["orders"])[0].at_ms == 5_000
 
 
 def test_outcomes_are_parallel_to_the_parts() -> None:
@@ -764,13 +764,13 @@ def test_changes_are_told_in_the_order_in_which_they_happened() -> None:
     )
 
     assert list(feed.last.changed) == ["orders", "carts"]
-    assert [(c.kind, c.record.instance.id) for c in feed.last.changed["orders"]] == [
+    assert [(c.kind, c.record.instance.id) for c in feed.last.entry.unpacked(["orders"])] == [
         ("up", "i-1"),
         ("up", "i-2"),
         ("down", "i-1"),
         ("up", "i-1"),
     ]
-    assert feed.catalog.history.since("orders", 0) == feed.last.changed["orders"]
+    assert feed.catalog.history.since("orders", 0) == feed.last.entry.unpacked(["orders"])
 
 
 def test_a_quiet_service_is_known_to_be_unchanged_however_short_the_history() -> None:
@@ -806,36 +806,6 @@ def test_a_refusal_carries_the_code_of_an_error_and_says_what_to_do() -> None:
         field, _, rest = refusal.message.partition(": ")
         assert field in {"session", "incarnation", "service", "id"}
         assert ": " in rest or ", or " in rest
-
-
-def test_what_instances_have_in_common_is_kept_once() -> None:
-    feed = Feed()
-    meta = {"team": "payments", "rack": "r-17"}
-    for number in range(3):
-        feed.one(
-            Register(
-                instance(f"i-{number}", zone="zone-a", version="1.2", tags=("x", "y"), meta=meta)
-            )
-        )
-    a, b, c = (feed.record(f"i-{number}").instance for number in range(3))
-
-    for other in (b, c):
-        assert a.service is other.service
-        assert a.zone is other.zone
-        assert a.version is other.version
-        assert a.tags is other.tags
-        assert a.meta is other.meta
-        assert a.ports is other.ports
-
-
-def test_a_refresh_keeps_the_id_that_is_known() -> None:
-    feed = Feed()
-    life = feed.one(Register(instance()))
-
-    feed.one(Register(instance(incarnation=life, port=9)))
-
-    known = list(feed.catalog.service("orders") or ())
-    assert feed.record().instance.id is known[0]
 
 
 def test_what_is_shared_never_changes_the_kind_of_a_value() -> None:

@@ -105,7 +105,7 @@ def by_identity(entries: list[Entry]) -> list[Entry]:
 class CatalogAgainstNaive(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
-        self.catalog = Catalog(History(changes_max=25, age_ms_max=60_000))
+        self.catalog = Catalog(History(changes_max=25))
         self.naive = Naive()
         self.stamp_ms = 1_000
         self.walk: Iterator[bytes] = iter(())
@@ -127,7 +127,8 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
         assert outcomes == expected
         fresh = self.naive.told[told:]
         assert set(applied.changed) == {entry["service"] for _, _, entry, _ in fresh}
-        for service, changes in applied.changed.items():
+        for service in applied.changed:
+            changes = applied.entry.unpacked([service])
             assert [(c.revision, c.kind, shown(c.record), c.at_ms) for c in changes] == [
                 each for each in fresh if each[2]["service"] == service
             ]
@@ -198,9 +199,9 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
     @rule()
     def read_back(self) -> None:
         before = digest(self.catalog)
-        loaded = load(dump(self.catalog), changes_max=25, age_ms_max=60_000)
+        loaded = load(dump(self.catalog), changes_max=25)
         assert digest(loaded) == before
-        assert loaded.history.floor == self.catalog.revision
+        assert loaded.history.floor == self.catalog.history.floor
         self.catalog = loaded
         # A snapshot that is being written stays with the catalog that was left.
 

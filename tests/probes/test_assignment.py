@@ -41,9 +41,10 @@ def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lost(
 ) -> None:
     async def story(world: World) -> None:
         registry = world.nodes["b"].registry
-        with socket.create_server(("127.0.0.3", 0)) as outside, socket.socket() as inside:
-            port = outside.getsockname()[1]
-            inside.bind(("127.0.0.1", port))
+        # The port is chosen at the address that other tests use, too.
+        with socket.create_server(("127.0.0.1", 0)) as inside, socket.socket() as outside:
+            port = inside.getsockname()[1]
+            outside.bind(("127.0.0.3", port))
             async with target(ok(), inside), target(ok(b"", "500 Oh"), outside):
                 instance = Instance("orders", "o-1", "127.0.0.3", port, node="a")
                 await registry.register(instance, ttl_ms=0)

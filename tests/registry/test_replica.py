@@ -47,7 +47,7 @@ def test_what_was_offered_together_is_one_entry_and_each_owner_hears_of_its_own(
     token, payload = replica.seal(1_000)
     applied = replica.committed(7, payload, token)
 
-    assert [c.record.instance.id for c in applied.changed["orders"]] == ["o-1", "o-2"]
+    assert [c.record.instance.id for c in applied.entry.unpacked(["orders"])] == ["o-1", "o-2"]
     assert [(t, r) for t, r, _ in first.answers] == [(11, 7)]
     assert [(t, len(o)) for t, _, o in second.answers] == [(22, 2)]
     assert replica.waiting_commands == 0

@@ -6,9 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost.catalog.history import History
+from waypost.catalog.rows import Records
 from waypost.catalog.state import Catalog
 from waypost.commands import Command, Deregister, LogBatch, Register
-from waypost.model import Instance, Record
+from waypost.model import Instance
 from waypost.registry.watches import ALL, Burst, Watcher, Watches
 
 
@@ -21,7 +22,7 @@ class Reader:
         self.revisions: list[int] = []
         self.told = 0
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:
+    def send_snapshot(self, revision: int, records: Records) -> None:
         self.told += 1
         self.view = {(r.instance.service, r.instance.id): r.instance.version for r in records}
         self.revisions.append(revision)
@@ -48,7 +49,7 @@ class World:
     def apply(self, *commands: Command) -> None:
         index = self.catalog.revision + 1
         applied = self.catalog.apply(index, LogBatch(index, [list(commands)]))
-        self.watches.publish(index, applied.changed)
+        self.watches.publish(applied.entry)
 
     def state(self, service: str) -> dict[tuple[str, str], str]:
         names = self.catalog.service_names() if service == ALL else [service]

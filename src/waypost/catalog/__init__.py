@@ -10,9 +10,9 @@ other module is one part of it, and uses only those above it:
 - ``leases``: how sessions begin and end, and what a lost one does to its instances
 - ``draft``, ``events``, ``transactions``: operations on keys, and on everything together
 
-Beside them stand ``eviction`` (how many instances a service may lose at once), ``origins`` (which
-writes are repeated), ``history`` (what a watch missed), ``queries`` (which instances a consumer
-gets) and ``snapshot_format`` (the whole catalog as bytes).
+Beside them stand ``rows`` (records as bytes), ``eviction`` (how many instances a service may lose
+at once), ``origins`` (which writes are repeated), ``history`` (the latest changes), ``queries``
+(which instances a consumer gets) and ``snapshot_format`` (the whole catalog as bytes).
 
 Always true: the same entries give the same state, the same outcomes and the same bytes, in every
 process.  Nothing here reads a clock, draws a number, iterates a set or asks for a hash.

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost.catalog.lock_sessions import end_without_checks
+from waypost.catalog.overlay import overlay
 from waypost.catalog.service_records import key_of, unknown_service
 from waypost.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance
@@ -47,6 +48,8 @@ class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
     why: str
     checks: States
     """Its own; those of its node stand there."""
+    node: NodeName = ""
+    """The node that it is on; the table fills it in."""
 
 
 class CheckTable:
@@ -60,8 +63,10 @@ class CheckTable:
     """
 
     __slots__ = (
+        "_owners",
         "_reported",
         "_reported_at",
+        "changed",
         "count",
         "instances",
         "nodes",
@@ -77,6 +82,10 @@ class CheckTable:
         self.revisions: dict[ServiceName, Revision] = {}
         """Of the latest change of a check, or of a node, that counts for the service."""
         self.count = 0
+        self.changed: dict[InstanceKey | NodeName, None] | None = None
+        """Whose checks have changed, once somebody asks for that by putting a dict here."""
+        self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
+        """The instances on a node that have a check with an id.  An index, and no state."""
         self._reported: dict[CheckKey, bool] = {}
         self._reported_at: Revision = 0
 
@@ -102,24 +111,14 @@ class CheckTable:
         """Look a check up, of a node if one is named, or else of an instance."""
         return _find(self.nodes.get(node, ()) if node else self.own(key), check_id)
 
-    def with_id(self, keys: Iterable[InstanceKey], check_id: str) -> list[CheckState]:
-        """Find the checks of these instances that have an id, by service and instance."""
-        found: list[CheckState] = []
-        instances = self.instances
-        for key in keys:  # which may be all of a large node: most have none
-            if key in instances:
-                found += [state for state in instances[key].checks if state.check.id == check_id]
-        return sorted(found, key=lambda state: (state.service, state.id))
+    def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
+        """The instances on a node that have a check with this id: one, as a rule."""
+        return self._owners.get((node, check_id), {})
 
-    def part(self, nodes: Iterable[NodeName], keys: Iterable[InstanceKey]) -> "CheckTable":
-        """Copy what there is of these nodes and instances, and how many there are of all."""
+    def overlaid(self) -> "CheckTable":
         copy = CheckTable()
-        for key in keys:
-            if key in self.instances:
-                copy.instances[key] = self.instances[key]
-            if key[0] in self.revisions:
-                copy.revisions[key[0]] = self.revisions[key[0]]
-        copy.nodes = {name: self.nodes[name] for name in nodes if name in self.nodes}
+        copy.instances, copy.nodes = overlay(self.instances), overlay(self.nodes)
+        copy.revisions, copy._owners = overlay(self.revisions), overlay(self._owners, overlay)
         copy.revision, copy.count = self.revision, self.count
         return copy
 
@@ -127,25 +126,51 @@ class CheckTable:
         self, key: InstanceKey, node: NodeName, health: Health, why: str
     ) -> tuple[Health, str]:
         """Take what an instance on a node declares; tell how it is with all its checks."""
+        if key not in self.instances and node not in self.nodes:
+            return health, why
         return self.put(key, node, CheckedInstance(health, why, self.own(key)))
 
     def put(self, key: InstanceKey, node: NodeName, checked: CheckedInstance) -> tuple[Health, str]:
         """Take what an instance declares, and its own checks; tell how it is with all of them."""
-        self.count += len(checked.checks) - len(self.own(key))
         of_node = self.nodes.get(node, ()) if node else ()
         if not checked.checks and not of_node:
-            self.instances.pop(key, None)
+            self.store(key, None)
             return checked.declared, checked.why
-        self.instances[key] = checked
+        self.store(key, replace(checked, node=node))
         return worst(checked.declared, checked.why, (*checked.checks, *of_node))
+
+    def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
+        """Replace what is kept of an instance, or forget it."""
+        if self.changed is not None and self.own(key) != (checked.checks if checked else ()):
+            self.changed[key] = None
+        before = self.instances.get(key)
+        if before is not None:
+            self.count -= len(before.checks)
+            for place in _places(before):
+                del self._owners[place][key]
+                if not self._owners[place]:
+                    del self._owners[place]
+        if checked is not None:
+            self.instances[key] = checked
+            self.count += len(checked.checks)
+            for place in _places(checked):
+                self._owners.setdefault(place, {})[key] = True
+        elif before is not None:
+            del self.instances[key]
 
     def put_of_node(self, node: NodeName, states: States) -> None:
         """Give a node these checks; then call ``declare`` for each instance on it."""
+        if self.changed is not None:
+            self.changed[node] = None
         self.count += len(states) - len(self.of_node(node))
         if states:
             self.nodes[node] = states
         else:
             self.nodes.pop(node, None)
+
+
+def _places(checked: CheckedInstance) -> list[tuple[NodeName, str]]:
+    return [(checked.node, state.check.id) for state in checked.checks] if checked.node else []
 
 
 # What the commands do
@@ -262,7 +287,7 @@ def set_node_checks(catalog: "Catalog", node: NodeName, states: States) -> None:
 
 def node_changed(catalog: "Catalog", node: NodeName) -> None:
     """The entry or a check of a node changed, and so what is told of the services on it."""
-    for name in dict.fromkeys(service for service, _ in catalog.nodes.on(node)):
+    for name in sorted({service for service, _ in catalog.nodes.each_on(node)}):
         catalog.checks.revisions[name] = catalog.revision
         catalog.applied.rechecked[name] = None
     catalog.applied.rechecked[""] = None
@@ -280,9 +305,9 @@ def instance_gone(catalog: "Catalog", instance: Instance) -> None:
     checks, key = catalog.checks, (instance.service, instance.id)
     if instance.node:
         catalog.nodes.moved(key, instance.node, "")
-    gone = checks.instances.pop(key, None)
-    if gone is not None and gone.checks:
-        checks.count -= len(gone.checks)
+    had_checks = bool(checks.own(key))
+    checks.store(key, None)
+    if had_checks:
         _changed(catalog, instance.service)
         end_without_checks(catalog, instance.node)
     if instance.service not in catalog.services.by_name:
@@ -306,7 +331,7 @@ def _owner(
     service = catalog.services.by_name.get(command.service)
     if service is None:
         return unknown_service(command.service)
-    record = service.records.get(command.id)
+    record = service.get(command.id)
     if record is None:
         return Refused(
             UnknownInstance.code,
@@ -352,7 +377,7 @@ def _show(catalog: "Catalog", record: Record, health: Health, why: str) -> None:
         revision=catalog.revision,
     )
     service = catalog.services.by_name[record.instance.service]
-    catalog.services.put(service, record, shown, catalog.now_ms)
+    catalog.services.put(service, record, shown)
 
 
 def _changed(catalog: "Catalog", name: ServiceName) -> None:

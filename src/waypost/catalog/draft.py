@@ -57,7 +57,8 @@ class Draft:
         """Do an operation; tell what it read, or, without its value, what it set or checked."""
         match operation:
             case PutKey():
-                found = self._put(operation)
+                put = self.put(operation)
+                found = put if isinstance(put, Miss) else [_without_value(put)]
             case DropKey():
                 found = self._drop(operation)
             case ReadKey():
@@ -98,7 +99,7 @@ class Draft:
         for key in sorted(found):
             yield found[key]
 
-    def _put(self, command: PutKey) -> list[Pair] | Miss:
+    def put(self, command: PutKey) -> Pair | Miss:
         key, lock_sessions = command.key, self._catalog.lock_sessions
         before = self._find(key)
         if command.cas >= 0 and command.cas != (0 if before is None else before.revision):
@@ -126,7 +127,7 @@ class Draft:
             pair = msgspec.structs.replace(pair, revision=revision)
             self._changed[key] = pair
             self._steps.append(pair)
-        return [_without_value(pair)]
+        return pair
 
     def _drop(self, command: DropKey) -> list[Pair] | Miss:
         if command.is_prefix:
@@ -160,7 +161,7 @@ class Draft:
 
 def put_key(catalog: "Catalog", command: PutKey) -> Outcome:
     draft = Draft(catalog)
-    done = draft.operate(command)
+    done = draft.put(command)
     if isinstance(done, Miss):
         return unknown_lock_session(command.acquire) if done.kind == "unknown-holder" else 0
     draft.commit()

@@ -1,147 +1,206 @@
-"""The latest changes, so that a watch that was away is told what it missed and no more.
+"""The latest changes of instances: who made them, when, why, and by which door.
 
-Bounded by a number of changes, their size and their age; the oldest go as new ones come.  What
-one entry changed in one service stays together: it came as a list, is kept as that list, and is
-forgotten with it.  What ``since`` costs grows with its answer, never with the number of instances
-or of other changes.
+A watch that was away is told from here what it missed.  A change is the row of its instance, and
+rows repeat most of their bytes, so a few hundred of them are compressed together into a block.  A
+block lists the services that it has changes of, and a question opens only those that it needs.
 
-Invariants: lists stand in order of revision and are never empty; every change above ``floor`` is
-here; all changes of one revision are told, or none is.  The history is not part of a snapshot: in
-a catalog that was loaded from one, ``floor`` is the snapshot's revision, and an older cursor gets a
-snapshot itself.
+The history is part of a snapshot.  The same log gives the same blocks.
+
+Invariants: entries stand in order of revision and are never empty.  Every change above ``floor`` is
+here.  The changes of one revision are in one block, so all of them are told or none.
 """
 
 from collections import deque
+from collections.abc import Container, Iterable, Iterator
+from functools import lru_cache
+from itertools import takewhile
+from operator import itemgetter
+from struct import pack as pack_numbers
+from typing import Final
+from zlib import crc32
 
-from waypost.model import Change, Revision, ServiceName
+import msgspec
+import zstandard
 
-CHANGES_MAX = 100_000
-AGE_MS_MAX = 3_600_000
-BYTES_MAX = 32 << 20
-"""Of the log entries that the changes came from.  Only very large instances reach it."""
-_DROPS_PER_CHANGE = 2
-"""Of old changes for each new one, and the rest of their list: so no entry pays for an hour in
-which nothing happened."""
+from waypost.catalog.rows import Row, pack, unpack
+from waypost.model import Change, ChangeKind, Revision, ServiceName
+
+CHANGES_MAX: Final = 100_000
+BYTES_MAX: Final = 48 << 20
+"""Before compression.  Only large instances reach it."""
+_BLOCKS: Final = 200
+"""A block is closed when it has this share of either limit."""
+_service_of: Final = itemgetter(0)
 
 
-class _Log:
-    """The changes of one service; invariant: every change of it above ``floor`` is here."""
+class Author(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Who made a change.  All of it is empty for the registry itself, as when a lease ends."""
 
-    __slots__ = ("floor", "lists")
+    door: str = ""
+    name: str = ""
+    """The identity, if the write had one."""
+    address: str = ""
+    """The host that an identity wrote from."""
 
-    def __init__(self, floor: Revision) -> None:
-        self.lists: deque[list[Change]] = deque()
-        self.floor = floor
+
+class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
+    """What one entry of the log changed."""
+
+    revision: Revision = 0
+    at_ms: int = 0
+    """Cluster time."""
+    wall_ms: int = 0
+    """The leader's wall clock, in Unix time; 0 if the entry does not have it."""
+    changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
+    """In order.  The row is the record after the change, and says why."""
+
+    def services(self) -> dict[ServiceName, None]:
+        return dict.fromkeys(map(_service_of, self.changes))
+
+    def unpacked(self, services: Container[ServiceName] | None = None) -> list[Change]:
+        """The changes as watchers are told them: those of some services, or all."""
+        return [
+            Change(self.revision, kind, unpack(row), self.at_ms, author.name)
+            for service, kind, author, row in self.changes
+            if services is None or service in services
+        ]
+
+
+class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The changes of some entries."""
+
+    revision: Revision
+    """Of the last entry."""
+    at_ms: int
+    """Of the last entry."""
+    count: int
+    size: int
+    """Before compression."""
+    services: bytes
+    """Four bytes of checksum for each.  A match by chance only makes a reader open the block."""
+    entries: bytes
+    """A list of ``EntryChanges``, compressed by Zstandard."""
+
+
+_decode_entries: Final = msgspec.msgpack.Decoder(list[EntryChanges]).decode
 
 
 class History:
     """A bounded log of changes, readable for one service or for all."""
 
-    __slots__ = (
-        "_age_ms_max",
-        "_all",
-        "_bytes",
-        "_changes_max",
-        "_count",
-        "_logs",
-        "_sizes",
-        "floor",
-    )
-
-    def __init__(
-        self,
-        floor: Revision = 0,
-        *,
-        changes_max: int = CHANGES_MAX,
-        age_ms_max: int = AGE_MS_MAX,
-    ) -> None:
+    def __init__(self, *, changes_max: int = CHANGES_MAX) -> None:
         assert changes_max > 0
-        assert age_ms_max >= 0
-        self.floor = floor
+        self.floor: Revision = 0
         """Revision of the last change that was forgotten."""
+        self.floor_ms = 0
+        """Its cluster time."""
+        self.revision: Revision = 0
+        """No instance has changed since."""
+        self.blocks: deque[Block] = deque()
+        self.latest: list[EntryChanges] = []
+        """The entries that are in no block yet."""
         self._changes_max = changes_max
-        self._age_ms_max = age_ms_max
-        self._all: deque[list[Change]] = deque()
-        self._count = 0
-        self._sizes: deque[tuple[Revision, int]] = deque()
-        self._bytes = 0
-        self._logs: dict[ServiceName, _Log] = {}
+        self._count = self._size = 0
+        self._latest_count = self._latest_size = 0
+        self._latest_packed: list[msgspec.Raw] = []
+        self._latest_services: dict[ServiceName, None] = {}
+        self._compress = zstandard.ZstdCompressor(level=1).compress
 
     def __len__(self) -> int:
-        return self._count
+        return self._count + self._latest_count
 
-    def extend(self, service: ServiceName, changes: list[Change]) -> None:
-        """Add what one entry changed in one service; the list is the history's from here on."""
-        assert not self._all or self._all[-1][-1].revision <= changes[0].revision
-        log = self._logs.get(service)
-        if log is None:
-            log = self._logs[service] = _Log(self.floor)
-        log.lists.append(changes)
-        self._all.append(changes)
-        self._count += len(changes)
-        self._drop(changes[-1].at_ms - self._age_ms_max, _DROPS_PER_CHANGE * len(changes))
+    def begin_after(self, revision: Revision, at_ms: int) -> None:
+        """Take note that the changes up to a revision, and up to its time, are forgotten."""
+        self.floor, self.floor_ms = max(self.floor, revision), max(self.floor_ms, at_ms)
+        self.revision = max(self.revision, revision)
 
-    def weigh(self, revision: Revision, size: int) -> None:
-        """Note the size of the entry that the latest changes came from."""
-        sizes = self._sizes
-        sizes.append((revision, size))
-        self._bytes += size
-        while len(sizes) > 1 and (self._bytes > BYTES_MAX or sizes[0][0] < self.floor):
-            oldest, size = sizes.popleft()
-            self._bytes -= size
-            while self._all[0][0].revision <= oldest:
-                self._drop_oldest()
+    def add(self, entry: EntryChanges, services: dict[ServiceName, None]) -> None:
+        """Add what the next entry changed, in these services."""
+        assert entry.revision > self.revision
+        self.revision = entry.revision
+        packed = pack(entry)
+        self.latest.append(entry)
+        self._latest_packed.append(msgspec.Raw(packed))
+        self._latest_services |= services
+        self._latest_count += len(entry.changes)
+        self._latest_size += len(packed)
+        is_long = self._latest_count * _BLOCKS >= self._changes_max
+        if is_long or self._latest_size * _BLOCKS >= BYTES_MAX:
+            self._close_block()
+
+    def _close_block(self) -> None:
+        block = Block(
+            self.revision,
+            self.latest[-1].at_ms,
+            self._latest_count,
+            self._latest_size,
+            _checksums(self._latest_services),
+            # A copy, because the compressor's result keeps the memory that the worst case needs.
+            bytes(memoryview(self._compress(pack(self._latest_packed)))),
+        )
+        self.latest, self._latest_packed, self._latest_services = [], [], {}
+        self._latest_count = self._latest_size = 0
+        self.add_block(block)
+
+    def add_block(self, block: Block) -> None:
+        """Add the next block, and forget the oldest ones that are no longer needed."""
+        blocks = self.blocks
+        blocks.append(block)
+        self.revision = block.revision
+        self._count += block.count
+        self._size += block.size
+        while blocks and (
+            self._count - blocks[0].count >= self._changes_max or self._size > BYTES_MAX
+        ):
+            oldest = blocks.popleft()
+            self._count -= oldest.count
+            self._size -= oldest.size
+            self.begin_after(oldest.revision, oldest.at_ms)
 
     def since(self, service: ServiceName, revision: Revision) -> list[Change] | None:
-        """Tell the changes of a service after a revision; None if some of them are gone."""
-        log = self._logs.get(service)
-        if log is None:
-            return [] if revision >= self.floor else None
-        return _after(log.lists, revision) if revision >= log.floor else None
+        """Tell the changes of a service after a revision; None if some of them may be gone."""
+        if revision < self.floor:
+            return None
+        checksum = _checksums([service])
+        blocks = [block for block in self._blocks_after(revision) if checksum in block.services]
+        entries = _entries(blocks, self.latest if service in self._latest_services else [])
+        later = (entry for entry in entries if entry.revision > revision)
+        return [change for entry in later for change in entry.unpacked((service,))]
 
     def since_all(self, revision: Revision) -> list[Change] | None:
         """Tell the changes of all services after a revision; None if some of them are gone."""
-        return _after(self._all, revision) if revision >= self.floor else None
+        if revision < self.floor:
+            return None
+        return [change for entry in self.entries(revision) for change in entry.unpacked()]
 
-    def at_or_after(self, at_ms: int) -> list[Change] | None:
-        """Tell all changes from a moment of cluster time on; None if some of them may be gone."""
-        found: list[list[Change]] = []
-        for changes in reversed(self._all):
-            if changes[0].at_ms < at_ms:
-                return _joined(found)
-            found.append(changes)
-        return _joined(found) if self.floor == 0 else None
+    def entries(self, after: Revision = 0) -> Iterator[EntryChanges]:
+        """Go through the entries that are here now, while the history may go on."""
+        entries = _entries(self._blocks_after(after), self.latest.copy())
+        return (entry for entry in entries if entry.revision > after)
 
-    def _drop(self, at_ms_min: int, drops_max: int) -> None:
-        everything = self._all
-        while drops_max > 0:
-            oldest = everything[0]
-            if self._count - len(oldest) < self._changes_max and oldest[0].at_ms >= at_ms_min:
-                return
-            drops_max -= len(oldest)
-            self._drop_oldest()
+    def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
+        """Go through the changes from a moment of cluster time on; None if some may be gone."""
+        if self.floor and at_ms <= self.floor_ms:
+            return None
+        before = max((block.revision for block in self.blocks if block.at_ms < at_ms), default=0)
+        later = (entry for entry in self.entries(before) if entry.at_ms >= at_ms)
+        return (change for entry in later for change in entry.unpacked())
 
-    def _drop_oldest(self) -> None:
-        oldest = self._all.popleft()
-        self._count -= len(oldest)
-        service = oldest[0].record.instance.service
-        log = self._logs[service]
-        assert log.lists[0] is oldest
-        log.lists.popleft()
-        self.floor = log.floor = oldest[0].revision
-        if not log.lists:
-            del self._logs[service]
+    def _blocks_after(self, revision: Revision) -> list[Block]:
+        return [*takewhile(lambda block: block.revision > revision, reversed(self.blocks))][::-1]
 
 
-def _after(lists: deque[list[Change]], revision: Revision) -> list[Change]:
-    found: list[list[Change]] = []
-    for changes in reversed(lists):
-        if changes[0].revision <= revision:
-            break
-        found.append(changes)
-    return _joined(found)
+def _entries(blocks: list[Block], latest: list[EntryChanges]) -> Iterator[EntryChanges]:
+    for block in blocks:
+        yield from _opened(block.entries)
+    yield from latest
 
 
-def _joined(found: list[list[Change]]) -> list[Change]:
-    """Put together what was found from the latest to the oldest."""
-    return [change for changes in reversed(found) for change in changes]
+@lru_cache(8)  # the watches of a lost node come back together, and ask for the same blocks
+def _opened(entries: bytes) -> list[EntryChanges]:
+    return _decode_entries(zstandard.decompress(entries))
+
+
+def _checksums(services: Iterable[ServiceName]) -> bytes:
+    numbers = list(map(crc32, map(str.encode, services)))
+    return pack_numbers(f"<{len(numbers)}I", *numbers)

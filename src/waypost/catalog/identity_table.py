@@ -181,7 +181,7 @@ def revoke_identity(catalog: "Catalog", command: RevokeIdentity) -> Outcome:
         if kind == LOCK_SESSION:
             close_lock_session(catalog, CloseLockSession(thing_id))
         elif service := catalog.services.by_name.get(kind):
-            remove(catalog, service, service.records[thing_id], "its identity was revoked")
+            remove(catalog, service, service[thing_id], "its identity was revoked")
     beginning = session_of(name, "")
     for session_id in sorted(s.id for s in catalog.sessions if s.id.startswith(beginning)):
         detach(catalog, Detach(session_id))

@@ -21,6 +21,7 @@ from waypost.catalog.checks import (
     known_states,
     set_checked,
 )
+from waypost.catalog.rows import unpack
 from waypost.catalog.service_records import ServiceEntry, is_orphan, unknown_service
 from waypost.catalog.sessions import Session
 from waypost.commands import (
@@ -54,15 +55,15 @@ def register(catalog: "Catalog", command: Register) -> Outcome:
     service = catalog.services.by_name.get(given.service)
     if service is None:
         service = ServiceEntry(given.service)
-    before = service.records.get(given.id)
-    if before is not None:
-        return _register_again(catalog, command, service, before)
+    row = service.rows.get(given.id)
+    if row is not None:
+        return _register_again(catalog, command, service, unpack(row))
     session: Session | None = None
     if command.session:
         session = catalog.sessions.find(command.session)
         if session is None:
             return unknown_session(command.session)
-    if len(service.records) >= INSTANCES_PER_SERVICE_MAX:
+    if len(service.rows) >= INSTANCES_PER_SERVICE_MAX:
         return Refused(
             Invalid.code,
             f"service: {given.service!r} has {INSTANCES_PER_SERVICE_MAX} instances, and may have "
@@ -75,16 +76,14 @@ def register(catalog: "Catalog", command: Register) -> Outcome:
         if not 0 < life <= INCARNATION_MAX:
             return _impossible(life)
         catalog.serial = life
-    given = catalog.interned.instance(given, service.name, given.id, life)
+    given = replace(given, service=service.name, incarnation=life)
     health, why = command.health, command.why
     if given.node:
         instance_moved(catalog, given, "")
         key = service.name, given.id
         health, why = catalog.checks.declare(key, given.node, health, why)
-    session_id = "" if session is None else session.id
-    now_ms = catalog.now_ms
-    record = Record(given, health, now_ms, why, False, session_id, catalog.revision)
-    catalog.services.put(service, None, record, now_ms)
+    record = Record(given, health, catalog.now_ms, why, False, command.session, catalog.revision)
+    catalog.services.put(service, None, record)
     if session is not None:
         catalog.sessions.hold(session, service.name, given.id, catalog.services)
     return life
@@ -94,27 +93,27 @@ def _register_again(
     catalog: "Catalog", command: Register, service: ServiceEntry, before: Record
 ) -> Outcome:
     given, held = command.instance, before.instance
-    session_id, session = before.session, None
-    if command.session != session_id:  # or it is open, because a record has it
-        session_id = command.session
-        if session_id:
-            session = catalog.sessions.find(session_id)
-            if session is None:
-                return unknown_session(session_id)
-            session_id = session.id
+    session_id, session = command.session, None
+    is_same_session = session_id == before.session
+    if session_id and not is_same_session:  # or it is open, because a record has it
+        session = catalog.sessions.find(session_id)
+        if session is None:
+            return unknown_session(session_id)
     life = given.incarnation
     if life == 0:
-        same = before.session == session_id and not is_orphan(before)
-        life = held.incarnation if same else catalog.next_serial()
+        is_same = is_same_session and not (before.suspect and is_orphan(before))
+        life = held.incarnation if is_same else catalog.next_serial()
     elif life < held.incarnation:
         return superseded(given.id, life, held.incarnation)
     elif life > catalog.serial:
         if life > INCARNATION_MAX:
             return _impossible(life)
         catalog.serial = life
-    if life != given.incarnation or given != held:
-        given = catalog.interned.instance_again(given, held, life)
-    if given == held:
+    given = replace(given, incarnation=life)
+    if len(held.meta) > 1 and given.meta == held.meta:  # the same pairs keep their order
+        given = replace(given, meta=held.meta)
+    is_unchanged = given == held
+    if is_unchanged:
         given = held
     health, why, since_ms = command.health, command.why, catalog.now_ms
     if before.health == "draining" and life == held.incarnation:
@@ -126,17 +125,12 @@ def _register_again(
         health, why = catalog.checks.declare((held.service, held.id), given.node, health, why)
     if health == before.health:
         since_ms = before.since_ms
-        if (
-            given is held
-            and session_id == before.session
-            and why == before.why
-            and not before.suspect
-        ):
+        if is_unchanged and is_same_session and why == before.why and not before.suspect:
             return life
-    if before.session and session_id != before.session and life != held.incarnation:
+    if not is_same_session and before.session and life != held.incarnation:
         catalog.applied.superseded.append((before, life))
     record = Record(given, health, since_ms, why, False, session_id, catalog.revision)
-    catalog.services.put(service, before, record, catalog.now_ms)
+    catalog.services.put(service, before, record)
     if session is not None:
         catalog.sessions.hold(session, service.name, held.id, catalog.services)
     return life
@@ -185,7 +179,7 @@ def set_health(catalog: "Catalog", command: SetHealth) -> Outcome:
     record = Record(
         instance, health, since_ms, why, before.suspect, before.session, catalog.revision
     )
-    catalog.services.put(service, before, record, catalog.now_ms)
+    catalog.services.put(service, before, record)
     return 0
 
 
@@ -205,7 +199,7 @@ def reap_check(catalog: "Catalog", command: ReapCheck) -> Outcome:
         return 0
     service = catalog.services.by_name[command.service]
     why = f"check {state.check.id!r} stayed critical"
-    remove(catalog, service, service.records[command.id], why)
+    remove(catalog, service, service[command.id], why)
     return 1
 
 
@@ -220,7 +214,7 @@ def remove(catalog: "Catalog", service: ServiceEntry, record: Record, why: str) 
         record.session,
         catalog.revision,
     )
-    catalog.services.remove(service, last, catalog.now_ms)
+    catalog.services.remove(service, last)
     if catalog.owners.owned:
         catalog.owners.release((service.name, record.instance.id))
     if record.instance.node or catalog.checks.revisions:
@@ -260,7 +254,7 @@ def _find(
     service = catalog.services.by_name.get(name)
     if service is None:
         return unknown_service(name)
-    record = service.records.get(instance_id)
+    record = service.get(instance_id)
     if record is None:
         return Refused(
             UnknownInstance.code,

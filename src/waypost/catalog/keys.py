@@ -53,7 +53,7 @@ class KeyTable:
     """All pairs."""
 
     __slots__ = (
-        "_count",
+        "_by_key",
         "_grave_keys",
         "_graves",
         "_held",
@@ -74,7 +74,7 @@ class KeyTable:
         """Bytes, of keys, values and what each pair takes beside."""
         self.is_read = False
         """Somebody still reads the pieces that there are: they are replaced, not changed."""
-        self._count = 0
+        self._by_key: dict[str, Pair] = {}
         self._starts: list[str] = []
         self._pieces: list[list[Pair]] = []
         self._held: dict[str, dict[str, None]] = {}
@@ -83,15 +83,10 @@ class KeyTable:
         self._grave_keys: list[str] = []
 
     def __len__(self) -> int:
-        return self._count
+        return len(self._by_key)
 
     def find(self, key: str) -> Pair | None:
-        number = bisect_right(self._starts, key) - 1
-        if number < 0:
-            return None
-        piece = self._pieces[number]
-        at = bisect_left(piece, key, key=_key_of)
-        return piece[at] if at < len(piece) and piece[at].key == key else None
+        return self._by_key.get(key)
 
     def under(self, prefix: str) -> Iterator[Pair]:
         """Go through the pairs whose keys begin with ``prefix``, by key; nothing may change it."""
@@ -162,7 +157,7 @@ class KeyTable:
             piece[at] = pair
         else:
             piece.insert(at, pair)
-            self._count += 1
+        self._by_key[key] = pair
         if pair.holder:
             self._held.setdefault(pair.holder, {})[key] = None
         if len(piece) > _PIECE_MAX:
@@ -216,14 +211,12 @@ class KeyTable:
                 break
         for pair in gone:
             self._forget(pair)
-        self._count -= len(gone)
         return gone
 
     def _take_out(self, key: str) -> None:
         number = bisect_right(self._starts, key) - 1
         piece = self._own(number)
         self._forget(piece.pop(bisect_left(piece, key, key=_key_of)))
-        self._count -= 1
         if not piece:
             del self._pieces[number], self._starts[number]
 
@@ -235,6 +228,7 @@ class KeyTable:
 
     def _forget(self, pair: Pair) -> None:
         self.size -= _size(pair)
+        del self._by_key[pair.key]
         if pair.holder:
             keys = self._held[pair.holder]
             del keys[pair.key]

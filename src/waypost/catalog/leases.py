@@ -34,10 +34,10 @@ def attach(catalog: "Catalog", command: Attach) -> Outcome:
     before = catalog.sessions.find(command.session)
     session = Session(
         command.session if before is None else before.id,
-        catalog.interned.text(command.node),
+        catalog.sessions.shared(command.node),
         Attachment(catalog.next_serial()),
-        catalog.interned.number(command.ttl_ms),
-        catalog.interned.number(command.grace_ms),
+        catalog.sessions.shared(command.ttl_ms),
+        catalog.sessions.shared(command.grace_ms),
         [] if before is None else before.held,
         HELD_ROOM_MIN if before is None else before.held_room,
     )
@@ -107,7 +107,7 @@ def sweep(catalog: "Catalog", _: Sweep) -> Outcome:
         service = services.orphaned[name]
         granted = services.draw(service, len(service.orphans), catalog.now_ms)
         for instance_id in list(islice(service.orphans, granted)):
-            remove(catalog, service, service.records[instance_id], WHY_SWEPT)
+            remove(catalog, service, service[instance_id], WHY_SWEPT)
         evicted += granted
     return evicted
 
@@ -130,7 +130,7 @@ def _doubt(
         record, suspect=is_suspect, why=why, session=session_id, revision=catalog.revision
     )
     service = catalog.services.by_name[record.instance.service]
-    catalog.services.put(service, record, doubted, catalog.now_ms)
+    catalog.services.put(service, record, doubted)
 
 
 def _close(catalog: "Catalog", session: Session) -> None:

@@ -5,13 +5,14 @@ checks.  Which instances are on a node is an index, and no part of the state: ev
 its node.  An instance that names none costs nothing here.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
 from waypost.catalog.checks import node_changed, set_node_checks
 from waypost.catalog.lock_sessions import close_lock_session
+from waypost.catalog.overlay import overlay
 from waypost.commands import CloseLockSession, DropNode, Outcome, PutNode, Refused
 from waypost.errors import Invalid, UnknownNode
 from waypost.health_checks import NodeEntry, NodeName
@@ -29,13 +30,15 @@ class NodeTable:
     Invariant: ``on`` lists exactly the instances that name a node, and no node without any.
     """
 
-    __slots__ = ("_on", "entries", "revision")
+    __slots__ = ("_capitalised", "_on", "entries", "revision")
 
     def __init__(self) -> None:
         self.entries: dict[NodeName, NodeEntry] = {}
         self.revision: Revision = 0
         """Of the latest change of any entry, one that is gone included."""
         self._on: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
+        self._capitalised: dict[NodeName, dict[NodeName, None]] = {}
+        """The nodes with capitals in their names, by those names in lower case."""
 
     def on(self, name: NodeName) -> list[InstanceKey]:
         """List the instances on a node, by service and id."""
@@ -56,16 +59,25 @@ class NodeTable:
         """Whether an instance is on a node."""
         return name in self._on
 
-    @property
-    def names(self) -> list[NodeName]:
-        """The nodes that have an entry or an instance, by name."""
-        return sorted({**self.entries, **self._on})
+    def spellings(self, folded: NodeName) -> list[NodeName]:
+        """The nodes with an entry or an instance that have this name in lower case, in order."""
+        names = (*self._capitalised.get(folded, ()), folded)
+        return sorted(name for name in names if name in self.entries or name in self._on)
 
-    def part(self, names: Iterable[NodeName]) -> "NodeTable":
-        """Copy all entries, and of these nodes which instances are on them."""
+    def note_name(self, name: NodeName) -> None:
+        """A node may have appeared or gone."""
+        folded = name.lower()
+        if folded != name:
+            self._capitalised.setdefault(folded, {})[name] = None
+            if name not in self.entries and name not in self._on:
+                del self._capitalised[folded][name]
+                if not self._capitalised[folded]:
+                    del self._capitalised[folded]
+
+    def overlaid(self) -> "NodeTable":
         copy = NodeTable()
-        copy.entries, copy.revision = self.entries.copy(), self.revision
-        copy._on = {name: self._on[name].copy() for name in names if name in self._on}
+        copy.entries, copy.revision = overlay(self.entries), self.revision
+        copy._on = overlay(self._on, overlay)
         return copy
 
     def moved(self, key: InstanceKey, before: NodeName, node: NodeName) -> None:
@@ -78,9 +90,13 @@ class NodeTable:
                 left[instance_id] = others
             elif not left:
                 del self._on[before]
+                self.note_name(before)
         if node:
             there = self._on.setdefault(node, {})
-            there[instance_id] = tuple(sorted((*there.get(instance_id, ()), service)))
+            if not there:
+                self.note_name(node)
+            others = there.get(instance_id, ())
+            there[instance_id] = tuple(sorted((*others, service))) if others else (service,)
 
 
 def put_node(catalog: "Catalog", command: PutNode) -> Outcome:
@@ -118,4 +134,5 @@ def drop_node(catalog: "Catalog", command: DropNode) -> Outcome:
 
 def _entry_changed(catalog: "Catalog", name: NodeName) -> None:
     catalog.nodes.revision = catalog.revision
+    catalog.nodes.note_name(name)
     node_changed(catalog, name)

@@ -19,7 +19,9 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Final, TypeVar, cast
 
-from waypost.commands import ActFor, Command, LogBatch, Origin, Outcome, Refused
+import msgspec
+
+from waypost.commands import ActFor, LogBatch, Origin, Outcome, Part, Refused, commands_of
 from waypost.errors import TooOld
 from waypost.model import Revision
 
@@ -40,6 +42,12 @@ Window = deque[int | Refused | bytes | None]
 FIELDS: Final = 3
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
 _Key = TypeVar("_Key")
+Run = Callable[[Part, str], list[Outcome]]
+"""Applies a part that came by a door."""
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_outcomes: Final = msgspec.msgpack.Decoder(list[Outcome]).decode
+PackedOutcomes = tuple[int, bytes]
+"""How many they are, and their bytes: as objects they would take eight times the memory."""
 
 
 class Origins:
@@ -54,7 +62,7 @@ class Origins:
         self._clients_max = clients_max
         self._bulk_max = bulk_max
         self._windows: dict[str, Window] = {}
-        self._bulk: dict[tuple[str, int], list[Outcome]] = {}
+        self._bulk: dict[tuple[str, int], PackedOutcomes] = {}
         """In order of the log, and bounded by that alone: a window may have lost the write."""
         self._bulk_count = 0
 
@@ -65,12 +73,12 @@ class Origins:
         """Go through the clients and their windows, as they are now."""
         return zip(list(self._windows), list(self._windows.values()), strict=True)
 
-    def bulk(self) -> Iterator[tuple[tuple[str, int], list[Outcome]]]:
+    def bulk(self) -> Iterator[tuple[tuple[str, int], PackedOutcomes]]:
         """Go through what came of writes with several commands, as they are now."""
         return zip(list(self._bulk), list(self._bulk.values()), strict=True)
 
     def apply(
-        self, index: Revision, batch: LogBatch, run: Callable[[list[Command]], list[Outcome]]
+        self, index: Revision, batch: LogBatch, run: Run
     ) -> tuple[list[list[Outcome]], dict[int, Revision]]:
         """Let ``run`` apply the parts that are new, and answer for the others.
 
@@ -79,20 +87,22 @@ class Origins:
         windows, is_read = self._windows, self.is_read
         outcomes: list[list[Outcome]] = []
         repeated: dict[int, Revision] = {}
-        for part, origin in zip(batch.parts, batch.origins, strict=True):
+        origins = batch.origins or [None] * len(batch.parts)
+        doors = batch.doors or [""] * len(batch.parts)
+        for part, origin, door in zip(batch.parts, origins, doors, strict=True):
             if origin is None:
-                outcomes.append(run(part))
+                outcomes.append(run(part, door))
                 continue
             client, seq = origin.client, origin.seq
             window = windows.get(client)
             if window is None or is_read or seq <= window[-FIELDS]:  # type: ignore[operator]
-                revision, came = self._apply_carefully(index, part, origin, run)
+                revision, came = self._apply_carefully(index, part, origin, door, run)
                 if revision != index:
                     repeated[len(outcomes)] = revision
             else:
                 del windows[client]
                 windows[client] = window
-                came = run(part)
+                came = run(part, door)
                 window.extend((seq, index, came[0] if len(came) == 1 else None))
                 if len(came) != 1:
                     self._keep_bulk(client, seq, came)
@@ -110,9 +120,10 @@ class Origins:
     def _apply_carefully(
         self,
         index: Revision,
-        part: list[Command],
+        part: Part,
         origin: Origin,
-        run: Callable[[list[Command]], list[Outcome]],
+        door: str,
+        run: Run,
     ) -> tuple[Revision, list[Outcome]]:
         """Do the same for one write in every case: one that is repeated, or was overtaken."""
         client, seq = origin.client, origin.seq
@@ -120,14 +131,15 @@ class Origins:
         seqs = cast("list[int]", fields[::FIELDS])
         if seq in seqs:
             _, revision, outcome = fields[FIELDS * seqs.index(seq) :][:FIELDS]
-            kept: list[Outcome] | None
-            kept = self._bulk.get((client, seq)) if outcome is None else [outcome]
+            if outcome is not None:
+                return cast("Revision", revision), [outcome]
+            kept = self._bulk.get((client, seq))
             if kept is None:
                 return index, _too_old(origin, part)
-            return cast("Revision", revision), kept
+            return cast("Revision", revision), _decode_outcomes(kept[1])
         if len(fields) == _FULL and seq < seqs[0]:
             return index, _too_old(origin, part)
-        came = run(part)
+        came = run(part, door)
         at = FIELDS * sum(other < seq for other in seqs)
         fields[at:at] = seq, index, came[0] if len(came) == 1 else None
         self._windows.pop(client, None)
@@ -142,23 +154,23 @@ class Origins:
     def _keep_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         bulk = self._bulk
         if (client, seq) in bulk:  # of a time that was forgotten
-            self._bulk_count -= len(bulk.pop((client, seq))) + _BULK_WRITE
-        bulk[client, seq] = outcomes
+            self._bulk_count -= bulk.pop((client, seq))[0] + _BULK_WRITE
+        bulk[client, seq] = len(outcomes), _encode(outcomes)
         self._bulk_count += len(outcomes) + _BULK_WRITE
         while self._bulk_count > self._bulk_max:
             for oldest in _oldest(bulk):
-                self._bulk_count -= len(bulk.pop(oldest)) + _BULK_WRITE
+                self._bulk_count -= bulk.pop(oldest)[0] + _BULK_WRITE
 
 
 def _oldest(kept: dict[_Key, Any]) -> list[_Key]:
     return list(islice(kept, len(kept) // _FORGOTTEN_SHARE or 1))
 
 
-def _too_old(origin: Origin, part: list[Command]) -> list[Outcome]:
+def _too_old(origin: Origin, part: Part) -> list[Outcome]:
     refused = Refused(
         TooOld.code,
         f"origin: write {origin.seq} of client {origin.client!r} is older than its last "
         f"{WRITES_PER_CLIENT}, and nothing is known of it any more: ask for the state to see "
         "whether it was applied",
     )
-    return [refused for command in part if not isinstance(command, ActFor)]
+    return [refused for command in commands_of(part) if not isinstance(command, ActFor)]

@@ -63,12 +63,14 @@ class Share(msgspec.Struct, array_like=True, gc=False):
 class OwnerTable:
     """The owner of everything that was written with a token."""
 
-    __slots__ = ("owned", "totals")
+    __slots__ = ("_things", "owned", "totals")
 
     def __init__(self) -> None:
         self.owned: dict[Thing, Share] = {}
         """These shares are replaced and never changed, because a snapshot may be reading them."""
         self.totals: dict[str, Share] = {}
+        self._things: dict[str, dict[Thing, None]] = {}
+        """What each identity owns, in the order of ``owned``."""
 
     def total_of(self, name: str) -> Share:
         return self.totals.get(name) or Share(name)
@@ -79,15 +81,17 @@ class OwnerTable:
         total.add(share)
         share.owner = total.owner  # one string for all of them
         self.owned[thing] = share
+        self._things.setdefault(share.owner, {})[thing] = None
 
     def release(self, thing: Thing) -> None:
         share = self.owned.pop(thing, None)
         if share is not None:
             self.totals[share.owner].add(share, -1)
+            del self._things[share.owner][thing]
 
     def release_all(self, name: str) -> list[Thing]:
         """Forget what an identity owns, and return it."""
-        things = [thing for thing, share in self.owned.items() if share.owner == name]
+        things = list(self._things.pop(name, ()))
         for thing in things:
             del self.owned[thing]
         self.totals.pop(name, None)
@@ -116,6 +120,18 @@ class OwnerTable:
         return None
 
 
+def changes_no_share(owners: OwnerTable, name: str, commands: list[Command]) -> bool:
+    """Whether all of these register again what an identity owns, at the same size; most do."""
+    for command in commands:
+        if type(command) is not Register:
+            return False
+        instance = command.instance
+        share = owners.owned.get((instance.service, instance.id))
+        if share != Share(name, 1, 0, _ROW_BYTES + len(_encode(instance))):
+            return False
+    return True
+
+
 def run_as_owner(
     catalog: "Catalog",
     acts_for: ActFor,
@@ -124,12 +140,8 @@ def run_as_owner(
 ) -> Outcome:
     """Run a command unless it exceeds the quota, and record who owns what it has written."""
     owners = catalog.owners
-    if type(command) is Register:  # most repeat a registration, which changes no share
-        instance = command.instance
-        share = owners.owned.get((instance.service, instance.id))
-        size = _ROW_BYTES + len(_encode(instance))
-        if share == Share(acts_for.name, 1, 0, size):
-            return run(catalog, command)
+    if changes_no_share(owners, acts_for.name, [command]):
+        return run(catalog, command)
     claims = _claims(catalog, acts_for.name, command)
     if acts_for.quota is None:
         claims = _without_takeovers(catalog, claims)

@@ -1,36 +1,67 @@
 """Services: the records of their instances, and those that wait for eviction."""
 
+from collections.abc import Iterator, Mapping, ValuesView
+from typing import Any
+
 from waypost.catalog.capture import Capture
 from waypost.catalog.eviction import Bucket, draw
+from waypost.catalog.history import Author, EntryChanges
+from waypost.catalog.overlay import overlay
+from waypost.catalog.rows import Row, pack, unpack
 from waypost.commands import Refused
 from waypost.errors import UnknownService
-from waypost.model import Change, ChangeKind, InstanceId, InstanceKey, Record, Revision, ServiceName
+from waypost.model import ChangeKind, InstanceId, InstanceKey, Record, Revision, ServiceName
 
 
-class ServiceEntry:
-    """What the catalog holds under one name.
+class ServiceEntry(Mapping[InstanceId, Record]):
+    """What the catalog holds under one name.  It decodes a record each time that one is read.
 
     Invariants: ``orphans`` are exactly the records for which ``is_orphan`` holds, the one that has
-    waited longest first; ``records`` is never empty between two entries of the log.  Both orders
-    are part of the state: a snapshot keeps them.
+    waited longest first; ``rows`` is never empty between two entries of the log.  Both orders are
+    part of the state: a snapshot keeps them.
     """
 
-    __slots__ = ("bucket", "name", "orphans", "records", "revision")
+    __slots__ = ("bucket", "name", "orphans", "revision", "rows")
 
     def __init__(self, name: ServiceName) -> None:
         self.name = name
-        self.records: dict[InstanceId, Record] = {}
+        self.rows: dict[InstanceId, Row] = {}
         self.revision: Revision = 0
         """Of the latest change of any of its instances, one that is gone included."""
-        self.orphans: dict[InstanceId, None] = {}
+        self.orphans: dict[InstanceId, bool] = {}
         self.bucket: Bucket | None = None
         """How many instances it may still lose to eviction."""
 
+    def __getitem__(self, instance_id: InstanceId) -> Record:
+        return unpack(self.rows[instance_id])
+
+    def __contains__(self, instance_id: object) -> bool:
+        return instance_id in self.rows
+
+    def __iter__(self) -> Iterator[InstanceId]:
+        return iter(self.rows)
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def get(self, key: InstanceId, default: Any = None) -> Record | Any:
+        row = self.rows.get(key)
+        return default if row is None else unpack(row)
+
+    def values(self) -> ValuesView[Record]:
+        """Decode all records once, however often the caller goes through them."""
+        return dict(enumerate(map(unpack, self.rows.values()))).values()
+
     def copy(self) -> "ServiceEntry":
-        """Copy it: its records and its bucket are immutable."""
+        """Copy it: its rows and its bucket are immutable."""
         copy = ServiceEntry(self.name)
-        copy.records, copy.revision = self.records.copy(), self.revision
+        copy.rows, copy.revision = self.rows.copy(), self.revision
         copy.orphans, copy.bucket = self.orphans.copy(), self.bucket
+        return copy
+
+    def overlaid(self) -> "ServiceEntry":
+        copy = ServiceEntry(self.name)
+        copy.rows, copy.orphans = overlay(self.rows), overlay(self.orphans)
         return copy
 
 
@@ -42,10 +73,10 @@ class ServiceTable:
     """
 
     __slots__ = (
+        "author",
         "by_name",
         "captures",
-        "changed",
-        "changed_by",
+        "changes",
         "instance_count",
         "orphan_count",
         "orphaned",
@@ -55,68 +86,70 @@ class ServiceTable:
         self.by_name = by_name = {} if by_name is None else by_name
         self.orphaned = {name: each for name, each in by_name.items() if each.orphans}
         self.orphan_count = sum(len(each.orphans) for each in self.orphaned.values())
-        self.instance_count = sum(len(each.records) for each in by_name.values())
+        self.instance_count = sum(map(len, by_name.values()))
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
-        self.changed: dict[ServiceName, list[Change]] = {}
-        """What the entry of the log that is being applied changed: what watchers are told."""
-        self.changed_by = ""
-        """The identity whose write is being applied, if it has one."""
+        self.changes = EntryChanges().changes
+        """What the entry of the log that is being applied has changed so far."""
+        self.author = Author()
+        """Whose write is being applied."""
+
+    def overlaid(self) -> "ServiceTable":
+        copy = ServiceTable()
+        copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)
+        copy.orphaned = overlay(self.orphaned)
+        return copy
 
     def __len__(self) -> int:
         return len(self.by_name)
 
     def record(self, key: InstanceKey) -> Record:
         """Look up an instance that is there."""
-        return self.by_name[key[0]].records[key[1]]
+        return unpack(self.by_name[key[0]].rows[key[1]])
 
-    def put(
-        self, service: ServiceEntry, before: Record | None, record: Record, now_ms: int
-    ) -> None:
+    def put(self, service: ServiceEntry, before: Record | None, record: Record) -> None:
         """Add a record to a service, which may be new, or replace the one ``before``."""
         if self.captures:
-            self._keep(service)
+            self.keep(service)
         instance_id = record.instance.id
         kind: ChangeKind = "changed"
         if before is None:
             kind = "up"
-            if not service.records:
+            if not service.rows:
                 self.by_name[service.name] = service
             self.instance_count += 1
         elif before.suspect or record.suspect:
             was_orphan = is_orphan(before)
             if was_orphan != is_orphan(record):
                 (self._drop_orphan if was_orphan else self._add_orphan)(service, instance_id)
-        service.records[instance_id] = record
+        service.rows[instance_id] = row = pack(record)
         service.revision = record.revision
-        change = Change(record.revision, kind, record, now_ms, self.changed_by)
-        self.changed.setdefault(service.name, []).append(change)
+        self.changes.append((service.name, kind, self.author, row))
 
-    def remove(self, service: ServiceEntry, last: Record, now_ms: int) -> None:
+    def remove(self, service: ServiceEntry, last: Record) -> None:
         """Remove an instance; ``last`` is its record with the reason why it went."""
-        self._keep(service)
-        before = service.records.pop(last.instance.id)
-        if is_orphan(before):
+        self.keep(service)
+        del service.rows[last.instance.id]
+        if is_orphan(last):
             self._drop_orphan(service, last.instance.id)
         self.instance_count -= 1
-        if not service.records:
+        if not service.rows:
             del self.by_name[service.name]
         service.revision = last.revision
-        change = Change(last.revision, "down", last, now_ms, self.changed_by)
-        self.changed.setdefault(service.name, []).append(change)
+        self.changes.append((service.name, "down", self.author, pack(last)))
 
     def draw(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
         """Tell how many of the ``wanted`` evictions may happen now, and take them into account."""
-        self._keep(service)
-        granted, service.bucket = draw(service.bucket, len(service.records), wanted, now_ms)
+        self.keep(service)
+        granted, service.bucket = draw(service.bucket, len(service.rows), wanted, now_ms)
         return granted
 
-    def _keep(self, service: ServiceEntry) -> None:
+    def keep(self, service: ServiceEntry) -> None:
         """A service is about to change: let whoever reads a capture have it as it was."""
         for capture in self.captures:
             capture.keep(service.name)
 
     def _add_orphan(self, service: ServiceEntry, instance_id: InstanceId) -> None:
-        service.orphans[instance_id] = None
+        service.orphans[instance_id] = True
         self.orphaned[service.name] = service
         self.orphan_count += 1
 

@@ -11,16 +11,20 @@ are found at a cost that grows with their number and not with that of all.
 """
 
 from collections.abc import Iterator
+from typing import Any, TypeVar
 from zlib import crc32
 
 from msgspec import Struct, structs
 
 from waypost.catalog.capture import Capture
+from waypost.catalog.rows import Row, pack, unpack
 from waypost.catalog.service_records import ServiceTable
-from waypost.model import Attachment, InstanceId, Record, ServiceName, SessionId
+from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceName, SessionId
 
 SHARDS = 256
 HELD_ROOM_MIN = 64
+_SHARED_MAX = 1_024
+_Value = TypeVar("_Value", str, int)
 
 
 class Session(Struct, frozen=True, gc=False):
@@ -45,13 +49,21 @@ class Session(Struct, frozen=True, gc=False):
 class SessionTable:
     """All open sessions by id, in shards."""
 
-    __slots__ = ("_by_node", "_count", "captures", "shards")
+    __slots__ = ("_by_node", "_count", "_shared", "captures", "shards")
 
     def __init__(self) -> None:
         self.shards: list[dict[SessionId, Session]] = [{} for _ in range(SHARDS)]
         self.captures: list[Capture[int, list[Session]]] = []
         self._by_node: dict[str, list[dict[SessionId, None]]] = {}
         self._count = 0
+        self._shared: dict[str | int, Any] = {}
+
+    def shared(self, value: _Value) -> _Value:
+        """One object for a name or a number that many sessions have."""
+        known: _Value | None = self._shared.get(value)
+        if known is None and len(self._shared) < _SHARED_MAX:
+            self._shared[value] = value
+        return value if known is None else known
 
     def __len__(self) -> int:
         return self._count
@@ -92,9 +104,7 @@ class SessionTable:
         """Let a session hold an instance, which is registered with it."""
         session.held.extend((name, instance_id))
         if len(session.held) > session.held_room:
-            held: list[str] = []
-            for record in held_by(session, services):
-                held += (record.instance.service, record.instance.id)
+            held = [name for key in _held_rows(session, services) for name in key]
             room = max(HELD_ROOM_MIN, 2 * len(held))
             self.put(structs.replace(session, held=held, held_room=room))
 
@@ -126,11 +136,17 @@ def shard_of(session_id: SessionId) -> int:
 
 def held_by(session: Session, services: ServiceTable) -> list[Record]:
     """List what a session keeps alive, in no particular order."""
-    names = iter(session.held)
-    found: dict[tuple[str, str], Record] = {}
+    records = map(unpack, _held_rows(session, services).values())
+    return [record for record in records if record.session == session.id]
+
+
+def _held_rows(session: Session, services: ServiceTable) -> dict[InstanceKey, Row]:
+    """The rows of what a session holds, and of what it held that has its id in another field."""
+    names, packed_id = iter(session.held), pack(session.id)
+    found: dict[InstanceKey, Row] = {}
     for key in zip(names, names, strict=True):
         service = services.by_name.get(key[0])
-        record = None if service is None else service.records.get(key[1])
-        if record is not None and record.session == session.id:
-            found[key] = record
-    return list(found.values())
+        row = None if service is None else service.rows.get(key[1])
+        if row is not None and packed_id in row:
+            found[key] = row
+    return found

@@ -1,11 +1,11 @@
 """The whole catalog as bytes, and back.
 
-Format, version 4.  A stream of frames, each ``length (u32 big-endian), checksum (u32 big-endian),
+Format, version 7.  A stream of frames, each ``length (u32 big-endian), checksum (u32 big-endian),
 payload``.  The checksum is the CRC-32 of the payload continued from that of the frame before, so
 that a frame that is missing, repeated or moved is noticed as surely as one that is damaged.  A
 payload is a positional MessagePack array that begins with its kind:
 
-    0 Head      [0, "waypost catalog", 4, revision, now_ms, serial, services, instances, sessions,
+    0 Head      [0, "waypost catalog", 7, revision, now_ms, serial, services, instances, sessions,
                  clients, has keyspace, check rows, checks revision, nodes revision]
     1 Sessions  [1, [[id, node, attachment, ttl_ms, grace_ms], ...]]
     2 Records   [2, service, revision, bucket or nil, [orphan id, ...], [record, ...]]
@@ -21,9 +21,13 @@ payload is a positional MessagePack array that begins with its kind:
     19 Access   [19, revision, whether grants are enforced, identities, trust, things owned]
     20 Who      [20, [identity, ...]]
     21 Owned    [21, [[thing, share], ...]]
+    22 Block    [22, block of the history]
+    23 Latest   [23, floor of the history, its time, [changes of an entry, ...]]
 
-Version 6 is the same for a registry that was secured: Access, Who and Owned follow the Head.  Any
-other registry writes version 4.  Version 5 had neither trust nor owners, and is still read.
+Access, Who and Owned follow the Head, and the history comes last: its Blocks, and one Latest.
+
+A snapshot without the history is version 6, or version 4 for a registry that was never secured,
+which has no Access either.  Version 5 had neither trust nor owners.  All of them are still read.
 
 One Head, then the keyspace (only if anybody ever used it), its rows, all lock sessions first, and
 its pairs by key, then the sessions, then the last writes of clients, then the services, then checks
@@ -33,14 +37,13 @@ instances, orphans and checks come in the order in which the catalog has them: t
 the state, and a catalog that was read back goes on to give the same bytes as one that was never
 written.
 
-Not in it: the history of changes (a catalog that is read back starts its own at its revision) and
-what a session holds (each record names its session).
+What a session holds is not in it, since each record names its session.
 """
 
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from itertools import chain, islice
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -49,11 +52,12 @@ from waypost.catalog.capture import Capture
 from waypost.catalog.checks import CheckedInstance, States
 from waypost.catalog.events import UserEvent
 from waypost.catalog.eviction import Bucket
-from waypost.catalog.history import AGE_MS_MAX, CHANGES_MAX, History
+from waypost.catalog.history import CHANGES_MAX, Block, EntryChanges, History
 from waypost.catalog.keys import Pair
 from waypost.catalog.lock_sessions import LockSession
-from waypost.catalog.origins import FIELDS, WRITES_PER_CLIENT, Window
+from waypost.catalog.origins import FIELDS, WRITES_PER_CLIENT, PackedOutcomes, Window
 from waypost.catalog.ownership import Share, Thing
+from waypost.catalog.rows import pack
 from waypost.catalog.service_records import ServiceEntry, ServiceTable
 from waypost.catalog.sessions import HELD_ROOM_MIN, Session
 from waypost.catalog.state import Catalog
@@ -76,6 +80,7 @@ from waypost.model import (
 MAGIC: Final = "waypost catalog"
 VERSION: Final = 4
 VERSION_WITH_IDENTITIES: Final = 6
+VERSION_WITH_HISTORY: Final = 7
 CHUNK_BYTES: Final = 128 * 1024
 """A chunk is handed out as soon as it has this many: two milliseconds of work at most."""
 _ROWS_PER_FRAME: Final = 256
@@ -187,6 +192,16 @@ class _Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False
     identities: list[Identity]
 
 
+class _HistoryBlock(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
+    block: Block
+
+
+class _LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
+    floor: Revision
+    floor_ms: int
+    entries: list[EntryChanges]
+
+
 _CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions
 _KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
 _AccessFrame = _Access | _Identities | _Owned
@@ -199,47 +214,52 @@ _Payload = (
     | _CheckFrame
     | _KeyspaceFrame
     | _AccessFrame
+    | _HistoryBlock
+    | _LatestChanges
 )
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(_Payload)
 
 
-def dump(catalog: Catalog, *, chunk_bytes: int = CHUNK_BYTES) -> Iterator[bytes]:
+def dump(
+    catalog: Catalog, *, chunk_bytes: int = CHUNK_BYTES, with_history: bool = True
+) -> Iterator[bytes]:
     """Write the catalog as it is at this call, in chunks, while it may go on changing.
 
     A reader that stops early should close the iterator, or drop it.
     """
-    chunks = _dump(catalog, chunk_bytes)
+    chunks = _dump(catalog, chunk_bytes, with_history)
     # Up to its first yield, which is where the capture begins and from where ``finally`` holds.
     next(chunks)
     return chunks
 
 
 def digest(catalog: Catalog) -> bytes:
-    """Tell 16 bytes that two catalogs share if, and only if, they are in the same state."""
+    """Tell 16 bytes that two catalogs share if, and only if, they are in the same state.
+
+    The history does not count: it begins later at a node that started from an older snapshot.
+    """
     state = blake2b(digest_size=16)
-    for chunk in dump(catalog):
+    for chunk in dump(catalog, with_history=False):
         state.update(chunk)
     return state.digest()
 
 
-def load(
-    chunks: Iterable[bytes], *, changes_max: int = CHANGES_MAX, age_ms_max: int = AGE_MS_MAX
-) -> Catalog:
+def load(chunks: Iterable[bytes], *, changes_max: int = CHANGES_MAX) -> Catalog:
     """Read back what ``dump`` wrote, however the bytes were cut since.
 
     Raise ``CorruptData`` if they are not all there, or are not what was written.
     """
-    loader = _Loader()
+    loader = _Loader(changes_max)
     for payload in _payloads(chunks):
         loader.take(payload)
-    return loader.finish(changes_max, age_ms_max)
+    return loader.finish()
 
 
-def _dump(catalog: Catalog, chunk_bytes: int) -> Iterator[bytes]:
+def _dump(catalog: Catalog, chunk_bytes: int, with_history: bool) -> Iterator[bytes]:
     captured = catalog.capture()
     try:
-        payloads = _captured(catalog, *captured)
+        payloads = _captured(catalog, *captured, with_history)
         yield b""
         frames: list[bytes] = []
         size = 0
@@ -263,17 +283,19 @@ def _captured(
     catalog: Catalog,
     services: Capture[ServiceName, ServiceEntry],
     sessions: Capture[int, list[Session]],
+    with_history: bool,
 ) -> Iterable[_Payload]:
     """Hold on to the rest of the catalog as it is now, and go through its frames later."""
     checks, nodes, keys, origins = catalog.checks, catalog.nodes, catalog.keys, catalog.origins
     lock_sessions, events = catalog.lock_sessions, catalog.events
     has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
-    has_access = catalog.identities.revision or catalog.trust != Trust()
+    has_access = with_history or catalog.identities.revision or catalog.trust != Trust()
+    version = VERSION_WITH_IDENTITIES if has_access else VERSION
     checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
     entries, revisions = nodes.entries.copy(), checks.revisions.copy()
     head = _SnapshotHead(
         MAGIC,
-        VERSION_WITH_IDENTITIES if has_access else VERSION,
+        VERSION_WITH_HISTORY if with_history else version,
         catalog.revision,
         catalog.now_ms,
         catalog.serial,
@@ -294,7 +316,13 @@ def _captured(
         _origin_frames(origins.windows(), origins.bulk()),
         _service_frames(services),
         _check_frames(checked, of_nodes, entries, revisions),
+        _history_frames(catalog.history) if with_history else (),
     )
+
+
+def _history_frames(history: History) -> Iterable[_Payload]:
+    latest = _LatestChanges(history.floor, history.floor_ms, history.latest.copy())
+    return [*map(_HistoryBlock, history.blocks), latest]
 
 
 def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
@@ -355,15 +383,15 @@ def _session_frames(shards: Iterable[list[Session]]) -> Iterator[_Payload]:
 
 
 def _origin_frames(
-    windows: Iterable[tuple[str, Window]], bulk: Iterable[tuple[tuple[str, int], list[Outcome]]]
+    windows: Iterable[tuple[str, Window]], bulk: Iterable[tuple[tuple[str, int], PackedOutcomes]]
 ) -> Iterator[_Payload]:
     for some in _batches(windows):
         yield _Windows([(client, list(window)) for client, window in some])
-    rows: list[tuple[str, int, list[Outcome]]] = []
+    rows: list[Any] = []
     outcomes = 0
-    for (client, seq), came in bulk:
-        rows.append((client, seq, came))
-        outcomes += len(came)
+    for (client, seq), (count, packed) in bulk:
+        rows.append((client, seq, msgspec.Raw(packed)))
+        outcomes += count
         if outcomes >= _OUTCOMES_PER_FRAME or len(rows) == _ROWS_PER_FRAME:
             yield _Bulk(rows)
             rows, outcomes = [], 0
@@ -374,7 +402,8 @@ def _origin_frames(
 def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[_Payload]:
     for service in services:
         orphans = list(service.orphans)
-        for records in _batches(service.records.values()):
+        for rows in _batches(service.rows.values()):
+            records: list[Any] = list(map(msgspec.Raw, rows))
             yield _Records(service.name, service.revision, service.bucket, orphans, records)
             orphans = []
 
@@ -433,8 +462,9 @@ def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
 class _Loader:
     """Puts a catalog together, frame by frame."""
 
-    def __init__(self) -> None:
-        self._catalog = Catalog()
+    def __init__(self, changes_max: int) -> None:
+        self._catalog = Catalog(History(changes_max=changes_max))
+        self._has_history = False
         self._services: dict[ServiceName, ServiceEntry] = {}
         self._head: _SnapshotHead | None = None
         self._keyspace: _Keyspace | None = None
@@ -446,7 +476,6 @@ class _Loader:
     def take(self, payload: _Payload) -> None:
         """Add what one frame holds."""
         catalog = self._catalog
-        catalog.interned.trim()
         if self._head is None and not isinstance(payload, _SnapshotHead):
             raise _damaged("its head is missing")
         match payload:
@@ -471,11 +500,18 @@ class _Loader:
             case _Owned():
                 for thing, share in payload.rows:
                     catalog.owners.put(thing, share)
+            case _HistoryBlock():
+                catalog.history.add_block(payload.block)
+            case _LatestChanges():
+                catalog.history.begin_after(payload.floor, payload.floor_ms)
+                for entry in payload.entries:
+                    catalog.history.add(entry, entry.services())
+                self._has_history = True
             case _:
                 self._take_checks(payload)
                 self._check_rows += len(payload.rows)
 
-    def finish(self, changes_max: int, age_ms_max: int) -> Catalog:
+    def finish(self) -> Catalog:
         """Check that all is there, and hand it over."""
         head, catalog = self._head, self._catalog
         if head is None:
@@ -493,38 +529,38 @@ class _Loader:
                 f"services, instances, sessions and clients are {found}, and its head says "
                 f"{claimed}"
             )
-        if self._check_rows != head.check_rows or not all(
-            name in self._services and instance_id in self._services[name].records
-            for name, instance_id in catalog.checks.instances
-        ):
+        if self._check_rows != head.check_rows:
             raise _damaged(
                 f"checks and nodes have {self._check_rows} rows, and its head says "
-                f"{head.check_rows}, or they belong to instances that are missing"
+                f"{head.check_rows}"
             )
         if self._orphans != services.orphan_count:
             raise _damaged("the orphans are not those of its records")
         self._check_keyspace(claimed=head.has_keyspace)
         self._check_access(claimed=head.version > VERSION)
-        catalog.history = History(head.revision, changes_max=changes_max, age_ms_max=age_ms_max)
+        if head.version < VERSION_WITH_HISTORY:
+            catalog.history.begin_after(head.revision, head.now_ms)
+        elif not self._has_history:
+            raise _damaged("the end of its history is missing")
         return catalog
 
     def _take_head(self, head: _SnapshotHead) -> None:
         if self._head is not None:
             raise _damaged("a second one begins in it")
-        if head.magic != MAGIC or not VERSION <= head.version <= VERSION_WITH_IDENTITIES:
+        if head.magic != MAGIC or not VERSION <= head.version <= VERSION_WITH_HISTORY:
             raise CorruptData(
                 f"snapshot: it says {head.magic!r}, version {head.version}, and this release reads "
-                f"{MAGIC!r}, version {VERSION_WITH_IDENTITIES}: use the release that wrote it"
+                f"{MAGIC!r}, version {VERSION_WITH_HISTORY}: use the release that wrote it"
             )
         self._head, catalog = head, self._catalog
         catalog.revision, catalog.now_ms, catalog.serial = head.revision, head.now_ms, head.serial
         catalog.checks.revision, catalog.nodes.revision = head.checks_revision, head.nodes_revision
 
     def _take_sessions(self, payload: _Sessions) -> None:
-        interned, sessions = self._catalog.interned, self._catalog.sessions
-        text, number = interned.text, interned.number
+        sessions = self._catalog.sessions
+        shared = sessions.shared
         for row in payload.sessions:
-            node, ttl_ms, grace_ms = text(row.node), number(row.ttl_ms), number(row.grace_ms)
+            node, ttl_ms, grace_ms = shared(row.node), shared(row.ttl_ms), shared(row.grace_ms)
             sessions.put(Session(row.id, node, row.attachment, ttl_ms, grace_ms, [], HELD_ROOM_MIN))
 
     def _take_windows(self, payload: _Windows) -> None:
@@ -539,40 +575,40 @@ class _Loader:
             service = self._services[payload.service] = ServiceEntry(payload.service)
             service.revision = payload.revision
             service.bucket = payload.bucket
-            service.orphans = dict.fromkeys(payload.orphans)
-        records, name = service.records, service.name
-        find, intern = self._catalog.sessions.find, self._catalog.interned.record
-        for row in payload.records:
-            session_id = row.session
-            instance_id = row.instance.id
+            service.orphans = dict.fromkeys(payload.orphans, True)
+        name, find = service.name, self._catalog.sessions.find
+        for record in payload.records:
+            session_id, instance_id = record.session, record.instance.id
             if session_id:
                 session = find(session_id)
                 if session is None:
                     raise _damaged(f"session {session_id!r} of an instance of {name!r} is missing")
-                session_id = session.id
                 session.held.extend((name, instance_id))
-            elif row.suspect:
+            elif record.suspect:
                 if instance_id not in service.orphans:
                     raise _damaged(f"{instance_id!r} of {name!r} is an orphan, and not listed")
                 self._orphans += 1
-            records[instance_id] = intern(row, name, session_id)
-            if row.instance.node:
-                self._catalog.nodes.moved((name, instance_id), "", row.instance.node)
+            service.rows[instance_id] = pack(record)
+            if record.instance.node:
+                self._catalog.nodes.moved((name, instance_id), "", record.instance.node)
 
     def _take_checks(self, payload: _CheckFrame) -> None:
         checks, nodes = self._catalog.checks, self._catalog.nodes
         match payload:
             case _Checked():
                 for service, instance_id, declared, why, states in payload.rows:
-                    checked = CheckedInstance(declared, why, states)
-                    checks.instances[service, instance_id] = checked
-                    checks.count += len(states)
+                    if instance_id not in self._services.get(service, ()):
+                        raise _damaged(f"{instance_id!r} of {service!r} has checks, and is missing")
+                    node = self._services[service][instance_id].instance.node
+                    checked = CheckedInstance(declared, why, states, node)
+                    checks.store((service, instance_id), checked)
             case _NodeChecks():
                 for node, states in payload.rows:
                     checks.put_of_node(node, states)
             case _Nodes():
                 for entry in payload.rows:
                     nodes.entries[entry.name] = entry
+                    nodes.note_name(entry.name)
             case _CheckRevisions():
                 checks.revisions.update(payload.rows)
 

@@ -7,11 +7,12 @@ revision of all that it changes.
 Knows no clock: time is the highest stamp applied so far.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
 
+from waypost import compiled
 from waypost.catalog import (
     checks,
     draft,
@@ -25,11 +26,11 @@ from waypost.catalog import (
     trust,
 )
 from waypost.catalog.capture import Capture
-from waypost.catalog.history import History
-from waypost.catalog.interned import Interned
+from waypost.catalog.history import Author, EntryChanges, History
 from waypost.catalog.keys import KeyTable
 from waypost.catalog.origins import Origins
-from waypost.catalog.ownership import OwnerTable, release_what_ended, run_as_owner
+from waypost.catalog.ownership import OwnerTable, changes_no_share, release_what_ended, run_as_owner
+from waypost.catalog.rows import unpack
 from waypost.catalog.service_records import ServiceEntry, ServiceTable, key_of
 from waypost.catalog.sessions import Session, SessionTable, held_by
 from waypost.commands import (
@@ -52,6 +53,7 @@ from waypost.commands import (
     LogBatch,
     OpenLockSession,
     Outcome,
+    Part,
     PutCheck,
     PutIdentity,
     PutInvite,
@@ -70,6 +72,9 @@ from waypost.commands import (
     Suspect,
     Sweep,
     Transact,
+    commands_of,
+    decode_command,
+    encode_part,
 )
 from waypost.health_checks import CheckState, NodeName
 from waypost.identities import Mode
@@ -77,7 +82,6 @@ from waypost.model import (
     Change,
     Health,
     InstanceId,
-    InstanceKey,
     Record,
     Revision,
     ServiceName,
@@ -98,8 +102,10 @@ class Applied(msgspec.Struct):
 
     outcomes: list[list[Outcome]] = []
     """Parallel to the parts of the batch."""
-    changed: dict[ServiceName, list[Change]] = {}
-    """What watchers are told, in order."""
+    entry: EntryChanges = msgspec.field(default_factory=EntryChanges)
+    """What it changed of instances: what watchers are told, and the history keeps."""
+    changed: dict[ServiceName, None] = {}
+    """The services of these instances."""
     repeated: dict[int, Revision] = {}
     """Of the parts that an earlier entry had too, by their number: its revision."""
     touched: Touched | None = None
@@ -112,8 +118,6 @@ class Applied(msgspec.Struct):
     """Instances that another session took over: as they were, and their new incarnation."""
     attributed: list[tuple[ActFor, list[Command], list[Outcome]]] = []
     """The writes that say for whom they are, with what came of them."""
-    wall_ms: int = 0
-    """The leader's wall clock, where there are any of these."""
     has_new_access: bool = False
     """Whether an identity, the mode, or the trust in nodes has changed."""
 
@@ -150,7 +154,8 @@ class Catalog:
         self.owners = OwnerTable()
         self.origins = Origins()
         self.history = History() if history is None else history
-        self.interned = Interned()
+        self.is_compiled = compiled.IS_ACTIVE
+        """Whether the compiled part applies what it can.  The results are the same without it."""
         self.applied = Applied()
         """What came of the last entry, or of the one that is being applied so far."""
 
@@ -159,42 +164,54 @@ class Catalog:
         assert index > self.revision, (index, self.revision)
         self.revision = index
         self.now_ms = max(self.now_ms, batch.stamp_ms)
-        self.interned.trim()
-        self.applied = applied = Applied(wall_ms=batch.wall_ms)
-        self.services.changed = applied.changed
-        if batch.origins:
-            applied.outcomes, applied.repeated = self.origins.apply(index, batch, self._run)
-        else:
-            applied.outcomes = [self._run(part) for part in batch.parts]
-        for name, changes in applied.changed.items():
-            self.history.extend(name, changes)
+        entry = EntryChanges(index, self.now_ms, batch.wall_ms)
+        self.applied = applied = Applied(entry=entry)
+        self.services.changes = entry.changes
+        applied.outcomes, applied.repeated = self.origins.apply(index, batch, self._run_part)
+        if entry.changes:
+            applied.changed = entry.services()
+            self.history.add(entry, applied.changed)
         if self.owners.owned:
             release_what_ended(self)
         return applied
 
-    def _run(self, part: list[Command]) -> list[Outcome]:
-        if part and type(part[0]) is ActFor:
-            return self._run_for(part[0], part[1:])
+    def _run_part(self, part: Part, door: str) -> list[Outcome]:
+        self.services.author = Author(door)
+        if self.is_compiled and type(part) is not list and not self.identities.is_enforced:
+            outcomes = compiled.extension.apply(self, part)
+            if outcomes is not None:
+                return outcomes
+        commands = part if type(part) is list else commands_of(part)
+        if commands and type(commands[0]) is ActFor:
+            return self._run_for(commands[0], commands[1:], door)
         if self.identities.revision or self.trust.is_secured:
-            refused = self.identities.refusal(part, is_mixed=self.trust.is_secured)
+            refused = self.identities.refusal(commands, is_mixed=self.trust.is_secured)
             if refused is not None:
-                return [refused] * len(part)
-        if len(part) == 1:  # as most have
-            command = part[0]
+                return [refused] * len(commands)
+        if len(commands) == 1:  # as most have
+            command = commands[0]
             return [COMMANDS[type(command)](self, command)]
-        return [COMMANDS[type(command)](self, command) for command in part]
+        return [COMMANDS[type(command)](self, command) for command in commands]
 
-    def _run_for(self, acts_for: ActFor, part: list[Command]) -> list[Outcome]:
+    def _run_for(self, acts_for: ActFor, commands: list[Command], door: str) -> list[Outcome]:
         """Run a write if the identity that it is for has not changed since."""
-        refused = self.identities.change_of(acts_for)
-        self.services.changed_by = acts_for.name
-        outcomes: list[Outcome] = [
-            refused or run_as_owner(self, acts_for, command, COMMANDS[type(command)])
-            for command in part
-        ]
-        self.services.changed_by = ""
-        self.applied.attributed.append((acts_for, part, outcomes))
+        refused, name = self.identities.change_of(acts_for), acts_for.name
+        self.services.author = Author(door or acts_for.door, name, acts_for.address)
+        outcomes: list[Outcome] | None = None
+        if self.is_compiled and not refused and changes_no_share(self.owners, name, commands):
+            outcomes = compiled.extension.apply(self, encode_part(commands))
+        if outcomes is None:
+            outcomes = [
+                refused or run_as_owner(self, acts_for, command, COMMANDS[type(command)])
+                for command in commands
+            ]
+        self.applied.attributed.append((acts_for, commands, outcomes))
         return outcomes
+
+    def run_encoded(self, encoded: bytes) -> Outcome:
+        """Run one command that the compiled part leaves to this code."""
+        command = decode_command(encoded)
+        return COMMANDS[type(command)](self, command)
 
     def next_serial(self) -> int:
         """Draw an incarnation or an attachment."""
@@ -220,12 +237,16 @@ class Catalog:
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
         """Show a service's records by id: a live view, good until the next ``apply``."""
-        service = self.services.by_name.get(name)
-        return None if service is None else service.records
+        return self.services.by_name.get(name)
 
     def service_names(self) -> list[ServiceName]:
         """List the services that have an instance, by name."""
         return sorted(self.services.by_name)
+
+    def records(self, name: ServiceName) -> Iterator[Record]:
+        """Go through the records that a service has now, while the catalog may go on."""
+        service = self.services.by_name.get(name)
+        return map(unpack, [] if service is None else list(service.rows.values()))
 
     def service_revision(self, name: ServiceName) -> Revision | None:
         """Tell the revision of a service's latest change; None if it has no instance."""
@@ -249,8 +270,10 @@ class Catalog:
         of_node = self.checks.find(("", ""), node, check_id)
         if of_node is not None:
             return of_node
-        found = self.checks.with_id(self.nodes.each_on(node), check_id)
-        return found[0] if found else None
+        for key in sorted(self.checks.owners(node, check_id)):
+            if key in self.nodes.with_id(node, key[1]):  # or it is just leaving the node
+                return self.checks.find(key, "", check_id)
+        return None
 
     def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:
         """Tell a service's changes after a revision; None if some of them are forgotten."""
@@ -284,20 +307,12 @@ class Catalog:
         self.sessions.captures.remove(sessions)
         self.origins.is_read = self.keys.is_read = bool(self.services.captures)
 
-    def part(
-        self,
-        nodes: Iterable[NodeName],
-        instances: Iterable[InstanceKey],
-        services: Iterable[ServiceName],
-    ) -> "Catalog":
-        """Copy so much of it, without keys and lock sessions: what a transaction is tried on."""
-        copy = Catalog()
+    def overlaid(self) -> "Catalog":
+        """What a transaction is tried on: the same without keys and lock sessions."""
+        copy = Catalog(self.history)
         copy.revision, copy.now_ms, copy.serial = self.revision, self.now_ms, self.serial
-        by_name = self.services.by_name
-        copy.services = ServiceTable({n: by_name[n].copy() for n in services if n in by_name})
-        copy.sessions = self.sessions
-        copy.checks = self.checks.part(nodes, instances)
-        copy.nodes = self.nodes.part(nodes)
+        copy.services, copy.sessions = self.services.overlaid(), self.sessions
+        copy.checks, copy.nodes = self.checks.overlaid(), self.nodes.overlaid()
         return copy
 
 

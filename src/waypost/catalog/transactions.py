@@ -1,16 +1,15 @@
 """Transactions: operations on keys, nodes, services and checks, all of them or none.
 
-Keys are drafted (``draft``).  The others are rehearsed: the same commands run on a small catalog
-that holds a copy of what they touch, so that each operation sees what those before it did, and
-nothing has to be undone.  Only if all went through is the draft kept, and only then do the commands
-run here, where they come to the same.
+Keys are drafted (``draft``).  The others are rehearsed: the same commands run on an ``overlay`` of
+the catalog, so that each operation sees what those before it did, and nothing has to be undone.
+Only if all went through is the draft kept, and only then do the commands run on the catalog itself,
+where they come to the same.
 
 So a lock session that ends with a check or a node of the transaction ends after its last operation.
 
 An instance is looked for on the node that it names; one that names none is on no node here.
 """
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -38,7 +37,7 @@ from waypost.commands import (
     Transact,
 )
 from waypost.health_checks import CheckState, NodeEntry, NodeName
-from waypost.model import InstanceId, InstanceKey, Record, ServiceName
+from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record
 
 if TYPE_CHECKING:
     from waypost.catalog.state import Catalog
@@ -88,6 +87,10 @@ def is_read(operation: Operation) -> bool:
 
 
 def transact(catalog: "Catalog", command: Transact) -> Outcome:
+    if len(command.operations) <= OPERATIONS_MAX and all(
+        _cannot_miss(catalog, each) for each in command.operations
+    ):
+        return _encoder.encode(_attempt(catalog, command.operations, catalog)[1])
     operations = command.operations[:OPERATIONS_MAX]
     draft, done = _attempt(catalog, operations)
     if len(command.operations) > OPERATIONS_MAX:
@@ -106,10 +109,28 @@ def rehearse(catalog: "Catalog", operations: list[Operation]) -> Transacted:
     return _attempt(catalog, operations)[1]
 
 
-def _attempt(catalog: "Catalog", operations: list[Operation]) -> tuple[Draft, Transacted]:
+def _cannot_miss(catalog: "Catalog", operation: Operation) -> bool:
+    """Whether it sets a service whatever others of this kind do, so that it needs no rehearsal."""
+    return (
+        isinstance(operation, OnService)
+        and operation.verb == "set"
+        and operation.cas < 0
+        and (operation.is_server or operation.node in catalog.nodes.entries)
+        and operation.instance is not None
+        and not operation.instance.incarnation
+        and len(catalog.services.by_name.get(operation.instance.service, ()))
+        <= INSTANCES_PER_SERVICE_MAX - OPERATIONS_MAX
+    )
+
+
+def _attempt(
+    catalog: "Catalog", operations: list[Operation], target: "Catalog | None" = None
+) -> tuple[Draft, Transacted]:
+    """Draft the operations on keys, and do the others to ``target`` or else to an overlay."""
     draft = Draft(catalog)
-    others = [each for each in operations if isinstance(each, CatalogOperation)]
-    target = catalog if all(map(is_read, others)) else _part(catalog, others)
+    if target is None:
+        others = [each for each in operations if isinstance(each, CatalogOperation)]
+        target = catalog if all(map(is_read, others)) else catalog.overlaid()
     pairs: list[Pair] = []
     found: list[TransactionEntry] = []
     missed: list[tuple[int, Miss]] = []
@@ -126,51 +147,6 @@ def _attempt(catalog: "Catalog", operations: list[Operation]) -> tuple[Draft, Tr
         elif came is not None:
             pairs += came
     return draft, Transacted([], missed) if missed else Transacted(pairs, missed, found)
-
-
-def _part(catalog: "Catalog", operations: list[CatalogOperation]) -> "Catalog":
-    """Copy all that the operations can touch, without keys and those who hold them."""
-    names = dict[NodeName, None]()
-    keys = dict[InstanceKey, None]()
-    touched = dict[ServiceName, None]()
-    for each in operations:
-        if isinstance(each, OnNode):
-            names[each.entry.name] = None
-        else:
-            names[each.node] = None
-        if isinstance(each, OnService) and each.instance is not None:
-            named = each.instance.service, each.instance.id
-            keys[named] = None
-            service = catalog.services.by_name.get(named[0])
-            held = None if service is None else service.records.get(named[1])
-            if held is not None and held.instance.node:
-                names[held.instance.node] = None
-        touched.update((service, None) for service, _ in _touched_by(catalog, each))
-    for name in names:
-        keys.update(dict.fromkeys(catalog.nodes.each_on(name)))
-    return catalog.part(names, keys, touched)
-
-
-def _touched_by(catalog: "Catalog", operation: CatalogOperation) -> Iterable[InstanceKey]:
-    """Tell whose records an operation may read or change."""
-    nodes, checks = catalog.nodes, catalog.checks
-    match operation:
-        case OnNode():
-            is_reading = operation.verb != "delete"
-            return () if is_reading else nodes.each_on(operation.entry.name)
-        case OnService():
-            given = operation.instance
-            own = [] if given is None else [(given.service, given.id)]
-            ids = operation.ids
-        case OnCheck():
-            node, check_id = operation.node, operation.check.id
-            if not operation.ids or checks.find(("", ""), node, check_id) is not None:
-                return nodes.each_on(node)  # a node's check counts for all
-            # The one that is found may be the next of them, if an operation dropped the first.
-            same_id = checks.with_id(nodes.each_on(node), check_id)
-            own = [(state.service, state.id) for state in same_id]
-            ids = operation.ids
-    return own + [key for each in ids for key in nodes.with_id(operation.node, each)]
 
 
 def _operate(

@@ -15,7 +15,7 @@ from typing import Final
 
 import click
 
-from waypost import __version__
+from waypost import __version__, compiled
 from waypost.cli import exits
 from waypost.cli.terminal import warn
 from waypost.errors import WaypostError, did_you_mean
@@ -91,7 +91,7 @@ class LazyCommands(click.Group):
     cls=LazyCommands,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-@click.version_option(__version__, message="%(prog)s %(version)s")
+@click.version_option(__version__, message=f"%(prog)s %(version)s ({compiled.BUILD})")
 def commands() -> None:
     """Waypost: providers register, consumers find them and choose one.
 

@@ -1,14 +1,13 @@
 """The checks that this node knows, and which of them changed since the last scan.
 
-The catalog's values are immutable.  An object that is the same as before has not changed, so a scan
-costs one comparison for each instance.
+The catalog notes whose checks have changed, so a scan looks only at those.
 """
 
 import asyncio
 
 import msgspec
 
-from waypost.catalog.checks import CheckedInstance, CheckTable, States
+from waypost.catalog.checks import CheckTable, States
 from waypost.health_checks import CheckKey, CheckState
 from waypost.model import ServiceName
 from waypost.probes.assignment import seed_of
@@ -84,27 +83,22 @@ class Roster:
 
     def __init__(self) -> None:
         self.entries: dict[CheckKey, RosterEntry] = {}
-        self._seen: dict[tuple[str, str] | str, CheckedInstance | States] = {}
+        self._table: CheckTable | None = None
         self._of: dict[_Owner, dict[str, RosterEntry]] = {}
 
     def scan(self, checks: CheckTable) -> RosterChanges:
         """Return what changed since the last scan."""
         changes = RosterChanges([], [], [])
-        seen = self._seen
-        for key, held in checks.instances.items():
-            if seen.get(key) is not held:
-                seen[key] = held
-                self._take((*key, ""), held.checks, changes)
-        for node, states in checks.nodes.items():
-            if seen.get(node) is not states:
-                seen[node] = states
-                self._take(("", "", node), states, changes)
-        if len(seen) > len(checks.instances) + len(checks.nodes):
-            removed = [k for k in seen if k not in checks.instances and k not in checks.nodes]
-            for each in removed:
-                del seen[each]
-                owner = ("", "", each) if isinstance(each, str) else (*each, "")
-                self._take(owner, (), changes)
+        changed = list(checks.changed or ())
+        if checks is not self._table:  # the first scan, or the catalog was replaced
+            known = (node or (service, id_) for service, id_, node in self._of)
+            changed = [*checks.instances, *checks.nodes, *known]
+        self._table, checks.changed = checks, {}
+        for each in changed:
+            if isinstance(each, str):
+                self._take(("", "", each), checks.of_node(each), changes)
+            else:
+                self._take((*each, ""), checks.own(each), changes)
         return changes
 
     def _take(self, owner: _Owner, states: States, changes: RosterChanges) -> None:

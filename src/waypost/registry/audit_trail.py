@@ -92,7 +92,7 @@ class AuditTrail:
     def applied(self, revision: Revision, applied: Applied) -> None:
         """Add the writes of an entry that say for whom they are."""
         if revision > self._last:
-            time = time_text(applied.wall_ms)
+            time = time_text(applied.entry.wall_ms)
             lines = [
                 _Line(time, revision, by.name, by.door, by.address, [*map(_told, commands, came)])
                 for by, commands, came in applied.attributed

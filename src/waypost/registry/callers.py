@@ -71,6 +71,7 @@ class WritingNode(Protocol):
         owner: Owner,
         ticket: int,
         origin: Origin | None = None,
+        door: str = "",
     ) -> None:
         """Queue a write."""
         ...
@@ -156,6 +157,7 @@ class Caller:
         owner: Owner,
         ticket: int,
         origin: Origin | None = None,
+        door: str = "",
         is_second: bool = False,
     ) -> None:
         """Queue a write for him, which he may give.  ``owner`` is told if it is one too many."""
@@ -171,11 +173,11 @@ class Caller:
             except Overloaded as error:
                 owner.failed(ticket, error)
                 return
-        write = _CallersWrite(self, commands, len(part), owner, origin, is_second)
+        write = _CallersWrite(self, commands, len(part), owner, origin, door, is_second)
         if origin is not None:
             # The log remembers that it refused a first attempt, so the second one needs a name.
             origin = Origin(f"{name}/{origin.client}{'!' * is_second}", origin.seq)
-        self._node.offer(part, whole, write, ticket, origin)
+        self._node.offer(part, whole, write, ticket, origin, door)
 
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
@@ -211,6 +213,7 @@ class _CallersWrite(msgspec.Struct, gc=False):
     size: int
     owner: Owner
     origin: Origin | None
+    door: str
     is_second: bool
 
     def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
@@ -232,7 +235,9 @@ class _CallersWrite(msgspec.Struct, gc=False):
         except WaypostError as error:
             self.owner.failed(ticket, error)
         else:
-            self.caller.offer(self.commands, self.owner, ticket, self.origin, is_second=True)
+            self.caller.offer(
+                self.commands, self.owner, ticket, self.origin, self.door, is_second=True
+            )
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         """It was not committed, or may not have been."""
@@ -258,6 +263,8 @@ def caller_of(node: WritingNode, token: str, *, is_local: bool = False) -> Calle
 
 CALLER: Final[ContextVar[Caller | None]] = ContextVar("caller", default=None)
 """For whom the present task is.  ``NodeRegistry.write`` asks it for permission."""
+DOOR: Final[ContextVar[str]] = ContextVar("door", default="")
+"""The door that the present task's request came by, for the history."""
 
 
 def require(*commands: Command) -> None:

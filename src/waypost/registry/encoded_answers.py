@@ -30,7 +30,7 @@ class EncodedAnswers:
 
     def forget(self, services: Iterable[str]) -> None:
         """Forget the answers of services that changed."""
-        for service in services:
+        for service in services if self._native or self._summaries else ():
             self._native.pop(service, None)
             self._summaries.pop(service, None)
 

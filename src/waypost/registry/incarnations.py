@@ -10,6 +10,7 @@ follows from that is written into the command, so nodes of every version apply i
 import msgspec
 
 from waypost.catalog.instance_commands import INCARNATION_MAX, superseded
+from waypost.catalog.rows import has_address_of, unpack
 from waypost.catalog.state import Catalog
 from waypost.commands import Register, RegisterChecked
 from waypost.model import InstanceId, ServiceName
@@ -32,15 +33,12 @@ def with_new_incarnation(
     register = command if isinstance(command, Register) else command.register
     given = register.instance
     service = None if given.incarnation else catalog.services.by_name.get(given.service)
-    before = None if service is None else service.records.get(given.id)
-    if before is None:
-        return command
-    held = before.instance
-    if given.port == held.port and given.host == held.host:
+    row = None if service is None else service.rows.get(given.id)
+    if row is None or has_address_of(row, given):
         return command
     newest = max(catalog.serial, catalog.revision)
     # A client may have claimed the highest number.  Then only the session separates incarnations.
-    if register.session == before.session and newest < INCARNATION_MAX:
+    if register.session == unpack(row).session and newest < INCARNATION_MAX:
         given = msgspec.structs.replace(given, incarnation=newest + 1)
         register = msgspec.structs.replace(register, instance=given)
     if isinstance(command, RegisterChecked):

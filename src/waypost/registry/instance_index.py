@@ -4,10 +4,12 @@ The index is built when it is first asked, and follows the changes from then on.
 hint: whether the instance still has the property is looked up when it is found.
 """
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import Final, Generic, TypeVar
 
+from waypost.catalog.rows import Records
 from waypost.model import Instance, InstanceKey, Record
+from waypost.registry.pieces import in_pieces
 from waypost.registry.verbs import NodeRegistry
 from waypost.registry.watches import Burst
 
@@ -20,32 +22,38 @@ class InstanceIndex(Generic[_Key]):
 
     is_slow = False
 
-    def __init__(self, registry: NodeRegistry, key_of: Callable[[Instance], _Key | None]) -> None:
-        """``key_of`` gives the property of an instance; None leaves it out."""
+    def __init__(
+        self, registry: NodeRegistry, keys_of: Callable[[Instance], Collection[_Key]]
+    ) -> None:
+        """``keys_of`` gives the values that an instance is found by, if any."""
         self._registry = registry
-        self._key_of = key_of
-        self._hints: dict[_Key, dict[InstanceKey, None]] = {}
-        self._added = 0
-        """How many hints were added since the index was built, those that were dropped included."""
+        self._keys_of = keys_of
         self._stop: Callable[[], None] | None = None
+        self._begin_anew()
 
-    def find(self, key: _Key) -> list[Record]:
+    def _begin_anew(self) -> None:
+        self._hints: dict[_Key, InstanceKey | dict[InstanceKey, None]] = {}
+        """Most values have one instance, and a dict for that one would be most of the index."""
+        self._added = 0
+        """How many instances got hints since it began, those that have gone since included."""
+        self._building = self._build()
+
+    async def find(self, key: _Key) -> list[Record]:
         """Find the instances with that property, ordered by service and id."""
-        catalog = self._registry.catalog
-        if self._stop is None:
-            self._stop = self._registry.listen("", self)
-            self._build()
-        elif self._added > 2 * catalog.services.instance_count + _SPARE:
-            self._build()
-        hints, found = self._hints.get(key, {}), list[Record]()
-        for service, instance_id in sorted(hints):
-            record = (catalog.service(service) or {}).get(instance_id)
-            if record is not None and self._key_of(record.instance) == key:
+        async for _ in in_pieces(self._building):
+            pass
+        return self.find_at_once(key)
+
+    def find_at_once(self, key: _Key) -> list[Record]:
+        """The same without a pause, however long the index takes to build."""
+        for _ in self._building:
+            pass
+        hints, found = self._hints.pop(key, {}), list[Record]()
+        for place in [hints] if isinstance(hints, tuple) else sorted(hints):
+            record = (self._registry.catalog.service(place[0]) or {}).get(place[1])
+            if record is not None and key in self._keys_of(record.instance):
+                self._hint(key, place)
                 found.append(record)
-            else:
-                del hints[service, instance_id]
-        if not hints:
-            self._hints.pop(key, None)
         return found
 
     def close(self) -> None:
@@ -53,32 +61,42 @@ class InstanceIndex(Generic[_Key]):
         if self._stop is not None:
             self._stop()
             self._stop = None
-            self._hints = {}
+            self._begin_anew()
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:  # noqa: ARG002
-        self._build()
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
+        self._begin_anew()
 
     def send_burst(self, burst: Burst) -> None:
         for change in burst.changes:
             if change.kind != "down":
                 self._add(change.record.instance)
+        if self._added > 2 * self._registry.catalog.services.instance_count + _SPARE:
+            self._begin_anew()
 
     def send_bookmark(self, revision: int) -> None:
         """Nothing changed."""
 
-    def _build(self) -> None:
-        self._hints, self._added = {}, 0
-        catalog = self._registry.catalog
-        for name in catalog.service_names():
-            for record in (catalog.service(name) or {}).values():
+    def _build(self) -> Iterator[None]:
+        if self._stop is None:
+            self._stop = self._registry.listen("", self)
+        for name in self._registry.catalog.service_names():
+            for record in self._registry.catalog.records(name):
                 self._add(record.instance)
+                yield
 
     def _add(self, instance: Instance) -> None:
-        key = self._key_of(instance)
-        if key is None:
-            return
-        hints = self._hints.setdefault(key, {})
         place = instance.service, instance.id
-        if place not in hints:
-            hints[place] = None
-            self._added += 1
+        self._added += any([self._hint(key, place) for key in self._keys_of(instance)])  # noqa: C419
+
+    def _hint(self, key: _Key, place: InstanceKey) -> bool:
+        """Add a hint, and tell whether it is new."""
+        known = self._hints.get(key)
+        if known is None:
+            self._hints[key] = place
+        elif known == place or place in known:
+            return False
+        elif isinstance(known, tuple):
+            self._hints[key] = {known: None, place: None}
+        else:
+            known[place] = None
+        return True

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from waypost import __version__
+from waypost import __version__, compiled
 from waypost.catalog.sessions import Session
 from waypost.catalog.snapshot_format import dump, load
 from waypost.catalog.state import Catalog
@@ -29,6 +29,7 @@ from waypost.model import Attachment, Revision, Source
 from waypost.pki.node_keys import NodeKeys
 from waypost.registry.admission import Admission, Kind
 from waypost.registry.audit_trail import AuditTrail
+from waypost.registry.awaited_writes import AwaitedWrites
 from waypost.registry.check_listeners import CheckEvents
 from waypost.registry.encoded_answers import EncodedAnswers
 from waypost.registry.engine import Engine
@@ -96,6 +97,7 @@ class Node:
         self.writes = WriteQueue(self.replica, clock, wall_ms, self._loop)
         self.offer = self.writes.offer
         """Queue a write; see ``WriteQueue.offer``."""
+        self.awaited = AwaitedWrites()
         self._reads = LinearizableReads(self._start_read, self._loop)
         self.on_move: Callable[[], None] = lambda: None
         """Tells the clients of this node to move to another one."""
@@ -130,9 +132,8 @@ class Node:
         self._failure: WaypostError | None = None
         self._fresh_ns = 0
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
-        self._started_ns = clock()
         self._ticked_s = 0.0
-        self._bookmarked_ns = self._rebalanced_ns = self._started_ns
+        self._bookmarked_ns = self._rebalanced_ns = self._started_ns = clock()
         self._timer: asyncio.TimerHandle | None = None
         self.commands_applied = self.stalls = 0
 
@@ -192,16 +193,16 @@ class Node:
                 "this node has stopped after a failure, which its log explains, and takes no "
                 "writes: restart it; acknowledged writes are kept"
             )
-        self.admission.admit(kind, *self.writes.waiting)
+        commands, size = self.writes.waiting
+        self.admission.admit(kind, commands, size)
 
     def committed(self, index: int, payload: bytes | memoryview, token: int) -> None:
         """Apply a committed entry, answer its clients, and tell the watchers."""
         applied = self.replica.committed(index, payload, token)
         self.commands_applied += sum(map(len, applied.outcomes))
         if applied.changed:
-            self.catalog.history.weigh(index, len(payload))
             self.answers.forget(applied.changed)
-            self.watches.publish(index, applied.changed)
+            self.watches.publish(applied.entry)
         self.check_events.applied(index, applied, self.catalog)
         self._liveness.applied(applied)
         if applied.touched is not None:
@@ -521,7 +522,7 @@ class Node:
             durable=engine.durable,
             writable=not trouble,
             uptime_s=round((self.clock() - self._started_ns) / 1e9, 3),
-            services=len(self.catalog.service_names()),
+            services=len(self.catalog.services),
             instances=self.catalog.services.instance_count,
             sessions=len(self.sessions),
             connections=self.connections,
@@ -538,6 +539,7 @@ class Node:
             http_port=self.http_port,
             has_users_certificate=self.has_users_certificate,
             without_token=self._without_token(),
+            build=compiled.BUILD,
         )
 
     @property

@@ -6,16 +6,25 @@ returns therefore costs little.
 """
 
 import asyncio
+from collections.abc import Collection
 from typing import Final
 
-from waypost.model import Record
+import msgspec
+
+from waypost.catalog.rows import Records
 from waypost.registry.watches import Burst, Watches
-from waypost.wire import Changes, Snapshot
+from waypost.wire import Changes
 
 FEEDS_MAX: Final = 1024
 _PENDING_CHANGES_MAX: Final = 256
 
-FeedItem = Snapshot | Changes | int
+
+class FeedSnapshot(msgspec.Struct, frozen=True):
+    revision: int
+    records: Records
+
+
+FeedItem = FeedSnapshot | Changes | int
 """A snapshot, changes, or the bare revision of a bookmark."""
 
 
@@ -23,22 +32,30 @@ class Feed:
     """One watch and the items that its reader has not taken yet."""
 
     def __init__(
-        self, watches: Watches, service: str, since: int, *, sees_by: bool = False
+        self,
+        watches: Watches,
+        service: str,
+        since: int,
+        *,
+        sees_by: bool = False,
+        only: Collection[str] = (),
     ) -> None:
         self._watches = watches
         self._pending: list[FeedItem] = []
         self._pending_changes = 0
         self._wake = asyncio.Event()
-        self._watcher = watches.begin(service, self, since, confirms=False, sees_by=sees_by)
+        self._watcher = watches.begin(
+            service, self, since, confirms=False, sees_by=sees_by, only=only
+        )
 
     @property
     def is_slow(self) -> bool:
         """Whether the reader should take what is pending before it gets more."""
         return self._pending_changes >= _PENDING_CHANGES_MAX
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:
+    def send_snapshot(self, revision: int, records: Records) -> None:
         """Replace everything that was pending, since the snapshot includes it."""
-        self._pending = [Snapshot(revision, records)]
+        self._pending = [FeedSnapshot(revision, records)]
         self._pending_changes = _PENDING_CHANGES_MAX
         self._wake.set()
 

@@ -2,7 +2,7 @@
 
 A door encodes a write once, and offers it to the open batch together with its commands.  The batch
 grows while an earlier one is on its way, and then becomes one log entry.  When that entry is
-committed, this node applies the commands that it still has, and the other nodes decode them from
+committed, this node applies the commands or bytes that it still has, and the others read them from
 the entry.  Answers are matched by their position in the batch, which saves a future for each
 command.
 
@@ -10,17 +10,19 @@ Invariants: every offered ticket gets exactly one ``answered`` or ``failed``.  E
 in the order of their indexes, each once.  Nothing follows a transaction in its entry.
 """
 
-from collections.abc import Iterator, Sequence
+from bisect import bisect
+from collections.abc import Sequence
 from itertools import accumulate, islice
+from operator import itemgetter
 from typing import Final, Protocol
 
 from waypost.catalog.state import Applied, Catalog
 from waypost.commands import (
-    ActFor,
     Command,
     LogBatch,
     Origin,
     Outcome,
+    Part,
     Transact,
     decode_batch,
     encode_batch,
@@ -47,52 +49,48 @@ class Owner(Protocol):
         ...
 
 
-Item = tuple[bytes, list[Command], Owner, int, Origin | None]
-"""One offered write: its bytes, its commands, its owner, the owner's ticket, and its origin."""
+Commands = list[Command] | range
+"""The commands of a write, or only their numbers if the compiled part has found them plain."""
+Item = tuple[bytes, Commands, Owner, int, Origin | None, str]
+"""One offered write: its bytes, its commands, its owner, the owner's ticket, its origin, and the
+door that it came by.  It is a tuple because nothing else is as cheap to make and to take apart."""
 
 
 class Proposal:
-    """One batch, open or on its way, as parallel lists with one item for each write."""
+    """The writes of one batch, open or on its way."""
 
-    __slots__ = ("commands", "origins", "owners", "parts", "tickets")
+    __slots__ = ("items",)
 
     def __init__(self) -> None:
-        self.parts: list[bytes] = []
-        self.commands: list[list[Command]] = []
-        self.owners: list[Owner] = []
-        self.tickets: list[int] = []
-        self.origins: list[Origin | None] = []
+        self.items: list[Item] = []
 
-    def items(self) -> Iterator[Item]:
-        """The offered writes."""
-        return zip(self.parts, self.commands, self.owners, self.tickets, self.origins, strict=True)
+    @property
+    def parts(self) -> list[bytes]:
+        return list(map(itemgetter(0), self.items))
 
-    def join(self, then: "Proposal") -> None:
-        """Append the writes of another batch."""
-        for name in self.__slots__:
-            getattr(self, name).extend(getattr(then, name))
+    @property
+    def commands(self) -> list[Commands]:
+        return list(map(itemgetter(1), self.items))
+
+    @property
+    def origins(self) -> list[Origin | None]:
+        """One for each write, or empty if no write has one."""
+        origins = list(map(itemgetter(4), self.items))
+        return origins if any(origins) else []
+
+    @property
+    def doors(self) -> list[str]:
+        """One for each write, or empty if no write came by one."""
+        doors = list(map(itemgetter(5), self.items))
+        return doors if any(doors) else []
 
     def cut(self, size_max: int, count_max: int | None = None) -> "Proposal":
         """Keep at least one write and at most ``size_max`` bytes, and return the rest."""
+        sizes = list(accumulate(map(len, map(itemgetter(0), islice(self.items, count_max)))))
+        count = max(1, bisect(sizes, size_max))
         rest = Proposal()
-        if count_max is None and sum(map(len, self.parts)) <= size_max:
-            return rest
-        sizes = accumulate(map(len, islice(self.parts, count_max)))
-        count = max(1, sum(size <= size_max for size in sizes))
-        if count >= len(self.parts):
-            return rest
-        for name in self.__slots__:
-            items: list[object] = getattr(self, name)
-            setattr(rest, name, items[count:])
-            del items[count:]
+        self.items, rest.items = self.items[:count], self.items[count:]
         return rest
-
-    def add(self, item: Item) -> None:
-        self.parts.append(item[0])
-        self.commands.append(item[1])
-        self.owners.append(item[2])
-        self.tickets.append(item[3])
-        self.origins.append(item[4])
 
     @property
     def size(self) -> tuple[int, int]:
@@ -101,14 +99,13 @@ class Proposal:
 
     def answered(self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]]) -> None:
         """Tell the owner of each write its outcome."""
-        for owner, ticket, revision, came in zip(
-            self.owners, self.tickets, revisions, outcomes, strict=True
-        ):
+        for item, revision, came in zip(self.items, revisions, outcomes, strict=True):
+            _, _, owner, ticket, _, _ = item
             owner.answered(ticket, revision, came)
 
     def failed(self, error: WaypostError) -> None:
         """Tell the owner of each write that it failed."""
-        for owner, ticket in zip(self.owners, self.tickets, strict=True):
+        for _, _, owner, ticket, _, _ in self.items:
             owner.failed(ticket, error)
 
 
@@ -127,46 +124,42 @@ class Replica:
     @property
     def has_open_batch(self) -> bool:
         """Whether any write waits in the open batch."""
-        return bool(self._open.parts)
+        return bool(self._open.items)
 
     def offer(
         self,
         part: bytes,
-        commands: list[Command],
+        commands: Commands,
         owner: Owner,
         ticket: int,
         origin: Origin | None = None,
+        door: str = "",
     ) -> None:
         """Add a write to the open batch; ``part`` is the encoded form of ``commands``.
 
         A write with an origin takes effect once, however often and wherever it is offered.
         """
-        batch = self._open
-        batch.parts.append(part)
-        batch.commands.append(commands)
-        batch.owners.append(owner)
-        batch.tickets.append(ticket)
-        batch.origins.append(origin)
+        self._open.items.append((part, commands, owner, ticket, origin, door))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 
     def seal(self, stamp_ms: int, wall_ms: int = 0) -> tuple[int, bytes]:
         """Close the open batch, and return its token and the payload of its log entry.
 
-        ``wall_ms`` is Unix time, which the entry has if it says for whom it is.
+        ``wall_ms`` is Unix time.
 
         Writes beyond the limit of one entry stay open, and so does everything after a transaction.
         """
         batch = self._open
-        assert batch.parts, "nothing to seal"
+        assert batch.items, "nothing to seal"
         self._open = batch.cut(BATCH_BYTES_MAX, _up_to_a_transaction(batch.commands))
         self._last_token += 1
-        origins = batch.origins if any(batch.origins) else []
-        if ActFor not in [type(part[0]) for part in batch.commands if part]:
-            wall_ms = 0
-        sealed = LogBatch(stamp_ms, batch.commands, origins, wall_ms)
-        self._sealed[self._last_token] = batch, sealed
-        return self._last_token, encode_batch(stamp_ms, batch.parts, origins, wall_ms)
+        encoded, origins, doors = batch.parts, batch.origins, batch.doors
+        parts: Sequence[Part] = encoded
+        if not self.catalog.is_compiled:  # Python need not decode again what a door has decoded
+            parts = [item[1] if type(item[1]) is list else item[0] for item in batch.items]
+        self._sealed[self._last_token] = batch, LogBatch(stamp_ms, parts, origins, wall_ms, doors)
+        return self._last_token, encode_batch(stamp_ms, encoded, origins, wall_ms, doors)
 
     def committed(self, index: int, payload: bytes | memoryview, token: int) -> Applied:
         """Apply the entry at ``index``, and answer its owners if this node proposed it.
@@ -178,7 +171,7 @@ class Replica:
         proposal, batch = self._sealed.pop(token)
         applied = self.catalog.apply(index, batch)
         self._uncount(proposal)
-        revisions = [index] * len(proposal.parts)
+        revisions = [index] * len(proposal.items)
         for number, revision in applied.repeated.items():
             revisions[number] = revision
         proposal.answered(revisions, applied.outcomes)
@@ -221,7 +214,7 @@ class Replica:
         assert self.waiting_bytes >= 0
 
 
-def _up_to_a_transaction(parts: list[list[Command]]) -> int | None:
+def _up_to_a_transaction(parts: list[Commands]) -> int | None:
     """How many parts there are up to the first transaction; None if there is none.
 
     A transaction returns the revisions of the keys that it set, and a client compares with them

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import copy
 import functools
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from typing import Final, cast
 
 import msgspec
@@ -21,7 +21,6 @@ from waypost.commands import (
     Command,
     Deregister,
     Detach,
-    Outcome,
     Register,
     RegisterChecked,
     SetHealth,
@@ -32,17 +31,15 @@ from waypost.errors import (
     Denied,
     Rejected,
     Superseded,
-    TimedOut,
     Unavailable,
     UnknownInstance,
     UnknownService,
     UnknownSession,
-    WaypostError,
 )
 from waypost.health_checks import Check
 from waypost.model import Attachment, Health, Instance, Record, Revision, Source, validate_instance
 from waypost.registry.admission import Backups
-from waypost.registry.callers import CALLER, SOCKET, Caller, require, require_request
+from waypost.registry.callers import CALLER, DOOR, SOCKET, Caller, require, require_request
 from waypost.registry.check_verbs import CheckVerbs
 from waypost.registry.identity_verbs import IdentityVerbs
 from waypost.registry.incarnations import validate_incarnation, with_new_incarnation
@@ -51,6 +48,7 @@ from waypost.registry.limits import share_of
 from waypost.registry.log_errors import unwrap
 from waypost.registry.metrics import Metric, metrics_of
 from waypost.registry.node import Node
+from waypost.registry.pieces import in_pieces
 from waypost.registry.pull_watch import FEEDS_MAX, Feed, FeedItem
 from waypost.registry.reachability import Reachability
 from waypost.registry.visible_node import VisibleNode
@@ -71,7 +69,7 @@ from waypost.wire import (
     Verified,
 )
 
-WRITE_TIMEOUT_S: Final = 5.0
+_LEAVING: Final = frozenset((Deregister, Detach))
 WAIT_STEP_S: Final = 0.01
 WAIT_STEPS: Final = 20
 
@@ -375,14 +373,23 @@ class NodeRegistry:
         summaries = [node.answers.summary(name) for name in node.catalog.service_names()]
         return Services(node.revision, node.age_ms, node.source, summaries)
 
-    async def list_from(self, min_revision: Revision) -> Services:
-        """A summary of every service at ``min_revision`` or later, or raise ``TooStale``."""
-        await self._wait_for(min_revision)
-        self._node.require_fresh(-1, min_revision)
-        return self.services()
+    async def list_from(self, min_revision: Revision = 0) -> Services:
+        """The same in pieces, at ``min_revision`` or later, or raise ``TooStale``."""
+        node = self._node
+        if min_revision > node.revision:
+            await self._wait_for(min_revision)
+        node.require_fresh(-1, min_revision)
+        node.admit("list")
+        listed = Services(node.revision, node.age_ms, node.source, [])
+        async for name in in_pieces(node.catalog.service_names()):
+            if node.catalog.service(name) is not None:
+                listed.services.append(node.answers.summary(name))
+        return listed
 
-    async def watch(self, service: str, since: Revision = 0) -> AsyncGenerator[FeedItem, None]:
-        """Follow a service, or all of them with ``""``.
+    async def watch(
+        self, service: str, since: Revision = 0, only: Collection[str] = ()
+    ) -> AsyncGenerator[FeedItem, None]:
+        """Follow a service, or all of them with ``""``; snapshots may have ``only`` some.
 
         The first item is a snapshot or the changes since ``since``; each later change follows.  A
         reader that is slow gets the latest state, not every change in between.
@@ -393,7 +400,7 @@ class NodeRegistry:
         caller = CALLER.get()
         sees_by = caller is not None and caller.may_operate(service)
         with share_of(None if caller is None else caller.usage, "event streams", FEEDS_MAX):
-            feed = Feed(self._node.watches, service, since, sees_by=sees_by)
+            feed = Feed(self._node.watches, service, since, sees_by=sees_by, only=only)
             try:
                 while True:
                     yield await feed.take()
@@ -489,39 +496,14 @@ async def write_for(node: Node, caller: Caller | None, commands: list[Command]) 
     """Commit commands for a caller; see ``NodeRegistry.write``."""
     if caller is not None:
         caller.require(commands)
-    is_leaving = all(isinstance(c, Deregister | Detach) for c in commands)
-    node.admit("deregister" if is_leaving else "register")
-    waiter = Waiter()
+    node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
+    ticket, done = node.awaited.expect()
     if caller is None:
-        node.offer(encode_part(commands), commands, waiter, 0)
+        node.offer(encode_part(commands), commands, node.awaited, ticket, None, DOOR.get())
     else:
-        caller.offer(commands, waiter, 0)
-    try:
-        async with asyncio.timeout(WRITE_TIMEOUT_S):
-            return await waiter.future
-    except TimeoutError:
-        raise TimedOut(
-            f"not committed within {WRITE_TIMEOUT_S:g} s, and it may still be: check the state "
-            "before sending it again"
-        ) from None
+        caller.offer(commands, node.awaited, ticket, None, DOOR.get())
+    return await done
 
 
 def _lease_of(service: str, instance_id: str) -> str:
     return f"lease:{service}/{instance_id}"
-
-
-class Waiter:
-    """An owner that keeps its answer in a future, for doors that await each write."""
-
-    __slots__ = ("future",)
-
-    def __init__(self) -> None:
-        self.future: asyncio.Future[Outcomes] = asyncio.get_running_loop().create_future()
-
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        if not self.future.done():
-            self.future.set_result(Outcomes(revision, outcomes))
-
-    def failed(self, ticket: int, error: WaypostError) -> None:  # noqa: ARG002
-        if not self.future.done():
-            self.future.set_exception(error)

@@ -8,7 +8,7 @@ Nothing can be read here but what stands here, so what is added to the catalog i
 Revisions are those of the whole catalog: they tell that something changed, and not what.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec import structs
 
@@ -75,6 +75,10 @@ class VisibleCatalog(Catalog):
         names = self._whole.service_names()
         return names if self._shows_all else [name for name in names if self.shows(name)]
 
+    def records(self, name: ServiceName) -> Iterator[Record]:
+        self.require(name)
+        return self._whole.records(name)
+
     def service_revision(self, name: ServiceName) -> Revision | None:
         self.require(name)
         return self._whole.service_revision(name)
@@ -111,15 +115,12 @@ class _VisibleNodes(NodeTable):
         self.revision = whole.revision
 
     @property
-    def entries(self) -> dict[NodeName, NodeEntry]:  # type: ignore[override]
+    def entries(self) -> Mapping[NodeName, NodeEntry]:  # type: ignore[override]
         entries = self._whole.entries
-        if self._catalog.shows(""):
-            return entries
-        return {name: entry for name, entry in entries.items() if self.has_any(name)}
+        return entries if self._catalog.shows("") else _SomeEntries(entries, self.has_any)
 
-    @property
-    def names(self) -> list[NodeName]:
-        names = self._whole.names
+    def spellings(self, folded: NodeName) -> list[NodeName]:
+        names = self._whole.spellings(folded)
         return names if self._catalog.shows("") else [each for each in names if self.has_any(each)]
 
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
@@ -131,6 +132,25 @@ class _VisibleNodes(NodeTable):
 
     def has_any(self, name: NodeName) -> bool:
         return next(self.each_on(name), None) is not None
+
+
+class _SomeEntries(Mapping[NodeName, NodeEntry]):
+    """Finds the entry of a node that is shown without looking at the others."""
+
+    def __init__(self, whole: dict[NodeName, NodeEntry], shows: Callable[[NodeName], bool]) -> None:
+        self._whole = whole
+        self._shows = shows
+
+    def __getitem__(self, name: NodeName) -> NodeEntry:
+        if not self._shows(name):
+            raise KeyError(name)
+        return self._whole[name]
+
+    def __iter__(self) -> Iterator[NodeName]:
+        return filter(self._shows, self._whole)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
 
 
 class _VisibleChecks(CheckTable):
@@ -158,8 +178,8 @@ class _VisibleChecks(CheckTable):
         states = self.of_node(node) if node else self.own(key)
         return next((state for state in states if state.check.id == check_id), None)
 
-    def with_id(self, keys: Iterable[InstanceKey], check_id: str) -> list[CheckState]:
-        return list(self._shown(self._whole.with_id(keys, check_id)))
+    def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
+        return [key for key in self._whole.owners(node, check_id) if self._catalog.shows(key[0])]
 
     def _shown(self, states: Iterable[CheckState]) -> States:
         """The same, with what may be secret only where this caller may change it."""
@@ -227,6 +247,8 @@ class _VisibleHistory(History):
         self._whole = whole
         self._catalog = catalog
 
-    def at_or_after(self, at_ms: int) -> list[Change] | None:
+    def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
         found, shows = self._whole.at_or_after(at_ms), self._catalog.shows
-        return found and [each for each in found if shows(each.record.instance.service)]
+        if found is None:
+            return None
+        return (each for each in found if shows(each.record.instance.service))

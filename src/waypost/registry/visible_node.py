@@ -5,6 +5,7 @@ What he may write is decided where it is written, by ``callers``.
 
 from typing import Any
 
+from waypost.catalog.rows import Records
 from waypost.catalog.state import Catalog
 from waypost.model import Query, Record
 from waypost.registry.callers import Caller
@@ -93,9 +94,8 @@ class _ReaderOfSome:
     def is_slow(self) -> bool:
         return self._reader.is_slow
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:
-        shows = self._node.catalog.shows
-        self._reader.send_snapshot(revision, [r for r in records if shows(r.instance.service)])
+    def send_snapshot(self, revision: int, records: Records) -> None:
+        self._reader.send_snapshot(revision, records.only(self._node.catalog.shows))
 
     def send_burst(self, burst: Burst) -> None:
         shows = self._node.catalog.shows

@@ -15,13 +15,15 @@ Invariant: a watcher that is not lagging has been sent everything up to the cata
 """
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Collection
 from typing import Any, Final, Protocol
 
 from msgspec.structs import replace
 
+from waypost.catalog.history import EntryChanges
+from waypost.catalog.rows import Records
 from waypost.catalog.state import Catalog
-from waypost.model import Change, Record
+from waypost.model import Change
 
 ALL: Final = ""
 """The service name of a watch that sees every service."""
@@ -50,7 +52,7 @@ class Reader(Protocol):
         """Whether its buffer is full; it gets nothing more until it calls ``catch_up``."""
         ...
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:
+    def send_snapshot(self, revision: int, records: Records) -> None:
         """Send every instance, as of ``revision``."""
         ...
 
@@ -66,12 +68,14 @@ class Reader(Protocol):
 class Watcher:
     """One watch, and how far its reader has come."""
 
-    __slots__ = ("confirms", "is_lagging", "reader", "seen", "sees_by", "sent", "service")
+    __slots__ = ("confirms", "is_lagging", "only", "reader", "seen", "sees_by", "sent", "service")
 
     def __init__(self, service: str, reader: Reader, *, confirms: bool, sees_by: bool) -> None:
         self.sees_by = sees_by
         """Whether it may know who made a change."""
         self.service = service
+        self.only: Collection[str] = ()
+        """The services that its snapshots have, if it watches all for the sake of a few."""
         self.reader = reader
         self.confirms = confirms
         """Whether it confirms what it has applied; otherwise what it was sent counts as applied."""
@@ -111,12 +115,14 @@ class Watches:
         confirms: bool,
         may_be_ahead: bool = False,
         sees_by: bool = False,
+        only: Collection[str] = (),
     ) -> Watcher:
         """Start a watch: bring the reader up to the catalog's revision, and then send each change.
 
         Set ``may_be_ahead`` if ``since`` may come from another node with the same data.
         """
         watcher = Watcher(service, reader, confirms=confirms, sees_by=sees_by)
+        watcher.only = only
         self._by_service.setdefault(service, {})[watcher] = None
         if since > self._catalog.revision and may_be_ahead:
             watcher.sent = since
@@ -149,17 +155,18 @@ class Watches:
             barrier.waiting.discard(watcher)
         self._release()
 
-    def publish(self, revision: int, changed: dict[str, list[Change]]) -> None:
-        """Send the changes of the entry at ``revision`` to the watchers of these services."""
+    def publish(self, entry: EntryChanges) -> None:
+        """Send the changes of an entry to their watchers.  What nobody watches is not decoded."""
         by_service = self._by_service
-        for service, changes in changed.items():
-            watchers = by_service.get(service)
-            if watchers and service != ALL:
-                self._tell(watchers, Burst(revision, changes))
-        watchers = by_service.get(ALL)
-        if watchers and changed:
-            every = [change for changes in changed.values() for change in changes]
-            self._tell(watchers, Burst(revision, every))
+        if not by_service:
+            return
+        watched = entry.unpacked(None if ALL in by_service else by_service)
+        changed: dict[str, list[Change]] = {}
+        for change in watched:
+            changed.setdefault(change.record.instance.service, []).append(change)
+        for service, changes in (changed | {ALL: watched}).items():
+            if changes and service in by_service:
+                self._tell(by_service[service], Burst(entry.revision, changes))
 
     def _tell(self, watchers: dict[Watcher, None], burst: Burst) -> None:
         anonymous = burst.anonymous()
@@ -243,14 +250,10 @@ class Watches:
 
     def _send_snapshot(self, watcher: Watcher) -> None:
         watcher.sent = self._catalog.revision
-        watcher.reader.send_snapshot(watcher.sent, list(self._records(watcher.service)))
-
-    def _records(self, service: str) -> Iterator[Record]:
-        names = self._catalog.service_names() if service == ALL else (service,)
-        for name in names:
-            instances = self._catalog.service(name)
-            if instances is not None:
-                yield from instances.values()
+        by_name = self._catalog.services.by_name
+        names = sorted(watcher.only or by_name) if watcher.service == ALL else [watcher.service]
+        rows = {name: list(by_name[name].rows.values()) for name in names if name in by_name}
+        watcher.reader.send_snapshot(watcher.sent, Records(rows))
 
     def _size(self, service: str) -> int:
         if service == ALL:

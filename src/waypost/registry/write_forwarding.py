@@ -19,14 +19,14 @@ import heapq
 from collections.abc import Callable
 from typing import Final
 
-from waypost.commands import Command, Origin, Outcome
+from waypost.commands import Origin, Outcome
 from waypost.errors import (
     ERRORS_BY_CODE,
     TimedOut,
     Unavailable,
     WaypostError,
 )
-from waypost.registry.replica import Owner, Proposal
+from waypost.registry.replica import Commands, Owner, Proposal
 from waypost.transport import peer_frames
 from waypost.transport.peer_frames import (
     FORWARD,
@@ -82,30 +82,36 @@ class Forwarding:
     @property
     def has_open(self) -> bool:
         """Whether any write waits to be forwarded."""
-        return bool(self._open.parts)
+        return bool(self._open.items)
 
     @property
     def has_waiting(self) -> bool:
         """Whether any write waits that this node could append itself if it led."""
-        return bool(self._open.parts or self._sent)
+        return bool(self._open.items or self._sent)
 
     def offer(
-        self, part: bytes, commands: list[Command], owner: Owner, ticket: int, origin: Origin | None
+        self,
+        part: bytes,
+        commands: Commands,
+        owner: Owner,
+        ticket: int,
+        origin: Origin | None,
+        door: str = "",
     ) -> None:
-        if not self._open.parts:
+        if not self._open.items:
             self._since_ns = self._clock()
-        self._open.add((part, commands, owner, ticket, origin))
+        self._open.items.append((part, commands, owner, ticket, origin, door))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 
     def flush(self, leader: int) -> None:
         """Send the waiting writes to the leader, as many as may be on their way."""
-        while leader and self._open.parts and len(self._sent) < UNDER_WAY_MAX:
+        while leader and self._open.items and len(self._sent) < UNDER_WAY_MAX:
             proposal = self._open
             self._open = proposal.cut(PART_BYTES_MAX, PARTS_MAX)
             self._last_token += 1
-            origins = proposal.origins if any(proposal.origins) else []
-            body = peer_frames.encode(Forward(self._last_token, proposal.parts, origins))
+            forward = Forward(self._last_token, proposal.parts, proposal.origins, proposal.doors)
+            body = peer_frames.encode(forward)
             if not self.send(leader, FORWARD, body):
                 self._put_first(proposal)
                 return
@@ -166,7 +172,7 @@ class Forwarding:
             if now_ns - sent.sent_ns > ANSWER_NS:
                 del self._sent[token]
                 self._repeat_or_fail(sent)
-        if self._open.parts and now_ns - self._since_ns > HOLD_NS:
+        if self._open.items and now_ns - self._since_ns > HOLD_NS:
             self._give_up()
         self.flush(leader)
         if not self.waiting_commands:
@@ -209,8 +215,8 @@ class Forwarding:
         """
         waiting, self._open = self._open, Proposal()
         uncertain, unsent = Proposal(), Proposal()
-        for item in waiting.items():
-            (uncertain if item[4] in self._uncertain else unsent).add(item)
+        for item in waiting.items:
+            (uncertain if item[4] in self._uncertain else unsent).items.append(item)
         no_leader = f"no leader took the change within {HOLD_NS / 1e9:g} s"
         advice = "a majority of the members must reach each other"
         self._fail(
@@ -231,12 +237,12 @@ class Forwarding:
         """Repeat the writes that have an origin; the outcome of the others stays unknown."""
         uncertain, repeatable = Proposal(), Proposal()
         proposal = sent.proposal
-        for item in proposal.items():
-            (uncertain if item[4] is None else repeatable).add(item)
-        if repeatable.parts:
+        for item in proposal.items:
+            (uncertain if item[4] is None else repeatable).items.append(item)
+        if repeatable.items:
             self._uncertain.update(filter(None, repeatable.origins))
             self._requeue(repeatable, sent.since_ns)
-        if uncertain.parts:
+        if uncertain.items:
             self._fail(
                 uncertain,
                 TimedOut(
@@ -246,12 +252,12 @@ class Forwarding:
             )
 
     def _requeue(self, proposal: Proposal, since_ns: int) -> None:
-        self._since_ns = min(since_ns, self._since_ns) if self._open.parts else since_ns
+        self._since_ns = min(since_ns, self._since_ns) if self._open.items else since_ns
         self._put_first(proposal)
 
     def _put_first(self, proposal: Proposal) -> None:
         """Put these writes before those that wait."""
-        proposal.join(self._open)
+        proposal.items += self._open.items
         self._open = proposal
 
     def _answer(self, proposal: Proposal, message: Forwarded) -> None:

@@ -11,11 +11,12 @@ Invariant: every offered write gets exactly one ``answered`` or ``failed``.
 from collections.abc import Callable
 from typing import Final
 
-from waypost.commands import Command, Origin, decode_part
+from waypost import compiled
+from waypost.commands import Origin, commands_of
 from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
 from waypost.registry.cluster_time import ClusterTime
 from waypost.registry.engine import OrderedLog
-from waypost.registry.replica import Owner, Proposal, Replica
+from waypost.registry.replica import Commands, Owner, Proposal, Replica
 from waypost.registry.timers import Timers
 from waypost.registry.write_forwarding import Forwarding, RemoteOwner
 from waypost.transport import peer_frames
@@ -62,10 +63,11 @@ class WriteQueue:
     def offer(
         self,
         part: bytes,
-        commands: list[Command],
+        commands: Commands,
         owner: Owner,
         ticket: int,
         origin: Origin | None = None,
+        door: str = "",
     ) -> None:
         """Queue a write, whose outcome ``owner`` is told; ``part`` is the encoded ``commands``.
 
@@ -75,9 +77,9 @@ class WriteQueue:
             owner.failed(ticket, self.failure)
             return
         if self.leads:
-            self._replica.offer(part, commands, owner, ticket, origin)
+            self._replica.offer(part, commands, owner, ticket, origin, door)
         else:
-            self.forwarding.offer(part, commands, owner, ticket, origin)
+            self.forwarding.offer(part, commands, owner, ticket, origin, door)
         if not self._is_flush_due:
             self.flush_soon()
 
@@ -87,7 +89,7 @@ class WriteQueue:
         if self._is_flush_due or log is None:
             return
         if self.leads:
-            is_due = self._replica.has_open_batch and not log.is_busy
+            is_due = not log.is_busy and self._replica.has_open_batch
         else:
             is_due = self.forwarding.has_open
         if is_due:
@@ -133,7 +135,7 @@ class WriteQueue:
             self._time = None
         if self.leads and forwarding.has_waiting:
             waiting = forwarding.take_open() if every_node_appends else forwarding.take_all()
-            for item in waiting.items():
+            for item in waiting.items:
                 replica.offer(*item)
         self.flush_soon()
         return self.leads and leader != 0 and before != (True, leader)
@@ -159,13 +161,13 @@ class WriteQueue:
     def _retry_later(self, proposal: Proposal, error: WaypostError, *, is_certain: bool) -> None:
         """Send the writes to the present leader if they may be repeated, and fail the others."""
         repeatable = Proposal()
-        for item in proposal.items():
-            _, _, owner, ticket, origin = item
+        for item in proposal.items:
+            _, _, owner, ticket, origin, _ = item
             if isinstance(owner, RemoteOwner) or not (is_certain or origin is not None):
                 owner.failed(ticket, error)
             else:
-                repeatable.add(item)
-        if repeatable.parts:
+                repeatable.items.append(item)
+        if repeatable.items:
             self.forwarding.take_back(repeatable)
             # One timer for all refused batches.  With one timer each, every timer would send all
             # waiting writes, whose refusals would start yet more timers.
@@ -201,9 +203,16 @@ class WriteQueue:
             owner.failed(0, Overloaded(why))
             return
         origins = message.origins or [None] * len(message.parts)
-        parts = [(part, decode_part(part)) for part in message.parts]
-        for number, ((part, commands), origin) in enumerate(zip(parts, origins, strict=True)):
-            self.offer(part, commands, owner, number, origin)
+        doors = message.doors or [""] * len(message.parts)
+        commands = list(map(self._read, message.parts))
+        writes = list(zip(message.parts, commands, origins, doors, strict=True))
+        for number, (part, its_commands, origin, door) in enumerate(writes):
+            self.offer(part, its_commands, owner, number, origin, door)
+
+    def _read(self, part: bytes) -> Commands:
+        """Raise an error for bytes that are no commands: in the log they would stop every node."""
+        count = compiled.extension.count(part) if self._replica.catalog.is_compiled else 0
+        return range(count) if count else commands_of(part)
 
     def refuse_all(self, error: WaypostError) -> None:
         """Fail everything that waits, and everything that comes."""

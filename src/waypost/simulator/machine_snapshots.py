@@ -35,10 +35,13 @@ class Snapshots:
         self._keeps_tail = keeps_tail
 
     def read(self, index: Index) -> Catalog:
-        """Load the state of a snapshot."""
-        if index == 0:
-            return Catalog()
-        return load([self._machine.drive.snapshots[index][1]])
+        """Load the state of a snapshot.
+
+        Every second machine does without the compiled part, so the oracle compares the two.
+        """
+        catalog = load([self._machine.drive.snapshots[index][1]]) if index else Catalog()
+        catalog.is_compiled &= self._machine.number % 2 == 0
+        return catalog
 
     def load(self, index: Index, draw: float) -> None:
         """Load a snapshot while the process continues.  Short times are the most likely."""

@@ -443,4 +443,4 @@ def _nothing_more() -> bool:
 
 def _effect_of(applied: Applied) -> bytes:
     """Encode everything about an entry that can be noticed from outside."""
-    return _encoder.encode((applied.outcomes, applied.changed))
+    return _encoder.encode((applied.outcomes, applied.entry))

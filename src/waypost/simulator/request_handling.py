@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from waypost.catalog.state import Catalog
-from waypost.commands import Origin, Outcome, Refused, decode_part
+from waypost.commands import Origin, Outcome, Refused, commands_of
 from waypost.consensus.core import Index
 from waypost.errors import TimedOut, WaypostError
 from waypost.simulator.marks import Marks
@@ -68,7 +68,7 @@ class Requests:
                 self._ticket += 1
                 self._tickets[self._ticket] = request
                 origin = Origin(f"client-{request.client}", request.seq)
-                commands = decode_part(request.part)
+                commands = commands_of(request.part)
                 process.writes.offer(request.part, commands, self, self._ticket, origin)
 
     def serve_parked(self) -> None:

@@ -151,9 +151,8 @@ class Strangers:
         for entry in self._world.oracle.shadow:
             if entry.kind != KIND_BATCH or not entry.payload:
                 continue
-            for change in catalog.apply(entry.index, decode_batch(entry.payload)).changed.get(
-                _OWNER, ()
-            ):
+            applied = catalog.apply(entry.index, decode_batch(entry.payload))
+            for change in applied.entry.unpacked([_OWNER]):
                 written.add(int(change.record.instance.version))
                 if change.by not in ("", _OWNER):
                     raise Violation("strangers", f"{change.by} changed the owner's instance")

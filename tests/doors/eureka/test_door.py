@@ -454,8 +454,6 @@ async def test_a_delta_tells_what_was_added_modified_and_deleted(world: Mounted)
     for name in ("a", "b", "c"):
         await register(world, instanceId=name)
     catalog = world.standalone.node.catalog
-    catalog.history.floor = catalog.revision  # what is older is forgotten
-    catalog.history._all.clear()
     catalog.now_ms += 200_000
 
     await world.ask("/eureka/apps/ORDERS/b/status?value=DOWN", method="PUT")
@@ -463,7 +461,6 @@ async def test_a_delta_tells_what_was_added_modified_and_deleted(world: Mounted)
     await register(world, instanceId="d")
     await register(world, instanceId="e")
     await world.ask("/eureka/apps/ORDERS/e", method="DELETE")
-    catalog.history.floor = 0
 
     found = await applications(world, "apps/delta")
     assert found["apps__hashcode"] == "DOWN_1_UP_2_"
@@ -481,8 +478,7 @@ async def test_a_delta_tells_what_was_added_modified_and_deleted(world: Mounted)
 async def test_a_delta_without_a_history_adds_everything(world: Mounted) -> None:
     await register(world, instanceId="a")
     catalog = world.standalone.node.catalog
-    catalog.history._all.clear()
-    catalog.history.floor = catalog.revision
+    catalog.history.begin_after(catalog.revision, catalog.now_ms)
 
     found = await applications(world, "apps/delta")
 

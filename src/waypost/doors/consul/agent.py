@@ -14,6 +14,7 @@ entry: the node, the service and its checks come at once.
 
 import hashlib
 from collections.abc import Mapping
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -52,7 +53,7 @@ from waypost.doors.consul.names import (
 )
 from waypost.doors.web.door import WholeAnswer
 from waypost.health_checks import Check, CheckState, CheckStatus, NodeEntry
-from waypost.model import Instance, InstanceKey, Record
+from waypost.model import Instance, Record
 from waypost.registry.callers import is_allowed
 from waypost.registry.own_service import host_of, port_of
 
@@ -113,29 +114,17 @@ class Agent:
 
     def find_check(self, check_id: str) -> CheckState | None:
         """The check with that id, of the node or of what is on it."""
-        catalog, places = self._call.registry.catalog, self._call.door.check_places
-        found = catalog.checks.find(("", ""), self.node, check_id)
-        if found is not None:
-            return found
-        record = self._at(places.get((self.node, check_id), None))
-        if record is not None:
-            found = catalog.checks.find((record.instance.service, record.instance.id), "", check_id)
-        if found is None:
-            found = catalog.check_on(self.node, check_id)
-            if found is not None:
-                places.put((self.node, check_id), None, (found.service, found.id))
-        return found
-
-    def _at(self, place: InstanceKey | None) -> Record | None:
-        if place is None:
-            return None
-        record = (self._call.registry.catalog.service(place[0]) or {}).get(place[1])
-        return record if record is not None and record.instance.node == self.node else None
+        return self._call.registry.catalog.check_on(self.node, check_id)
 
     def named(self, name: str) -> list[Record]:
-        """The instances of a service on the node."""
-        service = service_of(name)
-        return [one for one in self.records() if one.instance.service == service]
+        """The instances of a service on the node: found by whichever of the two has fewer."""
+        catalog, service = self._call.registry.catalog, service_of(name)
+        records = (catalog.service(service) if catalog.shows(service) else None) or {}
+        keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
+        if len(keys) > len(records):
+            keys = [key for each in records for key in catalog.nodes.with_id(self.node, each)]
+        found = [records[each] for of_service, each in sorted(keys) if of_service == service]
+        return sorted(found, key=lambda record: service_id_of(record.instance))
 
     def instance_id(self, service: str, service_id: str) -> str:
         """The id of a service's instance in the registry: see ``names``."""
@@ -449,7 +438,7 @@ def is_last(catalog: Catalog, node: str, going: int) -> bool:
     return (
         entry is not None
         and entry == NodeEntry(node, entry.address, revision=entry.revision)
-        and len(catalog.nodes.on(node)) == going
+        and len(list(islice(catalog.nodes.each_on(node), going + 1))) == going
         and not catalog.checks.of_node(node)
     )
 

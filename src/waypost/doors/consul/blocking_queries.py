@@ -26,12 +26,14 @@ from typing import Final, Protocol
 
 from starlette.types import Receive
 
+from waypost.catalog.rows import Records
 from waypost.catalog.state import Catalog
 from waypost.chance import draw
 from waypost.doors.consul.names import listed_name, node_of
 from waypost.doors.web.disconnects import ClientGone, disconnected
-from waypost.model import Record, Revision, ServiceName
+from waypost.model import Revision, ServiceName
 from waypost.registry.key_verbs import KeyVerbs
+from waypost.registry.pieces import in_pieces
 from waypost.registry.verbs import NodeRegistry
 from waypost.registry.watches import Burst
 
@@ -239,7 +241,7 @@ class _WakingReader:
     def __init__(self, wake: Wake) -> None:
         self._wake = wake
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:  # noqa: ARG002
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._wake()
 
     def send_burst(self, burst: Burst) -> None:  # noqa: ARG002
@@ -371,64 +373,27 @@ class EventsTopic:
 
 
 class Table:
-    """One property of all services: their tags, their nodes, or whatever changes.
-
-    It keeps a digest of each service and the revision at which that last changed.  It is brought up
-    to date when somebody asks, and, while somebody waits, a moment after each change; so changes
-    that a query does not read wake nobody, and a table that nobody reads costs nothing.
-
-    The removal of a service moves the index to the present revision.
-    """
+    """All services: a topic that any change of an instance changes."""
 
     is_slow = False
 
-    def __init__(
-        self, registry: NodeRegistry, digest: Digest, others: Callable[[], Revision]
-    ) -> None:
+    def __init__(self, registry: NodeRegistry, others: Callable[[], Revision]) -> None:
         """``others`` tells the revision of what the query reads beside services."""
         self._registry = registry
-        self._digest = digest
         self._others = others
-        self.rows: dict[ServiceName, Hashable] = {}
-        """The digest of each service; up to date after ``refresh``."""
-        self._revisions: dict[ServiceName, Revision] = {}
-        self._index: Revision = 0
-        self._seen: Revision = -1
         self._told: Revision = -1
         """The index for which waiting queries were last woken."""
         self._wakes: dict[Wake, None] = {}
         self._stops: list[Callable[[], None]] = []
-        self._look: asyncio.TimerHandle | None = None
+        self._look: asyncio.Task[None] | None = None
 
-    def refresh(self) -> None:
-        """Bring it up to the catalog's revision."""
-        catalog = self._registry.catalog
-        if catalog.revision == self._seen:
-            return
-        is_first = self._seen < 0
-        names = catalog.service_names()
-        revisions, rows = self._revisions, self.rows
-        for name in names:
-            revision = catalog.service_revision(name) or 0
-            if revisions.get(name) == revision:
-                continue
-            revisions[name] = revision
-            digest = self._digest(catalog, name)
-            if rows.get(name) != digest:
-                rows[name] = digest
-                self._index = max(self._index, revision)
-        if len(revisions) != len(names) or is_first:
-            for gone in revisions.keys() - set(names):
-                del revisions[gone], rows[gone]
-            # A service may have been removed at any revision up to now.
-            self._index = catalog.revision
-        self._seen = catalog.revision
+    async def refresh(self) -> None:
+        """Bring the index up to the catalog's revision."""
 
     # As a topic
 
     def index(self) -> Revision:
-        self.refresh()
-        return max(self._index, self._others())
+        return max(self._registry.catalog.history.revision, self._others())
 
     def has_changed(self, since: Revision) -> bool:
         return self.index() > since
@@ -439,6 +404,7 @@ class Table:
                 self._registry.listen("", self),
                 self._registry.on_checks(lambda revision, services: self._soon()),  # noqa: ARG005
             ]
+            self._soon()  # something may have changed since the last refresh
         self._wakes[wake] = None
 
         def unwatch() -> None:
@@ -447,12 +413,15 @@ class Table:
                 for stop in self._stops:
                     stop()
                 self._stops = []
+                if self._look is not None:
+                    self._look.cancel()
+                    self._look = None
 
         return unwatch
 
     # As the reader of a watch of everything
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:  # noqa: ARG002
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._soon()
 
     def send_burst(self, burst: Burst) -> None:  # noqa: ARG002
@@ -463,15 +432,74 @@ class Table:
 
     def _soon(self) -> None:
         if self._look is None:
-            self._look = asyncio.get_running_loop().call_later(LOOK_S, self._on_time)
+            self._look = asyncio.create_task(self._wake_when_changed())
 
-    def _on_time(self) -> None:
+    async def _wake_when_changed(self) -> None:
+        looked_at = -1
+        while looked_at != self._registry.revision:
+            await asyncio.sleep(LOOK_S)
+            looked_at = self._registry.revision
+            await self.refresh()
+            if (index := self.index()) != self._told:
+                self._told = index
+                for wake in list(self._wakes):
+                    wake()
         self._look = None
-        index = self.index()
-        if index != self._told:
-            self._told = index
-            for wake in list(self._wakes):
-                wake()
+
+
+class DigestTable(Table):
+    """One property of all services: their tags, or their nodes.
+
+    It keeps a digest of each service and the revision at which that last changed.  It is brought up
+    to date when somebody asks, and, while somebody waits, a moment after each change; so changes
+    that a query does not read wake nobody, and a table that nobody reads costs nothing.
+
+    The removal of a service moves the index to the present revision.
+    """
+
+    def __init__(
+        self, registry: NodeRegistry, digest: Digest, others: Callable[[], Revision]
+    ) -> None:
+        super().__init__(registry, others)
+        self._digest = digest
+        self.rows: dict[ServiceName, Hashable] = {}
+        """The digest of each service; up to date after ``refresh``."""
+        self._revisions: dict[ServiceName, Revision] = {}
+        self._changed: Revision = 0
+        """Of the latest change of a digest that was found."""
+        self._seen: Revision = -1
+        """Every change up to here was found.  A refresh takes a while, and may find later ones."""
+        self._refreshing = asyncio.Lock()
+
+    def index(self) -> Revision:
+        return max(min(self._changed, self._seen), self._others())
+
+    async def refresh(self) -> None:
+        needed = self._registry.catalog.history.revision
+        async with self._refreshing:
+            if self._seen >= needed:
+                return
+            catalog = self._registry.catalog
+            began = catalog.revision
+            if self._seen < 0:  # a service may have been removed at any revision up to now
+                self._changed = began
+            async for name in in_pieces({*catalog.services.by_name, *self.rows}):
+                self._refresh_one(catalog, name)
+            self._seen = began
+
+    def _refresh_one(self, catalog: Catalog, name: ServiceName) -> None:
+        revision = catalog.service_revision(name)
+        if revision == self._revisions.get(name):
+            return
+        if revision is None:
+            del self._revisions[name], self.rows[name]
+            self._changed = catalog.revision
+            return
+        self._revisions[name] = revision
+        digest = self._digest(catalog, name)
+        if self.rows.get(name) != digest:
+            self.rows[name] = digest
+            self._changed = max(self._changed, revision)
 
 
 def tags_digest(catalog: Catalog, name: ServiceName) -> Hashable:
@@ -482,10 +510,6 @@ def tags_digest(catalog: Catalog, name: ServiceName) -> Hashable:
 
 
 def nodes_digest(catalog: Catalog, name: ServiceName) -> Hashable:
-    """The nodes of a service, each with the address that it would have without an entry."""
-    records = (catalog.service(name) or {}).values()
-    return frozenset((node_of(record.instance), record.instance.host) for record in records)
-
-
-def any_digest(catalog: Catalog, name: ServiceName) -> Hashable:
-    return catalog.service_revision(name)
+    """A hash of a service's nodes, each with the address that it would have without an entry."""
+    records = catalog.records(name)
+    return hash(frozenset((node_of(record.instance), record.instance.host) for record in records))

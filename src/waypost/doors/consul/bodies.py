@@ -5,6 +5,8 @@ a msgspec struct whose fields are the folded names (lower case, no underscores);
 the few further names.  Unknown fields are ignored, wrong types refused.
 """
 
+from collections.abc import Callable
+from functools import cache, partial
 from typing import Any, Final, TypeVar, cast, get_args, get_origin
 
 import msgspec
@@ -69,33 +71,52 @@ def decode(content: bytes, form: type[_T]) -> _T:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ConsulError(400, f"Request decode failed: {error}") from None
     try:
-        return msgspec.convert(folded(raw, form), form)
+        return msgspec.convert(_folder_of(cast("Any", form))(raw), form)
     except msgspec.ValidationError as error:
         raise ConsulError(400, f"Request decode failed: json: {error}") from None
 
 
 # Every ``Any`` here is a value of JSON, of which the forms say more than a type checker knows.
-def folded(raw: Any, form: Any) -> Any:
-    """The same value with the names that the structs of ``form`` have, and without nulls."""
-    kind: Any = type(raw)  # pyright: ignore[reportUnknownVariableType]
-    if get_origin(form) is list and kind is list:
-        (inner,) = get_args(form)
-        return [folded(each, inner) for each in raw if each is not None]
-    if get_origin(form) is dict and kind is dict:
-        inner = get_args(form)[1]
-        return {name: folded(value, inner) for name, value in raw.items() if value is not None}
-    if kind is not dict:
-        return raw
+@cache  # to read the types of a form takes a hundred times as long as to fold a body
+def _folder_of(form: Any) -> Callable[[Any], Any]:
+    """What gives a value the names that the structs of ``form`` have, and drops its nulls."""
+    if get_origin(form) is list:
+        return partial(_folded_list, _folder_of(get_args(form)[0]))
+    if get_origin(form) is dict:
+        return partial(_folded_dict, _folder_of(get_args(form)[1]))
     struct: Any = next((each for each in (form, *get_args(form)) if _is_struct(each)), None)
     if struct is None:
+        return _as_it_is
+    fields = {each.name: (each.name, _folder_of(each.type)) for each in structs.fields(struct)}
+    fields |= {alias: fields[name] for alias, name in ALIASES.items() if name in fields}
+    return partial(_folded_struct, fields)
+
+
+def _as_it_is(raw: Any) -> Any:
+    return raw
+
+
+def _folded_list(fold: Callable[[Any], Any], raw: Any) -> Any:
+    if raw.__class__ is not list or (fold is _as_it_is and None not in raw):
         return raw
-    hints = {field.name: field.type for field in msgspec.structs.fields(struct)}
+    return [fold(each) for each in raw if each is not None]
+
+
+def _folded_dict(fold: Callable[[Any], Any], raw: Any) -> Any:
+    if raw.__class__ is not dict or (fold is _as_it_is and None not in raw.values()):
+        return raw
+    return {name: fold(value) for name, value in raw.items() if value is not None}
+
+
+def _folded_struct(fields: dict[str, tuple[str, Callable[[Any], Any]]], raw: Any) -> Any:
+    if raw.__class__ is not dict:
+        return raw
     found: dict[str, Any] = {}
-    for name, value in raw.items():
-        field = name.lower().replace("_", "")
-        field = ALIASES.get(field, field)
-        if field in hints and value is not None:
-            found[field] = folded(value, hints[field])
+    for written, value in raw.items():
+        field = fields.get(written.lower().replace("_", ""))
+        if field is not None and value is not None:
+            name, fold = field
+            found[name] = value if fold is _as_it_is else fold(value)
     return found
 
 
@@ -444,6 +465,8 @@ class WantedService(msgspec.Struct, frozen=True):
     @property
     def port(self) -> int:
         """The port that it listens on: of several, the default one."""
+        if not self.form.ports:
+            return self.form.port
         return next((each.port for each in self.form.ports if each.default), self.form.port)
 
     def instance(self, instance_id: str, node: str, node_address: str) -> Instance:

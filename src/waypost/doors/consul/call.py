@@ -9,10 +9,10 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
-from starlette.types import Receive
+from starlette.requests import Request
 
 from waypost.commands import CheckCommand, Command, Sweep
-from waypost.doors.consul.blocking_queries import Table, Topic
+from waypost.doors.consul.blocking_queries import DigestTable, Table, Topic
 from waypost.doors.consul.bodies import decode
 from waypost.doors.consul.catalog_view import CatalogView
 from waypost.doors.consul.errors import ConsulError, NoLeader
@@ -53,7 +53,7 @@ encode_json: Final = msgspec.json.Encoder().encode
 class Call:
     """One request, as its handler sees it."""
 
-    __slots__ = ("_receive", "caller", "door", "query", "registry", "rest")
+    __slots__ = ("_request", "caller", "door", "query", "registry", "rest")
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Call:
         rest: str,
         query: ConsulQuery,
         caller: str,
-        receive: Receive,
+        request: Request,
     ) -> None:
         self.door = door
         self.registry = door.registry
@@ -70,7 +70,7 @@ class Call:
         self.query = query
         self.caller = caller
         """The address of the client."""
-        self._receive = receive
+        self._request = request
 
     @property
     def scripts_on(self) -> NodeName:
@@ -84,7 +84,7 @@ class Call:
         return sender_of(self.caller, self.query.headers)
 
     async def content(self) -> bytes:
-        return await read_body(self._receive, self.query.headers)
+        return await read_body(self._request)
 
     async def body(self, form: type[_T]) -> _T:
         return decode(await self.content(), form)
@@ -108,9 +108,17 @@ class Call:
             await self._make_fresh()
         return max(index, topic.index())
 
+    async def read_digests(self, table: DigestTable) -> Revision:
+        """The same for a table that takes a while to bring up to date."""
+        if self.query.index:
+            await table.refresh()
+        index = await self.read(table)
+        await table.refresh()
+        return max(index, table.index())
+
     async def hold(self, topic: Topic, since: Revision, wait_s: float) -> Revision:
         """Wait until a topic has changed since that revision, or the time is up."""
-        return await self.door.waits.hold(topic, since, wait_s, self._receive)
+        return await self.door.waits.hold(topic, since, wait_s, self._request.receive)
 
     async def _make_fresh(self) -> None:
         registry, consistency = self.registry, self.query.consistency
@@ -144,8 +152,9 @@ class Call:
                 validate_check_command(command, self.scripts_on)
         done = await self.registry.write(commands)
         for outcome in done.outcomes:
-            with contextlib.suppress(*(_GONE if may_be_gone else ())):
-                unwrap(outcome)
+            if type(outcome) is not int:
+                with contextlib.suppress(*(_GONE if may_be_gone else ())):
+                    unwrap(outcome)
         await self.written(done.revision)
         return done.revision
 
@@ -158,7 +167,7 @@ class Call:
     def check_datacenter(self, name: str = "") -> None:
         """Refuse any datacenter but this one."""
         for each in (name, self.query.datacenter):
-            if each.lower() not in ("", self.door.datacenter.lower()):
+            if each and each.lower() != self.door.datacenter.lower():
                 raise ConsulError(500, "No path to datacenter")
 
     def view(self) -> CatalogView:
@@ -174,13 +183,14 @@ class Call:
         """Answer a read."""
         return self.plain(value, headers=self.headers(index))
 
-    def reply_kept(
-        self, name: str, table: Table, index: Revision, make: Callable[[], Any]
+    async def reply_kept(
+        self, name: str, table: Table, index: Revision, make: Callable[[], Awaitable[bytes]]
     ) -> WholeAnswer:
-        """Answer a read of a whole table; ``make`` makes its value if none is cached."""
+        """Answer a read of a whole table; ``make`` makes its JSON if none is cached."""
         if self.query.is_narrowed or "filter" in self.query:
-            return self.reply(make(), index)
-        return WholeAnswer.of(self.door.kept(name, table, make), 200, JSON, self.headers(index))
+            return self.reply(msgspec.Raw(await make()), index)
+        body = await self.door.kept(name, table, make)
+        return WholeAnswer.of(body, 200, JSON, self.headers(index))
 
     def headers(self, index: Revision) -> Headers:
         """What a read says of itself."""

@@ -18,7 +18,8 @@ from waypost.doors.consul.bodies import (
     wanted,
     without_odd_weights,
 )
-from waypost.doors.consul.call import Call
+from waypost.doors.consul.call import Call, encode_json
+from waypost.doors.consul.catalog_view import services_on
 from waypost.doors.consul.errors import ConsulError
 from waypost.doors.consul.filters import (
     FLAT_FIELDS,
@@ -34,6 +35,7 @@ from waypost.errors import Invalid
 from waypost.health_checks import NodeEntry, validate_node
 from waypost.registry.callers import is_allowed
 from waypost.registry.own_service import OWN_SERVICE
+from waypost.registry.pieces import in_pieces, json_array
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
@@ -46,21 +48,21 @@ async def services(call: Call) -> WholeAnswer:
     """All services, each with all its tags."""
     test = call.filter(FLAT_FIELDS)
     meta = wanted_meta(call.query)
-    table = call.door.tags if test is None and not meta else call.door.checks
-    index = await call.read(table)
     if test is None and not meta:
+        index = await call.read_digests(call.door.tags)
 
-        def make() -> dict[str, Any]:
+        async def make() -> bytes:
             rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.door.tags.rows)
             shows = call.registry.catalog.shows
             shown = dict(row for name, row in rows.items() if shows(name))
-            return dict(sorted({**shown, OWN_SERVICE: ()}.items()))
+            return encode_json(dict(sorted({**shown, OWN_SERVICE: ()}.items())))
 
-        return call.reply_kept("services", table, index, make)
-    view, catalog = call.view(), call.registry.catalog
+        return await call.reply_kept("services", call.door.tags, index, make)
+    index = await call.read(call.door.checks)
+    catalog = call.registry.catalog
     listed: dict[str, list[str]] = {}
-    for name in (OWN_SERVICE, *catalog.service_names()):
-        if entries := chosen_flat(call.query, view.catalog_entries(name), test):
+    async for name in in_pieces((OWN_SERVICE, *catalog.service_names())):
+        if entries := chosen_flat(call.query, call.view().catalog_entries(name), test):
             records = (catalog.service(name) or {}).values()
             shown = listed_name(name, records) if records else name
             listed[shown] = sorted({tag for each in entries for tag in each["ServiceTags"]})
@@ -79,23 +81,25 @@ async def service(call: Call) -> WholeAnswer:
 
 async def nodes(call: Call) -> WholeAnswer:
     test = call.filter(NODE_FIELDS)
-    index = await call.read(call.door.nodes)
+    index = await call.read_digests(call.door.nodes)
 
-    def make() -> list[dict[str, Any]]:
-        shown, meta = call.view().nodes, wanted_meta(call.query)
-        found = [shown.shown(name, otherwise) for name, otherwise in shown.all().items()]
-        if meta:
-            found = [each for each in found if has_pairs(each["Meta"], meta)]
-        return found if test is None else [each for each in found if test(each)]
+    async def make() -> bytes:
+        view, meta = call.view().nodes, wanted_meta(call.query)
+        found: list[bytes] = []
+        async for name, otherwise in in_pieces(await view.all()):
+            shown = view.shown(name, otherwise)
+            if has_pairs(shown["Meta"], meta) and (test is None or test(shown)):
+                found.append(encode_json(shown))
+        return await json_array(found)
 
-    return call.reply_kept("nodes", call.door.nodes, index, make)
+    return await call.reply_kept("nodes", call.door.nodes, index, make)
 
 
 async def node(call: Call) -> WholeAnswer:
     """One node and the services on it, by id; null for an unknown one."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.door.checks)
-    found = _on_node(call)
+    found = await _on_node(call)
     if found is None:
         return call.reply(None, index)
     shown = {each["ID"]: each for each in found[1] if test is None or test(each)}
@@ -106,21 +110,21 @@ async def node_services(call: Call) -> WholeAnswer:
     """One node and the services on it, as a list."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.door.checks)
-    found = _on_node(call)
+    found = await _on_node(call)
     if found is None:
         return call.reply({"Node": None, "Services": []}, index)
     shown = [each for each in found[1] if test is None or test(each)]
     return call.reply({"Node": found[0], "Services": shown}, index)
 
 
-def _on_node(call: Call) -> tuple[dict[str, Any], list[dict[str, Any]]] | None:
+async def _on_node(call: Call) -> tuple[dict[str, Any], list[dict[str, Any]]] | None:
     """A node and the services on it, by id; None for an unknown one."""
     name, view = call.rest, call.view()
     if not name:
         raise ConsulError(400, "Missing node name")
-    if not call.door.has_node(name):
+    records = await call.door.on_node(name)
+    if not records and not call.door.has_node(name):
         return None
-    records = call.door.on_node(name)
     found = [view.service(record) for record in records]
     if name in view.nodes.servers:
         entries = view.health_entries(OWN_SERVICE)
@@ -182,7 +186,7 @@ async def register(call: Call) -> WholeAnswer:
         commands += _service_commands(call, form, form.service, placed)
     for each in (*([form.check] if form.check is not None else []), *form.checks):
         if not each.is_empty:
-            commands += _check_commands(call, form.node, each, placed)
+            commands += await _check_commands(call, form.node, each, placed)
     await call.write(commands, may_be_gone=True)
     return call.plain(True)
 
@@ -201,7 +205,7 @@ async def deregister(call: Call) -> WholeAnswer:
         if held is not None:
             commands.append(DropCheck(held.service, held.id, held.node, form.checkid))
     else:
-        records = call.door.on_node(form.node, form.serviceid)
+        records = await call.door.on_node(form.node, form.serviceid)
         commands = [Deregister(each.instance.service, each.instance.id) for each in records]
         is_known = form.node in catalog.nodes.entries or catalog.checks.of_node(form.node)
         if not form.serviceid and is_known:
@@ -224,14 +228,14 @@ def _service_commands(
     address = form.address or call.view().nodes.address(form.node, "127.0.0.1")
     commands: list[Command] = [
         Deregister(each.instance.service, each.instance.id)
-        for each in call.door.on_node(form.node, want.service_id)
+        for each in services_on(catalog, form.node, want.service_id)
         if each.instance.service != want.service
     ]
     placed[want.service_id] = want.service, name
     return [*commands, Register(want.instance(name, form.node, address))]
 
 
-def _check_commands(
+async def _check_commands(
     call: Call, node: str, form: CheckForm, placed: dict[str, tuple[str, str]]
 ) -> list[Command]:
     """Give a check to its owner; ids are unique on a node, so a previous owner loses it."""
@@ -241,7 +245,7 @@ def _check_commands(
     service, instance, of_node = "", "", node
     if form.serviceid:
         if form.serviceid not in placed:
-            held = call.door.on_node(node, form.serviceid)
+            held = await call.door.on_node(node, form.serviceid)
             if not held:
                 raise ConsulError(
                     500, f'ServiceID "{form.serviceid[:200]}" is not registered on the node'
@@ -252,8 +256,6 @@ def _check_commands(
     status = read_status(form.status, "critical")
     check = reported_check(form, check_id)
     put = PutCheck(service, instance, of_node, check, status, form.output)
-    if form.serviceid and form.serviceid in check_id:
-        return [put]  # no other service has it: a large node need not be searched
     before = call.registry.catalog.check_on(node, check_id)
     if before is None or (before.service, before.id, before.node) == (service, instance, of_node):
         return [put]

@@ -14,7 +14,9 @@ warns.
 
 import ipaddress
 import uuid
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from itertools import chain
 from typing import Any, Final
 
 from waypost.catalog.state import Catalog
@@ -44,8 +46,10 @@ from waypost.model import (
     resolvable,
 )
 from waypost.registry.own_service import OWN_META, OWN_SERVICE, host_of, port_of
+from waypost.registry.pieces import in_pieces, sorted_in_pieces
 
 SERF: Final = "serfHealth"
+_KNOWN_MAX: Final = 4_096
 _NAMESPACE: Final = uuid.UUID("6f1ad3c3-5a0b-4b4e-9d8e-3f6f0f5b3a10")
 MAINTENANCE: Final = "_service_maintenance:"
 _PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
@@ -54,14 +58,13 @@ _PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
 class NodesView:
     """The nodes of one moment."""
 
-    __slots__ = ("_all", "_catalog", "_known", "datacenter", "servers")
+    __slots__ = ("_catalog", "_known", "datacenter", "servers")
 
     def __init__(self, catalog: Catalog, servers: list[tuple[str, str]], datacenter: str) -> None:
         self._catalog = catalog
         self.datacenter = datacenter
         self.servers = {name: host_of(address) for name, address in servers}
         self._known: dict[tuple[str, str], dict[str, Any]] = {}
-        self._all: dict[str, str] | None = None
 
     def address(self, name: str, otherwise: str = "") -> str:
         """The address of a node: as registered, or that of a server, ``otherwise``, or its name."""
@@ -80,7 +83,9 @@ class NodesView:
         found = self._known.get(key)
         if found is None:
             entry = self._catalog.nodes.entries.get(name) or NodeEntry(name)
-            found = self._known[key] = self.entry(entry, otherwise)
+            found = self.entry(entry, otherwise)
+            if len(self._known) < _KNOWN_MAX:
+                self._known[key] = found
         return found
 
     def entry(self, entry: NodeEntry, otherwise: str = "") -> dict[str, Any]:
@@ -98,17 +103,14 @@ class NodesView:
             "ModifyIndex": entry.revision or IMPLIED_REVISION,
         }
 
-    def all(self) -> dict[str, str]:
+    async def all(self) -> Iterable[tuple[str, str]]:
         """The names of all nodes, in order, each with what its address would be otherwise."""
-        if self._all is not None:
-            return self._all
-        found = dict.fromkeys(self.servers, "")
-        found |= dict.fromkeys(self._catalog.nodes.entries, "")
-        for service in self._catalog.service_names():
-            for record in (self._catalog.service(service) or {}).values():
-                found.setdefault(node_of(record.instance), record.instance.host)
-        self._all = dict(sorted(found.items()))
-        return self._all
+        catalog = self._catalog
+        found = dict.fromkeys((*self.servers, *catalog.nodes.entries), "")
+        records = chain.from_iterable(map(catalog.records, catalog.service_names()))
+        async for record in in_pieces(records):
+            found.setdefault(node_of(record.instance), record.instance.host)
+        return await sorted_in_pieces(found.items())
 
     def has_meta(self, name: str, wanted: Mapping[str, str]) -> bool:
         """Whether a node has all these pairs."""
@@ -136,6 +138,7 @@ def tagged(address: str) -> dict[str, str]:
     return dict(sorted(addresses.items()))
 
 
+@lru_cache(_KNOWN_MAX)
 def family(address: str) -> str:
     """``ipv4``, ``ipv6``, or nothing for a name."""
     try:

@@ -3,20 +3,22 @@
 It answers all that comes under ``/v1/``; errors are plain text, as Consul's are.
 """
 
+import asyncio
 import copy
-from collections.abc import Callable, Iterable
-from typing import Any, Final
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final
 
 from starlette.requests import Request
 from starlette.types import Scope
 
 from waypost.doors.consul.blocking_queries import (
     CONSTANT,
+    DigestTable,
     ServiceTopics,
     Table,
     Topic,
     Waits,
-    any_digest,
     nodes_digest,
     service_index,
     tags_digest,
@@ -32,7 +34,7 @@ from waypost.doors.web.cache import Cache
 from waypost.doors.web.door import Answer, HttpDoor, WholeAnswer
 from waypost.doors.web.router import Route, Router
 from waypost.health_checks import NodeName
-from waypost.model import Instance, InstanceKey, Record, ServiceName
+from waypost.model import Instance, Record, Revision, ServiceName
 from waypost.registry.instance_index import InstanceIndex
 from waypost.registry.own_service import OWN_SERVICE
 from waypost.registry.verbs import NodeRegistry
@@ -40,7 +42,6 @@ from waypost.registry.verbs import NodeRegistry
 DATACENTER: Final = "dc1"
 PREFIX: Final = "/v1/"
 _OF_SERVICES: Final = PREFIX + "health/service/"
-PLACES_MAX: Final = 65_536
 _SPARE: Final = 64
 """How many lists are kept, and how many services in addition to two answers for each."""
 _PLAIN: Final = {
@@ -55,6 +56,8 @@ _PLAIN: Final = {
 class ConsulDoor(HttpDoor[Route[Handler]]):
     """The application of one node."""
 
+    name = "consul"
+
     def __init__(self, registry: NodeRegistry, address: str, datacenter: str = DATACENTER) -> None:
         """``address``: of the node's native port."""
         super().__init__(Router(ROUTES, {"rest": ".*"}), registry)
@@ -64,29 +67,26 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         self.waits = Waits(registry)
         self._services = ServiceTopics(registry)
         self._entries = Cache[bytes](lambda: 2 * len(registry.catalog.services) + _SPARE)
-        self._lists = Cache[bytes](lambda: _SPARE)
-        self.tags = Table(registry, tags_digest, lambda: 0)
+        self._lists = Cache[tuple[Revision, bytes]](lambda: _SPARE)
+        self.tags = DigestTable(registry, tags_digest, lambda: 0)
         """Which services there are, and their tags."""
-        self.nodes = Table(registry, nodes_digest, registry.nodes_revision)
+        self.nodes = DigestTable(registry, nodes_digest, registry.nodes_revision)
         """Which nodes there are."""
         self.checks = Table(
             registry,
-            any_digest,
             lambda: max(registry.nodes_revision(), registry.checks_revision()),
         )
         """All services, nodes and checks."""
         self._hosts = InstanceIndex(registry, _host_without_node)
         self.failing = FailingChecks(registry, self.view)
-        self.check_places = Cache[InstanceKey](lambda: PLACES_MAX)
-        """Where a check was found last, by its node and id: to look there first."""
+        self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def seen_by(self, registry: NodeRegistry) -> "ConsulDoor":
         """Share what says that something changed, and what is kept of services; not of lists."""
         seen = copy.copy(self)
         seen.registry = registry
-        seen._lists = Cache[bytes](lambda: _SPARE)
+        seen._lists = Cache[tuple[Revision, bytes]](lambda: _SPARE)
         seen.failing = FailingChecks(registry, seen.view)
-        seen.check_places = Cache[InstanceKey](lambda: PLACES_MAX)
         return seen
 
     def at_once(self, scope: Scope) -> WholeAnswer | None:
@@ -131,7 +131,7 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         client = scope.get("client")
         caller = client[0] if client else ""
         rest = parameters.get("rest", "")
-        return await route.handler(Call(self, rest, query, caller, request.receive))
+        return await route.handler(Call(self, rest, query, caller, request))
 
     def other_method(self, method: str, allowed: Iterable[str]) -> Answer:
         """Answer OPTIONS with the methods of a path, and refuse any other method."""
@@ -158,31 +158,34 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         """The catalog as it is now, in Consul's JSON."""
         return CatalogView(self.registry.catalog, self.servers(), self.datacenter)
 
-    def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
+    async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
         """What is on a node: all of it, or what has that id there.
 
         It names the node, or it names none and has the node's name for a host.
         """
+        if service_id and (found := services_on(self.registry.catalog, name, service_id)):
+            return found
+        nameless = await self._hosts.find(name)
         catalog = self.registry.catalog
-        nameless = self._hosts.find(name)
         nameless = [each for each in nameless if catalog.shows(each.instance.service)]
         if service_id:
-            found = services_on(catalog, name, service_id)
-            return found + [each for each in nameless if each.instance.id == service_id]
+            return [each for each in nameless if each.instance.id == service_id]
         keys = catalog.nodes.on(name)
         return [(catalog.service(service) or {})[each] for service, each in keys] + nameless
 
     def has_node(self, name: NodeName) -> bool:
-        """Whether there is such a node."""
-        nodes = self.registry.catalog.nodes
-        is_written = name in nodes.entries or nodes.has_any(name)
-        return is_written or name in dict(self.servers()) or bool(self.on_node(name))
+        """Whether there is such a node even if nothing is on it."""
+        return name in self.registry.catalog.nodes.entries or name in dict(self.servers())
 
-    def kept(self, name: str, table: Table, make: Callable[[], Any]) -> bytes:
-        """What ``make`` makes of a table, as JSON: encoded again only when the table changes."""
-        state = table.index(), self.servers()
-        kept = self._lists.get(name, state)
-        return self._lists.put(name, state, encode_json(make())) if kept is None else kept
+    async def kept(self, name: str, table: Table, make: Callable[[], Awaitable[bytes]]) -> bytes:
+        """What ``make`` makes of a table: made again only when the table changes."""
+        needed = table.index()
+        async with self._making[name]:  # those who waited here get what was made meanwhile
+            servers = self.servers()
+            kept = self._lists.get(name, servers)
+            if kept is None or kept[0] < needed:
+                kept = self._lists.put(name, servers, (table.index(), await make()))
+            return kept[1]
 
     def entries(self, service: ServiceName, *, is_passing: bool) -> bytes:
         """A service as ``health/service`` shows it: encoded again only when it changes.
@@ -211,6 +214,6 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         return self._services.topic(service)
 
 
-def _host_without_node(instance: Instance) -> str | None:
+def _host_without_node(instance: Instance) -> list[str]:
     """The host of an instance that names no node: for Consul's clients, that is its node."""
-    return None if instance.node else instance.host
+    return [] if instance.node else [instance.host]

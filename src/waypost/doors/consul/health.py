@@ -1,10 +1,11 @@
 """``/v1/health``: services with their nodes and checks, and checks by node, service and state."""
 
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any, Final
 
 from waypost.doors.consul.blocking_queries import service_index
-from waypost.doors.consul.call import JSON, Call
+from waypost.doors.consul.call import JSON, Call, encode_json
 from waypost.doors.consul.catalog_view import CatalogView, only_passing
 from waypost.doors.consul.errors import ConsulError
 from waypost.doors.consul.filters import (
@@ -19,6 +20,7 @@ from waypost.doors.consul.names import service_of
 from waypost.doors.web.cache import Cache
 from waypost.doors.web.door import WholeAnswer
 from waypost.model import ServiceName
+from waypost.registry.pieces import in_pieces, json_array, sorted_in_pieces
 from waypost.registry.verbs import NodeRegistry
 
 _STATES: Final = ("any", "passing", "warning", "critical")
@@ -35,13 +37,13 @@ class FailingChecks:
         self._view = view
         self._kept = Cache[list[dict[str, Any]]](lambda: 2 * len(registry.catalog.services))
 
-    def all(self) -> list[dict[str, Any]]:
+    async def all(self) -> list[dict[str, Any]]:
         """List them: of nodes, then of services."""
         catalog, view = self._registry.catalog, self._view()
         found = _failing(
             check for node in catalog.checks.nodes for check in view.stored_node_checks(node)
         )
-        for name in catalog.service_names():
+        async for name in in_pieces(catalog.service_names()):
             index = service_index(catalog, name)
             kept = self._kept.get(name, index)
             found += self._kept.put(name, index, self._of(view, name)) if kept is None else kept
@@ -82,9 +84,10 @@ async def node(call: Call) -> WholeAnswer:
     index = await call.read(call.door.checks)
     view = call.view()
     name = call.rest
-    if not call.door.has_node(name):
+    records = await call.door.on_node(name)
+    if not records and not call.door.has_node(name):
         return call.reply([], index)
-    own = [each for record in call.door.on_node(name) for each in view.own_checks(record)]
+    own = [each for record in records for each in view.own_checks(record)]
     found = [*view.node_checks(name), *sorted(own, key=by_check)]
     return call.reply(_chosen(call, found, test), index)
 
@@ -108,21 +111,27 @@ async def state(call: Call) -> WholeAnswer:
     if wanted not in _STATES:  # no check is in it
         return call.reply([], index)
 
-    def make() -> list[dict[str, Any]]:
-        if wanted in ("critical", "warning"):
-            failing = [each for each in call.door.failing.all() if each["Status"] == wanted]
-            return _chosen(call, sorted(failing, key=by_check), test)
-        view = call.view()
-        found = [each for name in view.nodes.all() for each in view.node_checks(name)]
-        services = call.registry.catalog.service_names()
-        found += sorted(
-            (each for name in services for each in _checks_of(view, name)), key=by_check
-        )
-        if wanted == "passing":
-            found = [each for each in found if each["Status"] == wanted]
-        return _chosen(call, found, test)
+    def encoded(checks: list[dict[str, Any]]) -> list[tuple[str, str, bytes]]:
+        checks = [each for each in checks if wanted in ("any", each["Status"])]
+        return [(*by_check(each), encode_json(each)) for each in _chosen(call, checks, test)]
 
-    return call.reply_kept(f"state {wanted}", call.door.checks, index, make)
+    async def make() -> bytes:
+        view, catalog = call.view(), call.registry.catalog
+        of_nodes: list[tuple[str, str, bytes]] = []
+        others: list[tuple[str, str, bytes]] = []
+        if wanted in ("critical", "warning"):
+            async for check in in_pieces(await call.door.failing.all()):
+                others += encoded([check])
+        else:
+            async for name, _ in in_pieces(await view.nodes.all()):
+                of_nodes += encoded(view.node_checks(name))
+            async for name in in_pieces(catalog.service_names()):
+                others += encoded(_checks_of(view, name))
+        return await json_array(
+            json for *_, json in chain(of_nodes, await sorted_in_pieces(others))
+        )
+
+    return await call.reply_kept(f"state {wanted}", call.door.checks, index, make)
 
 
 def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list[dict[str, Any]]:

@@ -34,7 +34,6 @@ class CatalogView:
         self._servers: tuple[int, dict[str, str]] = (0, {})
         """A number that falls with each change of the registry's own nodes, and these nodes."""
         self._nodes: tuple[object, dict[bytes, list[str]]] = (None, {})
-        self._folded: tuple[int, dict[str, str]] = (-1, {})
 
     @property
     def revision(self) -> int:
@@ -88,8 +87,8 @@ class CatalogView:
         own = [
             host_of(address) for node, address in self._members().items() if node.lower() == name
         ]
-        found = (registry.record(*key).instance.host for key in registry.on_node(written))
-        return own or sorted(set(found))
+        on_it = registry.catalog.nodes.each_on(written)
+        return own or sorted({registry.record(*key).instance.host for key in on_it})
 
     def meta_of_node(self, name: str) -> Mapping[str, str]:
         """The metadata that was registered for a node."""
@@ -119,7 +118,7 @@ class CatalogView:
             self.close()
             return []
         by_service: dict[str, list[Record]] = {}
-        for record in self._by_address.find(address):
+        for record in self._by_address.find_at_once(address):
             by_service.setdefault(record.instance.service, []).append(record)
         return [service for service, records in by_service.items() if resolvable(records)]
 
@@ -135,14 +134,9 @@ class CatalogView:
 
     def _written(self, name: str) -> str:
         """The node's name as it was registered; empty if none is known by that name."""
-        nodes = self._registry.catalog.nodes
-        revision, folded = self._folded
-        if revision != self.revision:
-            folded = {each.lower(): each for each in nodes.names}
-            self._folded = (self.revision, folded)
-        return folded.get(name, "")
+        return max(self._registry.catalog.nodes.spellings(name), default="")
 
 
-def _address_of(instance: Instance) -> bytes | None:
+def _address_of(instance: Instance) -> list[bytes]:
     host = read_host(instance.host)
-    return host if isinstance(host, bytes) else None
+    return [host] if isinstance(host, bytes) else []

@@ -2,13 +2,13 @@
 
 Every client asks for all of it, or for the last three minutes, every thirty seconds.  So what is
 told is put together from services that are shown once for each of their revisions, and whatever
-takes long lets others have their turn.  A record that did not change is the same object in the next
-revision, and so is what was made of it: its ``InstanceInfo``, and its bytes in each form.  So a
+takes long lets others have their turn.  What was made of a record is kept for as long as the record
+stays the same: its ``InstanceInfo``, and its bytes in each form.  So a
 change of one instance among ten thousand costs the showing of one, and a look at the others.
 
 The hash code says how many instances have each status, over all applications.  A client that has
 applied a delta counts its own, and asks for everything if they differ.  A delta comes from the
-history; where that does not reach back far enough, after a restart, it holds everything as added,
+history; where that does not reach back far enough, it holds everything as added,
 which together with the hash code leads to the same end.
 
 A suspect is ``DOWN`` as long as its service has better ones, and ``UP`` when it has not.
@@ -23,6 +23,7 @@ from typing import Final, Literal
 import msgspec
 
 from waypost.doors.eureka.bodies import (
+    PREFIX,
     Action,
     InstanceInfo,
     Status,
@@ -33,7 +34,19 @@ from waypost.doors.eureka.bodies import (
 )
 from waypost.doors.eureka.names import app_of
 from waypost.doors.eureka.xml import element
-from waypost.model import Change, ChangeKind, InstanceId, Record, Revision, ServiceName, resolvable
+from waypost.model import (
+    Change,
+    ChangeKind,
+    Instance,
+    InstanceId,
+    Record,
+    Revision,
+    ServiceName,
+    resolvable,
+    written_name,
+)
+from waypost.registry.instance_index import InstanceIndex
+from waypost.registry.pieces import in_pieces
 from waypost.registry.verbs import NodeRegistry
 
 Form = Literal["json", "xml"]
@@ -160,7 +173,12 @@ class _SharedAnswer:
 class CatalogView:
     """The catalog as clients of this door see it."""
 
-    def __init__(self, registry: NodeRegistry) -> None:
+    def __init__(self, registry: NodeRegistry, whole: "CatalogView | None" = None) -> None:
+        """``whole`` is the view of everything, if ``registry`` shows only a part."""
+        self._by_id: InstanceIndex[str] = whole._by_id if whole else InstanceIndex(registry, _id_of)
+        self._by_address: InstanceIndex[str] = (
+            whole._by_address if whole else InstanceIndex(registry, _addresses_of)
+        )
         self._registry = registry
         self._shown: dict[ServiceName, ApplicationView] = {}
         self._kept: dict[tuple[What, Form, bool], _SharedAnswer] = {}
@@ -196,7 +214,7 @@ class CatalogView:
             counts.update({} if shown is None else shown.counts)
         changes = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
         by_app: dict[str, list[bytes]] = {}
-        changed = _as_added(everything) if changes is None else _latest(changes, everything)
+        changed = _as_added(everything) if changes is None else await _latest(changes, everything)
         for number, (service, instance_id, action, last) in enumerate(changed, 1):
             shown = everything.get(service)
             if action == "DELETED" or shown is None:
@@ -222,18 +240,19 @@ class CatalogView:
 
     def instance(self, service: ServiceName, instance_id: InstanceId, form: Form) -> bytes | None:
         """One instance, by its id of ours; None if there is none."""
-        shown = self._service(service)
-        if shown is None or instance_id not in shown.infos:
+        record = (self._registry.catalog.service(service) or {}).get(instance_id)
+        if record is None:
             return None
-        told = shown.one(instance_id, form)
+        # Only a suspect depends on its siblings.
+        among = self._registry.catalog.records(service) if record.suspect else [record]
+        told = encode(self._info(record, is_resolvable=record in resolvable(among)), form)
         return told if form == "xml" else b'{"instance":%b}' % told
 
-    def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
+    async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
         """The instance with that id of ours, in whichever service; None if there is none."""
-        catalog = self._registry.catalog
-        for service in catalog.service_names():
-            if instance_id in (catalog.service(service) or {}):
-                return self.instance(service, instance_id, form)
+        for record in await self._by_id.find(instance_id):
+            if self._registry.catalog.shows(record.instance.service):
+                return self.instance(record.instance.service, instance_id, form)
         return None
 
     async def with_address(self, field: str, address: str, form: Form) -> bytes:
@@ -242,7 +261,10 @@ class CatalogView:
         If there is none, that is an empty list: at an error, clients keep what they had.
         """
         revision, counts, parts = self._registry.revision, Counter[Status](), list[bytes]()
-        async for shown in self._each():
+        names = {record.instance.service for record in await self._by_address.find(address)}
+        # What came by another door has the name of its service for an address.
+        names |= {written_name(address), address}
+        async for shown in self._each(sorted(filter(self._registry.catalog.shows, names))):
             found = {
                 key: info
                 for key, info in shown.infos.items()
@@ -254,22 +276,18 @@ class CatalogView:
                 parts.append(application(app, [shown.one(key, form) for key in found], form))
         return applications(revision, counts, parts, form)
 
-    async def _each(self) -> AsyncIterator[ApplicationView]:
-        """Every service; other tasks get their turn in between."""
-        names = self._registry.catalog.service_names()
-        for gone in self._shown.keys() - set(names):
-            del self._shown[gone]
-        count = 0
-        for service in names:
+    async def _each(self, names: list[ServiceName] | None = None) -> AsyncIterator[ApplicationView]:
+        """These services, or all; other tasks get their turn in between."""
+        if names is None:
+            names = self._registry.catalog.service_names()
+            for gone in self._shown.keys() - set(names):
+                del self._shown[gone]
+        async for service in in_pieces(names):
             for _ in self._building(service):
                 await asyncio.sleep(0)
             shown = self._shown.get(service)
             if shown is not None:
                 yield shown
-                count += len(shown.infos)
-            if count >= AT_ONCE:
-                count = 0
-                await asyncio.sleep(0)
 
     def _service(self, service: ServiceName) -> ApplicationView | None:
         """A service as it is now; None if it has no instance."""
@@ -292,7 +310,7 @@ class CatalogView:
         infos: dict[InstanceId, InstanceInfo] = {}
         count = 0
         for key, record in records.items():
-            if before is not None and before.records.get(key) is record:
+            if before is not None and before.records.get(key) == record:
                 info = before.infos[key]
                 if info.status == status_of(record, is_resolvable=key in usable):
                     infos[key] = info
@@ -316,20 +334,30 @@ class CatalogView:
         )
 
 
-def _latest(
-    changes: list[Change], everything: dict[ServiceName, ApplicationView | None]
+def _id_of(instance: Instance) -> list[InstanceId]:
+    return [instance.id]
+
+
+def _addresses_of(instance: Instance) -> list[str]:
+    texts = (instance.meta.get(PREFIX + field) for field in ("vipAddress", "secureVipAddress"))
+    return [address for text in texts if text for address in text.split(",")]
+
+
+async def _latest(
+    changes: Iterator[Change], everything: dict[ServiceName, ApplicationView | None]
 ) -> list[_Told]:
     """The last thing that happened to each instance.
 
     How a suspect is shown depends on its siblings: so it changes with them.
     """
     last = {
-        (change.record.instance.service, change.record.instance.id): change for change in changes
+        (change.record.instance.service, change.record.instance.id): change
+        async for change in in_pieces(changes)
     }
     told: list[_Told] = [
         (*key, _ACTIONS[change.kind], change.record) for key, change in last.items()
     ]
-    for service in dict.fromkeys(service for service, _ in last):
+    async for service in in_pieces(dict.fromkeys(service for service, _ in last)):
         shown = everything.get(service)
         if shown is not None:
             told.extend(
@@ -340,13 +368,13 @@ def _latest(
     return told
 
 
-def _as_added(everything: dict[ServiceName, ApplicationView | None]) -> list[_Told]:
-    return [
+def _as_added(everything: dict[ServiceName, ApplicationView | None]) -> Iterator[_Told]:
+    return (
         (service, instance_id, "ADDED", None)
         for service, shown in everything.items()
         if shown is not None
         for instance_id in shown.infos
-    ]
+    )
 
 
 async def pack(body: bytes) -> bytes:

@@ -71,6 +71,8 @@ class _Posted(msgspec.Struct, frozen=True, gc=False):
 class EurekaDoor(HttpDoor[Route[Handler]]):
     """What is mounted under ``/eureka``."""
 
+    name = "eureka"
+
     def __init__(self, registry: NodeRegistry, view: CatalogView | None = None) -> None:
         one = "apps/{app}/{instance}"
         routes: list[Route[Handler]] = [
@@ -93,7 +95,8 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
 
     def seen_by(self, registry: NodeRegistry) -> "EurekaDoor":
         """Who sees all services is told what is kept for everybody: it tells nothing of checks."""
-        return EurekaDoor(registry, self._view if registry.catalog.shows("") else None)
+        view = self._view if registry.catalog.shows("") else CatalogView(registry, self._view)
+        return EurekaDoor(registry, view)
 
     def path_of(self, scope: Scope) -> str:
         """The path below ``/eureka`` or ``/eureka/v2``, without a slash at its end.
@@ -146,7 +149,7 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
         return await _found(request, found, f"{app!r} has no instance {instance!r}")
 
     async def _anywhere(self, request: Request, instance: str) -> Response:
-        found = self._view.anywhere(id_of(instance), _form(request))
+        found = await self._view.anywhere(id_of(instance), _form(request))
         return await _found(request, found, f"there is no instance {instance!r}")
 
     async def _with_address(self, field: str, request: Request, address: str) -> Response:
@@ -259,7 +262,7 @@ async def _sent(request: Request, body: bytes) -> Response:
 
 
 async def _body(request: Request) -> bytes:
-    body = await read_body(request.receive, request.headers)
+    body = await read_body(request)
     encoding = request.headers.get("content-encoding", "identity").lower()
     if encoding == "identity":
         return body

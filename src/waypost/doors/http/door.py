@@ -151,7 +151,7 @@ class JsonDoor(HttpDoor[Operation]):
         call = Call(self, request, parameters, query)
         body = None
         if route.body is not None:
-            content = await read_body(request.receive, request.headers)
+            content = await read_body(request)
             if content:
                 body = decode(content, route.body)
             elif route.is_body_optional:

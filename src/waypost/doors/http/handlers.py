@@ -181,7 +181,7 @@ async def _dial_back(call: Call) -> tuple[str, ...]:
 
 async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
     """Every service, in numbers."""
-    listed = call.registry.services()
+    listed = await call.registry.list_from()
     views = [
         ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
         for s in listed.services
@@ -269,7 +269,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
     # Of several services: one watch of all, filtered.  A watch for each would have revisions of its
     # own, and no single id from which all of them could resume.
     alone = next(iter(services)) if len(services) == 1 else ""
-    items = call.registry.watch(alone, since)
+    items = call.registry.watch(alone, since, services)
     return EventStream(streams, items, await anext(items), frozenset() if alone else services)
 
 

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Collection, Iterator
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -22,9 +23,9 @@ from waypost.doors.http.bodies import ChangeEvent
 from waypost.doors.web.disconnects import run_until_disconnect
 from waypost.errors import Overloaded
 from waypost.model import Change, Record, Revision
-from waypost.registry.pull_watch import FEEDS_MAX, FeedItem
+from waypost.registry.pull_watch import FEEDS_MAX, FeedItem, FeedSnapshot
 from waypost.views import instance_view
-from waypost.wire import Changes, Snapshot
+from waypost.wire import Changes
 
 log = logging.getLogger("waypost.http")
 
@@ -117,8 +118,8 @@ class EventStream:
             item = await anext(self._items)
 
     def _events(self, item: FeedItem) -> Iterator[bytes]:
-        if isinstance(item, Snapshot):
-            yield from _snapshot(item.revision, self._wanted(item.records))
+        if isinstance(item, FeedSnapshot):
+            yield from _snapshot(item.revision, iter(item.records))
         elif isinstance(item, Changes):
             if self._services:
                 yield from _changes(item.revision, self._wanted_of(item.changes))
@@ -127,20 +128,16 @@ class EventStream:
         else:
             yield _bookmark(item)
 
-    def _wanted(self, records: list[Record]) -> list[Record]:
-        if not self._services:
-            return records
-        return [record for record in records if record.instance.service in self._services]
-
     def _wanted_of(self, changes: list[Change]) -> list[Change]:
         return [c for c in changes if c.record.instance.service in self._services]
 
 
-def _snapshot(revision: Revision, records: list[Record]) -> Iterator[bytes]:
+def _snapshot(revision: Revision, records: Iterator[Record]) -> Iterator[bytes]:
     yield b'event: snapshot\nid: %d\ndata: {"revision":%d,"instances":[' % (revision, revision)
-    for start in range(0, len(records), _RECORDS_AT_ONCE):
-        views = [instance_view(record) for record in records[start : start + _RECORDS_AT_ONCE]]
-        yield (b"," if start else b"") + _encode(views)[1:-1]
+    separator = b""
+    while views := list(map(instance_view, islice(records, _RECORDS_AT_ONCE))):
+        yield separator + _encode(views)[1:-1]
+        separator = b","
     yield b"]}\n\n"
 
 

@@ -2,7 +2,8 @@
 
 The hot path is ``take`` → ``_write`` → ``Node.offer``, and back by ``answered``: no future, task or
 dict is made for a write.  What goes into the log is encoded anew from what was checked: a field
-that this version does not know, or nesting as deep as its reader's stack, stays outside.
+that this version does not know, or nesting as deep as its reader's stack, stays outside.  Only
+bytes in which the compiled part has found nothing else go into the log as they came.
 
 Always true: every request gets exactly one answer, ``Fault`` included; nothing of a faulty write is
 proposed.
@@ -14,8 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 from cryptography.hazmat.primitives.serialization import Encoding
+from msgspec.structs import replace
 
-from waypost import wire
+from waypost import compiled, wire
 from waypost.access import may_ask, session_of
 from waypost.commands import (
     Attach,
@@ -59,18 +61,21 @@ from waypost.model import (
     validate_why,
 )
 from waypost.pki.certificates import client_certificate, requested_key
-from waypost.registry.callers import CALLER, Caller, caller_of
+from waypost.registry.callers import CALLER, DOOR, Caller, caller_of
 from waypost.registry.check_verbs import validate_check_command
 from waypost.registry.incarnations import with_new_incarnation
 from waypost.registry.node import Node
 from waypost.registry.replica import Owner
 from waypost.registry.verbs import NodeRegistry
+from waypost.registry.visitors import NATIVE
 from waypost.transport import peer_frames
 
 if TYPE_CHECKING:
     from waypost.doors.native.connection import NativeConnection
 
 TASKS_MAX: Final = 256
+_LISTED_AT_ONCE: Final = 2_000
+"""The services of a registry with more instances are listed in pieces."""
 _ABOUT_A_SERVICE: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY)
 """Whoever sends these needs permission for that service."""
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
@@ -85,6 +90,7 @@ class Conversation:
         "_backup",
         "_caller",
         "_connection",
+        "_is_catching_up",
         "_node",
         "_registry",
         "_session_name",
@@ -101,6 +107,7 @@ class Conversation:
         self._node = node
         self._registry = registry
         self._watches = NativeWatches(connection, node)
+        self._is_catching_up = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._attaching = ""
         self._backup = Backup(registry)
@@ -143,7 +150,14 @@ class Conversation:
 
     def catch_up(self) -> None:
         """The client reads again: tell its watches what they missed, as far as it reads."""
+        self._is_catching_up = False
         self._watches.catch_up()
+
+    def catch_up_soon(self) -> None:
+        """Go on with that at the next turn of the event loop."""
+        if not self._is_catching_up:
+            self._is_catching_up = True
+            asyncio.get_running_loop().call_soon(self.catch_up)
 
     def end(self, *, is_node_leaving: bool) -> None:
         self._watches.end_all()
@@ -177,25 +191,30 @@ class Conversation:
     # Writes
 
     def _write(self, frame_id: int, body: bytes) -> None:
-        commands: list[Any] = wire.decode_write(body)
-        if not 0 < len(commands) <= wire.COMMANDS_PER_WRITE_MAX:
-            raise Invalid(
-                f"commands: a write of {len(commands)}; send 1 to {wire.COMMANDS_PER_WRITE_MAX} "
-                "in one frame",
-                field="commands",
-            )
-        self._node.admit("register" if self._prepare(commands) else "deregister")
-        if self._caller is not None:
-            self._caller.require(commands)
+        node, caller = self._node, self._caller
         if self.client and not frame_id:
             raise Invalid("id: 0 tells no write from another: count from 1", field="id")
-        self._connection.write_began()
         origin = Origin(self.client, frame_id) if self.client else None
-        if self._caller is None:
-            part = wire.encode(commands)
-            self._node.offer(part, commands, self, frame_id, origin)
+        plain = 0
+        if node.catalog.is_compiled:
+            session = self.session and self._session_name
+            plain = compiled.extension.validate(body, session, node.catalog.services.by_name)
+        if plain and caller is None:
+            node.admit("register")
+            self._connection.write_began()
+            node.offer(body, range(plain), self, frame_id, origin, NATIVE)
+            return
+        commands: list[Any] = wire.decode_write(body)
+        if plain:  # in the log, the session of an identity has another name
+            commands = [replace(c, session=self.session) if c.session else c for c in commands]
+        node.admit("register" if plain or self._prepare(commands) else "deregister")
+        if caller is None:
+            self._connection.write_began()
+            node.offer(wire.encode(commands), commands, self, frame_id, origin, NATIVE)
         else:
-            self._caller.offer(commands, self, frame_id, origin)
+            caller.require(commands)
+            self._connection.write_began()
+            caller.offer(commands, self, frame_id, origin)
 
     def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """A write of this connection was committed."""
@@ -209,6 +228,12 @@ class Conversation:
 
     def _prepare(self, commands: list[ClientCommand]) -> bool:
         """Validate each, and give it its form for the log; tell whether any adds something."""
+        if not 0 < len(commands) <= wire.COMMANDS_PER_WRITE_MAX:
+            raise Invalid(
+                f"commands: a write of {len(commands)}; send 1 to {wire.COMMANDS_PER_WRITE_MAX} "
+                "in one frame",
+                field="commands",
+            )
         is_registering, catalog = False, self._node.catalog
         for place, command in enumerate(commands):
             if isinstance(command, Register):
@@ -253,7 +278,7 @@ class Conversation:
         """The same command, for the service that its name means, with whose check it is."""
         if isinstance(command, PutCheck):
             (check,) = self._registry.checks_from(self._seen_as, (command.check,), self._caller)
-            command = msgspec.structs.replace(command, check=check)
+            command = replace(command, check=check)
         if isinstance(command, PutNode | DropNode) or not command.service:
             return command
         return _of_service(command)
@@ -436,7 +461,7 @@ class Conversation:
 
     def _offer(self, command: Command, owner: Owner, frame_id: int) -> None:
         if self._caller is None:
-            self._node.offer(encode_part([command]), [command], owner, frame_id)
+            self._node.offer(encode_part([command]), [command], owner, frame_id, None, NATIVE)
         else:
             self._caller.offer([command], owner, frame_id)
 
@@ -502,7 +527,7 @@ class Conversation:
     def _resolve(self, frame_id: int, request: wire.Resolve) -> None:
         service = validate_service(request.service)
         if service != request.service:
-            request = msgspec.structs.replace(request, service=service)
+            request = replace(request, service=service)
         if self._caller is not None:
             self._caller.require_request(wire.RESOLVE, "resolve", service)
         if request.consistency != "default" or request.min_revision > self._node.revision:
@@ -520,7 +545,8 @@ class Conversation:
         async def list_later() -> wire.Services:
             return self._shown(await self._registry.list_from(min_revision))
 
-        if min_revision > self._node.revision:
+        is_long = self._node.catalog.services.instance_count > _LISTED_AT_ONCE
+        if is_long or min_revision > self._node.revision:
             self._later(frame_id, wire.SERVICES, list_later)
         else:
             services = self._shown(self._registry.services())
@@ -533,7 +559,7 @@ class Conversation:
             return listed
         who = caller.identity
         services = [s for s in listed.services if may_ask(who, wire.RESOLVE, s.service)]
-        return msgspec.structs.replace(listed, services=services)
+        return replace(listed, services=services)
 
     # What takes a while
 
@@ -576,6 +602,7 @@ class Conversation:
 
         async def run() -> None:
             CALLER.set(self._caller)
+            DOOR.set(NATIVE)
             try:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
@@ -596,7 +623,7 @@ def _of_service(command: _Command) -> _Command:
     service = validate_service(command.service)
     if service == command.service:
         return command
-    return msgspec.structs.replace(command, service=service)
+    return replace(command, service=service)
 
 
 def _invalid(error: Exception) -> Invalid:

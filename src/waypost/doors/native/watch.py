@@ -1,10 +1,15 @@
 """The watches of a native connection: what each is told, as frames with its id."""
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from waypost import wire
+from waypost.catalog.rows import Records, Row
 from waypost.errors import Invalid, Overloaded
-from waypost.model import Record, validate_service
+from waypost.model import validate_service
 from waypost.registry.callers import Caller
 from waypost.registry.limits import Usage
 from waypost.registry.node import Node
@@ -17,23 +22,34 @@ if TYPE_CHECKING:
 class NativeWatch:
     """The reader of a watch: a watch of ``node.watches`` on one side, its frames on the other."""
 
-    __slots__ = ("_connection", "_id", "watcher")
+    __slots__ = ("_connection", "_id", "_unsent", "watcher")
 
     def __init__(self, connection: "NativeConnection", watch_id: int) -> None:
         self._connection = connection
         self._id = watch_id
+        self._unsent: tuple[int, int, Iterator[Row]] | None = None
+        """The revision of a snapshot that is under way, how many rows are left, and those."""
         self.watcher: Watcher
 
     @property
     def is_slow(self) -> bool:
-        return self._connection.is_slow
+        return self._connection.is_slow or self._unsent is not None
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:
-        at, step = 0, wire.RECORDS_PER_SNAPSHOT_MAX
-        while at == 0 or at < len(records):
-            part = wire.Snapshot(revision, records[at : at + step], at + step < len(records))
-            self._connection.send(wire.SNAPSHOT, self._id, wire.encode(part))
-            at += step
+    def send_snapshot(self, revision: int, records: Records) -> None:
+        self._unsent = revision, len(records), records.rows()
+        self.send_next_part()
+
+    def send_next_part(self) -> None:
+        """Send one frame of the snapshot, if one is under way.  Changes wait until it is whole."""
+        if self._unsent is None:
+            return
+        revision, left, rows = self._unsent
+        part = list(map(msgspec.Raw, islice(rows, wire.RECORDS_PER_SNAPSHOT_MAX)))
+        left -= len(part)
+        self._unsent = (revision, left, rows) if left else None
+        self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, left > 0)))
+        if left:
+            self._connection.conversation.catch_up_soon()
 
     def send_burst(self, burst: Burst) -> None:
         """What changed; the body is the same for every connection."""
@@ -113,7 +129,9 @@ class NativeWatches:
         for native in list(self._open.values()):
             if self._connection.is_slow:
                 break
-            self._node.watches.catch_up(native.watcher)
+            native.send_next_part()
+            if not native.is_slow:
+                self._node.watches.catch_up(native.watcher)
 
     def end_all(self) -> None:
         for watch_id in list(self._open):

@@ -5,28 +5,25 @@ told as one, and an empty list only when there is nothing.  Whatever is register
 ill ones too, because it is those whose metrics somebody will want; ``health`` asks for less.
 """
 
-import asyncio
-from collections.abc import Iterable
 from typing import Final
 
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from waypost.catalog.queries import select
 from waypost.doors.prometheus.targets import group_of
 from waypost.doors.web.door import Handler, HttpDoor
 from waypost.doors.web.errors import UnknownRoute
 from waypost.doors.web.requests import Parameters
 from waypost.doors.web.router import Route, Router, with_heads
 from waypost.model import HEALTHS, HealthFilter, Query, validate_service
+from waypost.registry.pieces import in_pieces, json_array
 from waypost.registry.verbs import NodeRegistry
-from waypost.wire import Resolve
 
 PATH: Final = "/prometheus/sd"
 PARAMETERS: Final = ("service", "tag", "zone", "version", "meta.*", "health")
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("any", "resolvable", *HEALTHS)
-AT_ONCE: Final = 200
-"""So many instances are shown before others have their turn: a few milliseconds."""
 
 _encode = msgspec.json.Encoder().encode
 
@@ -55,15 +52,11 @@ class PrometheusDoor(HttpDoor[Route[Handler]]):
             meta=asked.pairs("meta."),
         )
         services = map(validate_service, asked.all("service"))
-        names = dict.fromkeys(services) or [s.service for s in self.registry.services().services]
-        return Response(await self._groups(names, query), media_type="application/json")
-
-    async def _groups(self, services: Iterable[str], query: Query) -> bytes:
-        parts: list[bytes] = []
-        for service in services:
-            resolved = await self.registry.resolve(Resolve(service, query))
-            for record in resolved.records:
-                parts.append(_encode(group_of(record)))
-                if len(parts) % AT_ONCE == 0:
-                    await asyncio.sleep(0)
-        return b"[%s]" % b",".join(parts)
+        names = list(dict.fromkeys(services))
+        names = names or [each.service for each in (await self.registry.list_from()).services]
+        groups: list[bytes] = []
+        async for name in in_pieces(names):
+            found = select(self.registry.catalog.records(name), query)
+            if found:
+                groups.append((await json_array(map(_encode, map(group_of, found))))[1:-1])
+        return Response(await json_array(groups), media_type="application/json")

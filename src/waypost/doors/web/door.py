@@ -75,6 +75,9 @@ _Route = TypeVar("_Route", bound=AnyRoute)
 class HttpDoor(ABC, Generic[_Route]):
     """Takes a request to its handler, and answers with its result or an error."""
 
+    name = "http"
+    """What the history calls it."""
+
     def __init__(self, router: Router[_Route], registry: NodeRegistry) -> None:
         self.router = router
         self.registry = registry
@@ -125,7 +128,7 @@ class HttpDoor(ABC, Generic[_Route]):
         if route is None:
             return self.other_method(request.method, resource.methods)
         if request.method not in _SAFE_METHODS:
-            check_origin(request.headers)
+            check_origin(request)
         return await self.call(route, request, parameters)
 
     # What a protocol may do in its own way

@@ -14,7 +14,7 @@ from waypost.doors.web.requests import sender_of
 from waypost.doors.web.tokens import sent_token, token_of
 from waypost.errors import Unauthenticated, WaypostError
 from waypost.identities import Grants, Mode
-from waypost.registry.callers import CALLER, Caller
+from waypost.registry.callers import CALLER, DOOR, Caller
 from waypost.registry.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost.registry.visitors import Visitor
 
@@ -78,6 +78,7 @@ class Doors:
         assert task is not None
         self._requests[task] = caller, None if caller is None else caller.identity.grants
         CALLER.set(caller)  # also to None: a task begins with the context of the request before it
+        DOOR.set(door.name)
         try:
             if caller is not None:
                 await self._answer_caller(caller, scope, receive, send)

@@ -30,8 +30,9 @@ class Exchange:
     """One request and its answer: the two callables of ASGI."""
 
     __slots__ = (
-        "_body", "_connection", "_has_all", "_has_told_all", "_is_chunked", "_is_gone", "_news",
-        "_start", "_wants_100", "has_body", "is_over", "keeps", "scope", "task",
+        "_body", "_body_size", "_connection", "_has_all", "_has_told_all", "_is_chunked",
+        "_is_gone", "_news", "_start", "_wants_100", "has_body", "is_over", "keeps", "scope",
+        "task",
     )  # fmt: skip
 
     def __init__(self, connection: "HttpConnection", scope: Scope, *, keeps: bool) -> None:
@@ -43,6 +44,7 @@ class Exchange:
         self.task: asyncio.Task[None] | None = None
         self._connection = connection
         self._body = bytearray()
+        self._body_size = 0
         self._has_all = self._has_told_all = False
         self._is_gone = False
         self._news: asyncio.Future[None] | None = None
@@ -54,12 +56,15 @@ class Exchange:
 
     def feed(self, body: bytes) -> None:
         self._body += body
+        self._body_size += len(body)
         if len(self._body) > BODY_BYTES_HELD:
             self._connection.pause_reading()
         self._wake()
 
     def complete(self) -> None:
         self._has_all = True
+        if len(self._body) == self._body_size <= BODY_BYTES_HELD:
+            self.scope["body"] = bytes(self._body)  # whoever reads it need not watch the time
         self._wake()
 
     def leave(self) -> None:

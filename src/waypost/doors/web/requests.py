@@ -8,10 +8,12 @@ task and a few bytes for ``BODY_TIMEOUT_S`` at most.
 import asyncio
 import re
 from collections.abc import Collection, Mapping
+from itertools import chain
 from typing import Final, TypeVar, cast
 from urllib.parse import parse_qsl, urlsplit
 
-from starlette.types import Receive, Scope
+from starlette.requests import Request
+from starlette.types import Scope
 
 from waypost.doors.web.disconnects import ClientGone
 from waypost.doors.web.errors import (
@@ -31,6 +33,7 @@ BODY_TIMEOUT_S: Final = 10.0
 
 _RELAYED: Final = ("forwarded", "x-forwarded-for", "via", "origin", PROBE_HEADER)
 """Headers of requests that are sent on behalf of others: by a proxy, a browser, a health check."""
+_OF_BROWSERS: Final = frozenset((b"origin", b"sec-fetch-site"))
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s)?")
 _NUMBER = re.compile(r"[0-9]{1,18}")
@@ -45,14 +48,14 @@ def check_head(scope: Scope) -> None:
         raise UrlTooLong(
             f"url: {len(path) + len(query)} bytes, at most {URL_BYTES_MAX} are taken", field="url"
         )
-    if _BROKEN_ESCAPE.search(path) or _BROKEN_ESCAPE.search(query):
+    if _BROKEN_ESCAPE.search(path) or (query and _BROKEN_ESCAPE.search(query)):
         raise Invalid(
             "url: a '%' is not followed by two hexadecimal digits: write a literal one as %25",
             field="url",
         )
     if "\ufffd" in scope["path"]:
         raise Invalid("url: the path is not UTF-8 once it is percent-decoded", field="url")
-    size = sum(len(name) + len(value) for name, value in scope["headers"])
+    size = sum(map(len, chain.from_iterable(scope["headers"])))
     if size > HEAD_BYTES_MAX:
         raise HeadTooLarge(
             f"headers: {size} bytes, at most {HEAD_BYTES_MAX} are taken", field="headers"
@@ -64,7 +67,7 @@ def sender_of(client: str, headers: Mapping[str, str]) -> str:
     return "" if any(name in headers for name in _RELAYED) else client
 
 
-def check_origin(headers: Mapping[str, str]) -> None:
+def check_origin(request: Request) -> None:
     """Refuse to change anything for a page of another site.
 
     A registry on the loopback address needs no token, so any page in a browser on the same machine
@@ -72,6 +75,9 @@ def check_origin(headers: Mapping[str, str]) -> None:
     page it comes from: by ``Sec-Fetch-Site``, which also holds behind a proxy that changes the
     host, or else by ``Origin`` (Fetch standard, section 3.1; W3C Fetch Metadata, section 2.4).
     """
+    if _OF_BROWSERS.isdisjoint(dict(request.scope["headers"])):
+        return
+    headers = request.headers
     origin = headers.get("origin")
     site = headers.get("sec-fetch-site")
     if site is not None:
@@ -86,9 +92,12 @@ def check_origin(headers: Mapping[str, str]) -> None:
         )
 
 
-async def read_body(receive: Receive, headers: Mapping[str, str]) -> bytes:
+async def read_body(request: Request) -> bytes:
     """The whole body; raises ``ClientGone`` if it never comes to its end."""
-    length = headers.get("content-length", "0")
+    whole: bytes | None = request.scope.get("body")
+    if whole is not None:
+        return whole
+    length = request.headers.get("content-length", "0")
     if _NUMBER.fullmatch(length) and int(length) > BODY_BYTES_MAX:
         raise _too_large(int(length))
     parts: list[bytes] = []
@@ -96,7 +105,7 @@ async def read_body(receive: Receive, headers: Mapping[str, str]) -> bytes:
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             while True:
-                message = await receive()
+                message = await request.receive()
                 if message["type"] == "http.disconnect":
                     raise ClientGone
                 part: bytes = message.get("body", b"")

@@ -12,12 +12,13 @@ import logging
 from collections import deque
 from typing import Final, Protocol
 
+from waypost.catalog.rows import Records
 from waypost.doors.xds.delta import DeltaStream
 from waypost.doors.xds.resources import Kind, ResourceCache, short
 from waypost.doors.xds.sotw import SotwStream
 from waypost.doors.xds.stream import Nack
 from waypost.errors import Overloaded, Unavailable
-from waypost.model import Record, ServiceName
+from waypost.model import ServiceName
 from waypost.registry.metrics import Metric
 from waypost.registry.node import AGE_UNKNOWN_MS, Node
 from waypost.registry.watches import ALL, Burst, Watcher
@@ -132,7 +133,7 @@ class XdsStreams:
     def is_slow(self) -> bool:
         return False
 
-    def send_snapshot(self, revision: int, records: list[Record]) -> None:  # noqa: ARG002
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self.cache.forget_all()
         for listener in self._open:
             listener.stream.touch_all()

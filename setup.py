@@ -1,0 +1,24 @@
+"""Builds the compiled part where there is a C compiler; pyproject.toml has everything else.
+
+If it cannot be built, or with WAYPOST_PURE=1, Waypost is installed without it.
+"""
+
+import os
+from pathlib import Path
+
+from setuptools import Extension, setup
+
+FOLDER = Path("src/waypost/compiled")
+
+if os.environ.get("WAYPOST_PURE", "") in ("", "0"):
+    extension = Extension(
+        "waypost.compiled._extension",
+        sources=sorted(map(str, FOLDER.glob("*.c"))),
+        depends=sorted(map(str, FOLDER.glob("*.h"))),
+        extra_compile_args=["-O3", "-Wall", "-Wextra", "-fvisibility=hidden"],
+        py_limited_api=True,
+        optional=True,
+    )
+    setup(ext_modules=[extension], options={"bdist_wheel": {"py_limited_api": "cp311"}})
+else:
+    setup()

@@ -1,0 +1,58 @@
+"""A table that can be changed without changing the one that it shows, and without copying it."""
+
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from typing import Any, TypeVar, cast
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def overlay(under: dict[K, V], wrap: Callable[[V], V] | None = None) -> dict[K, V]:
+    """Return what stands for a copy of a table, as long as the table itself does not change.
+
+    If its values are changed in place, ``wrap`` must do the same for one of them.
+    No value may be None.
+    """
+    return cast("dict[K, V]", _Overlay(under, wrap))
+
+
+class _Overlay(MutableMapping[K, V]):
+    __slots__ = ("_count", "_own", "_under", "_wrap")
+
+    def __init__(self, under: Mapping[K, V], wrap: Callable[[V], V] | None) -> None:
+        self._under = under
+        self._wrap = wrap
+        self._own: dict[K, V | None] = {}
+        """None stands for a key that was removed."""
+        self._count = len(under)
+
+    def get(self, key: K, default: Any = None) -> Any:
+        if key in self._own:
+            value = self._own[key]
+        else:
+            value = self._under.get(key)
+            if value is not None and self._wrap is not None:
+                value = self._own[key] = self._wrap(value)
+        return default if value is None else value
+
+    def __getitem__(self, key: K) -> V:
+        value: V | None = self.get(key)
+        if value is None:
+            raise KeyError(key)
+        return value
+
+    def __setitem__(self, key: K, value: V) -> None:
+        self._count += self.get(key) is None
+        self._own[key] = value
+
+    def __delitem__(self, key: K) -> None:
+        if self.get(key) is None:
+            raise KeyError(key)
+        self._count -= 1
+        self._own[key] = None
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[K]:
+        return (key for key, value in {**self._under, **self._own}.items() if value is not None)

@@ -1,0 +1,13 @@
+from typing import Any
+
+def count(part: bytes, /) -> int:
+    """How many commands a write has; 0 unless it is plain."""
+
+def validate(part: bytes, session: str, services: dict[str, Any], /) -> int:
+    """How many registrations a write has, if it may go into the log as it is; otherwise 0.
+
+    They may name ``session`` or none.  ``services`` is ``ServiceTable.by_name``.
+    """
+
+def apply(catalog: object, part: object, /) -> list[Any] | None:
+    """Apply the bytes of a plain write and return its outcomes; do nothing to any other."""

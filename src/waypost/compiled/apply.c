@@ -1,0 +1,251 @@
+/* Applies plain commands to the catalog: a new row is put together from the bytes of the command
+ * and those of the old row.
+ *
+ * Reference: the functions of the same names in catalog/instance_commands.py.  Each function here
+ * first asks whether its case is the simple one, and calls `in_python` before it has changed
+ * anything if not.  So refusals, takeovers, checks and new services have one implementation.
+ */
+#include "extension.h"
+
+enum { INSTANCES_PER_SERVICE_MAX = 100000 };
+
+/* What is needed of the catalog.  No command replaces one of these. */
+typedef struct {
+    PyObject *object;
+    PyObject *services, *by_name, *changes, *author, *captures; /* The ServiceTable, and of it. */
+    PyObject *checked;                                          /* CheckTable.instances */
+    PyObject *revision_object;
+    uint64_t revision, now_ms;
+} Catalog;
+
+static PyObject *attribute(PyObject *object, PyObject *name) {
+    return PyErr_Occurred() ? NULL : PyObject_GetAttr(object, name);
+}
+
+static bool open_catalog(PyObject *object, Catalog *catalog) {
+    OWNED *checks = attribute(object, names.checks);
+    OWNED *now_ms = attribute(object, names.now_ms);
+    catalog->object = object;
+    catalog->services = attribute(object, names.services);
+    catalog->by_name = attribute(catalog->services, names.by_name);
+    catalog->changes = attribute(catalog->services, names.changes);
+    catalog->author = attribute(catalog->services, names.author);
+    catalog->captures = attribute(catalog->services, names.captures);
+    catalog->checked = attribute(checks, names.instances);
+    catalog->revision_object = attribute(object, names.revision);
+    if (PyErr_Occurred())
+        return false;
+    catalog->revision = PyLong_AsUnsignedLongLong(catalog->revision_object);
+    catalog->now_ms = PyLong_AsUnsignedLongLong(now_ms);
+    return !PyErr_Occurred();
+}
+
+static void close_catalog(Catalog *catalog) {
+    Py_XDECREF(catalog->services);
+    Py_XDECREF(catalog->by_name);
+    Py_XDECREF(catalog->changes);
+    Py_XDECREF(catalog->author);
+    Py_XDECREF(catalog->captures);
+    Py_XDECREF(catalog->checked);
+    Py_XDECREF(catalog->revision_object);
+}
+
+#define CALL(object, ...) PyObject_CallMethodObjArgs(object, __VA_ARGS__, NULL)
+
+static PyObject *in_python(const Catalog *catalog, const Command *command) {
+    OWNED *encoded = PyBytes_FromStringAndSize(command->encoded.at, command->encoded.size);
+    return encoded ? CALL(catalog->object, names.run_encoded, encoded) : NULL;
+}
+
+/* Changing the table.  Reference: `put` and `remove` in catalog/service_records.py. */
+
+static PyObject *pack(const Record *record) {
+    Writer counter = {NULL, 0};
+    write_record(&counter, record);
+    PyObject *row = PyBytes_FromStringAndSize(NULL, counter.size);
+    if (row)
+        write_record(&(Writer){PyBytes_AsString(row), 0}, record);
+    return row;
+}
+
+/* Before the first change of a service in an entry, a snapshot under way gets its copy. */
+static bool begin_change(const Catalog *catalog, PyObject *service) {
+    OWNED *revision = PyObject_GetAttr(service, names.revision);
+    if (!revision || revision == catalog->revision_object)
+        return revision != NULL;
+    if (PyList_Size(catalog->captures)) {
+        OWNED *kept = CALL(catalog->services, names.keep, service);
+        if (!kept)
+            return false;
+    }
+    return PyObject_SetAttr(service, names.revision, catalog->revision_object) == 0;
+}
+
+static bool count_instances(const Catalog *catalog, long more) {
+    OWNED *before = PyObject_GetAttr(catalog->services, names.instance_count);
+    OWNED *after = before ? PyLong_FromLong(PyLong_AsLong(before) + more) : NULL;
+    return after && PyObject_SetAttr(catalog->services, names.instance_count, after) == 0;
+}
+
+/* `kind` is one of `names.up`, `names.changed` and `names.down`. */
+static bool change(const Catalog *catalog, const Place *place, PyObject *kind, Record *record) {
+    record->revision = catalog->revision;
+    OWNED *row = pack(record);
+    OWNED *told = row ? PyTuple_Pack(4, place->name, kind, catalog->author, row) : NULL;
+    if (!told || !begin_change(catalog, place->service) || PyList_Append(catalog->changes, told))
+        return false;
+    if (kind == names.down)
+        return PyDict_DelItem(place->rows, place->id) == 0 && count_instances(catalog, -1);
+    if (PyDict_SetItem(place->rows, place->id, row))
+        return false;
+    return kind == names.changed || count_instances(catalog, 1);
+}
+
+/* The commands.  Each returns its outcome. */
+
+static PyObject *register_new(const Catalog *catalog, const Command *command, const Place *place) {
+    const Instance *given = &command->instance;
+    bool is_full = PyDict_Size(place->rows) >= INSTANCES_PER_SERVICE_MAX;
+    if (given->incarnation || given->node.size || is_full)
+        return in_python(catalog, command);
+    OWNED *sessions = NULL;
+    OWNED *session = NULL;
+    if (command->session.size) {
+        OWNED *session_id = new_text(command->session);
+        sessions = attribute(catalog->object, names.sessions);
+        if (!sessions || !(session = CALL(sessions, names.find, session_id)))
+            return NULL;
+        if (session == Py_None)
+            return in_python(catalog, command);
+    }
+    OWNED *incarnation = CALL(catalog->object, names.next_serial);
+    if (!incarnation)
+        return NULL;
+    Record record = {*given, command->health, command->why, command->session,
+                     .since_ms = catalog->now_ms};
+    record.instance.incarnation = PyLong_AsUnsignedLongLong(incarnation);
+    if (!change(catalog, place, names.up, &record))
+        return NULL;
+    if (session) {
+        OWNED *held =
+            CALL(sessions, names.hold, session, place->name, place->id, catalog->services);
+        if (!held)
+            return NULL;
+    }
+    return Py_NewRef(incarnation);
+}
+
+/* Whether two maps may have the same pairs in another order, which makes them equal in Python. */
+static bool may_be_reordered(Span one, Span other, bool has_texts) {
+    if (one.size != other.size || equal(one, other))
+        return false;
+    Reader first = reader_of(one, true), second = reader_of(other, true);
+    read_map(&second);
+    for (size_t pairs = read_map(&first); pairs; pairs--) {
+        if (!equal(read_text(&first), read_text(&second)))
+            return true;
+        skip_value(&first, has_texts);
+        skip_value(&second, has_texts);
+    }
+    return false;
+}
+
+/* Give a record the health of a command, and tell whether that is news. */
+static bool take_health(const Catalog *catalog, const Command *command, Record *record) {
+    bool has_other_health = !equal(record->health, command->health);
+    bool has_other_why = !equal(record->why, command->why);
+    if (has_other_health)
+        record->since_ms = catalog->now_ms;
+    record->health = command->health;
+    record->why = command->why;
+    return has_other_health || has_other_why;
+}
+
+static PyObject *register_again(const Catalog *catalog, const Command *command, const Place *place,
+                                Record *record) {
+    const Instance *given = &command->instance;
+    Instance *held = &record->instance;
+    bool has_moved = !equal(command->session, record->session) || !equal(given->node, held->node);
+    bool is_reordered = may_be_reordered(given->meta, held->meta, true) ||
+                        may_be_reordered(given->ports, held->ports, false);
+    if (has_moved || is_reordered || equal(record->health, SPAN("draining")))
+        return in_python(catalog, command);
+    bool is_news = !equal(given->content, held->content) || !equal(given->name, held->name);
+    is_news |= take_health(catalog, command, record);
+    held->content = given->content;
+    held->name = given->name;
+    if (is_news && !change(catalog, place, names.changed, record))
+        return NULL;
+    return PyLong_FromUnsignedLongLong(held->incarnation);
+}
+
+static PyObject *set_health(const Catalog *catalog, const Command *command, const Place *place,
+                            Record *record) {
+    if (take_health(catalog, command, record) && !change(catalog, place, names.changed, record))
+        return NULL;
+    return PyLong_FromLong(0);
+}
+
+static PyObject *deregister(const Catalog *catalog, const Command *command, const Place *place,
+                            Record *record) {
+    OWNED *owners = attribute(catalog->object, names.owners);
+    OWNED *owned = attribute(owners, names.owned);
+    if (!owned)
+        return NULL;
+    bool is_last = PyDict_Size(place->rows) == 1;
+    if (is_last || record->instance.node.size || PyDict_Size(owned))
+        return in_python(catalog, command);
+    record->why = SPAN("deregistered");
+    return change(catalog, place, names.down, record) ? PyLong_FromLong(0) : NULL;
+}
+
+/* 1 if a check of its own or of its node counts for an instance, 0 if none does, -1 on an error. */
+static int has_checks(const Catalog *catalog, const Place *place) {
+    if (PyDict_Size(catalog->checked) == 0)
+        return 0;
+    OWNED *key = PyTuple_Pack(2, place->name, place->id);
+    return key ? PyDict_Contains(catalog->checked, key) : -1;
+}
+
+static PyObject *run(const Catalog *catalog, const Command *command) {
+    OWNED_PLACE place = {0};
+    if (!find_place(catalog->by_name, &command->instance, &place))
+        return NULL;
+    if (place.service && !place.row && command->tag == REGISTER)
+        return register_new(catalog, command, &place);
+    Record record;
+    if (!place.row || !read_record(place.row_bytes, &record))
+        return in_python(catalog, command);
+    int is_checked = has_checks(catalog, &place);
+    if (is_checked < 0)
+        return NULL;
+    uint64_t named = command->instance.incarnation;
+    if (is_checked || record.suspect || (named && named != record.instance.incarnation))
+        return in_python(catalog, command);
+    switch (command->tag) {
+    case REGISTER:
+        return register_again(catalog, command, &place, &record);
+    case SET_HEALTH:
+        return set_health(catalog, command, &place, &record);
+    default:
+        return deregister(catalog, command, &place, &record);
+    }
+}
+
+PyObject *apply_part(PyObject *object, Span part) {
+    if (!count_plain(part, true)) /* Nothing enters the log unless its texts are UTF-8. */
+        return Py_NewRef(Py_None);
+    __attribute__((cleanup(close_catalog))) Catalog catalog = {0};
+    OWNED *outcomes = PyList_New(0);
+    if (!outcomes || !open_catalog(object, &catalog))
+        return NULL;
+    Reader in = reader_of(part, true);
+    for (size_t left = read_array(&in); left; left--) {
+        Command command;
+        read_command(&in, &command);
+        OWNED *outcome = run(&catalog, &command);
+        if (!outcome || PyList_Append(outcomes, outcome))
+            return NULL;
+    }
+    return Py_NewRef(outcomes);
+}

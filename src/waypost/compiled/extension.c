@@ -1,0 +1,109 @@
+/* The module: takes the arguments of the functions that _extension.pyi describes. */
+#include "extension.h"
+
+struct Names names;
+
+static bool span_of(PyObject *bytes, Span *span) {
+    Py_ssize_t size;
+    if (PyBytes_AsStringAndSize(bytes, (char **)&span->at, &size) < 0)
+        return false;
+    span->size = size;
+    return true;
+}
+
+/* The names of services come again and again, and a string that is kept knows its hash. */
+static PyObject *kept_text(Span text) {
+    enum { SLOTS = 4096, CHARS_MAX = 256 };
+    static struct {
+        PyObject *object;
+        Span text; /* Within the object. */
+    } kept[SLOTS];
+    if (text.size > CHARS_MAX)
+        return new_text(text);
+    size_t slot = 0;
+    for (size_t i = 0; i < text.size; i++)
+        slot = 33 * slot + text.at[i];
+    slot %= SLOTS;
+    if (!kept[slot].object || !equal(kept[slot].text, text)) {
+        OWNED *object = new_text(text);
+        const char *chars = object ? PyUnicode_AsUTF8AndSize(object, NULL) : NULL;
+        if (!chars)
+            return NULL;
+        Py_XDECREF(kept[slot].object);
+        kept[slot].object = Py_NewRef(object);
+        kept[slot].text = (Span){chars, text.size};
+    }
+    return Py_NewRef(kept[slot].object);
+}
+
+bool find_place(PyObject *by_name, const Instance *instance, Place *place) {
+    if (!(place->name = kept_text(instance->service)))
+        return false;
+    place->service = Py_XNewRef(PyDict_GetItemWithError(by_name, place->name));
+    if (!place->service)
+        return !PyErr_Occurred();
+    if (!(place->rows = PyObject_GetAttr(place->service, names.rows)))
+        return false;
+    if (!(place->id = new_text(instance->id)))
+        return false;
+    place->row = Py_XNewRef(PyDict_GetItemWithError(place->rows, place->id));
+    return place->row ? span_of(place->row, &place->row_bytes) : !PyErr_Occurred();
+}
+
+void leave_place(Place *place) {
+    Py_XDECREF(place->name);
+    Py_XDECREF(place->service);
+    Py_XDECREF(place->rows);
+    Py_XDECREF(place->id);
+    Py_XDECREF(place->row);
+}
+
+static PyObject *count(PyObject *Py_UNUSED(module), PyObject *bytes) {
+    Span part;
+    return span_of(bytes, &part) ? PyLong_FromSize_t(count_plain(part, false)) : NULL;
+}
+
+static PyObject *validate(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t given) {
+    if (given != 3)
+        return PyErr_Format(PyExc_TypeError, "validate takes a part, a session and the services");
+    Span part;
+    Py_ssize_t size;
+    const char *session = PyUnicode_AsUTF8AndSize(args[1], &size);
+    if (!session || !span_of(args[0], &part))
+        return NULL;
+    return validate_part(part, (Span){session, size}, args[2]);
+}
+
+static PyObject *apply(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t given) {
+    if (given != 2)
+        return PyErr_Format(PyExc_TypeError, "apply takes a catalog and a part");
+    Py_buffer part;
+    if (PyObject_GetBuffer(args[1], &part, PyBUF_SIMPLE) < 0)
+        return NULL;
+    PyObject *outcomes = apply_part(args[0], (Span){part.buf, part.len});
+    PyBuffer_Release(&part);
+    return outcomes;
+}
+
+static PyMethodDef functions[] = {
+    {"count", count, METH_O, NULL},
+    {"validate", (PyCFunction)(void (*)(void))validate, METH_FASTCALL, NULL},
+    {"apply", (PyCFunction)(void (*)(void))apply, METH_FASTCALL, NULL},
+    {0},
+};
+
+static struct PyModuleDef module = {
+    PyModuleDef_HEAD_INIT,
+    .m_name = "waypost.compiled._extension",
+    .m_size = -1,
+    .m_methods = functions,
+};
+
+PyMODINIT_FUNC PyInit__extension(void) {
+#define INTERN(name)                                                                               \
+    if (!(names.name = PyUnicode_InternFromString(#name)))                                         \
+        return NULL;
+    EACH_NAME(INTERN)
+    classify_characters();
+    return PyModule_Create(&module);
+}

@@ -1,0 +1,47 @@
+"""Does long work in pieces, between which the event loop serves everybody else.
+
+The catalog goes on changing between two pieces.  So a long answer names the revision at which it
+began: everything in it is at least that new.
+"""
+
+import asyncio
+import heapq
+from collections.abc import AsyncIterator, Iterable
+from time import thread_time
+from typing import Any, Final, TypeVar
+
+PIECE_S: Final = 0.002
+"""Of processor time, so that a short answer is one piece however busy the machine is."""
+_SORTED_AT_ONCE: Final = 4_096
+_T = TypeVar("_T")
+
+
+async def in_pieces(items: Iterable[_T]) -> AsyncIterator[_T]:
+    """Go through items, and pause whenever making and using them has taken ``PIECE_S``."""
+    until_s = thread_time() + PIECE_S
+    for item in items:
+        yield item
+        if thread_time() > until_s:
+            await asyncio.sleep(0)
+            until_s = thread_time() + PIECE_S
+
+
+async def sorted_in_pieces(items: Iterable[_T]) -> Iterable[_T]:
+    """Sort short runs of items.  They are merged as the result is read."""
+    runs: list[list[Any]] = [[]]
+    async for item in in_pieces(items):
+        if len(runs[-1]) == _SORTED_AT_ONCE:
+            runs[-1].sort()
+            runs.append([])
+        runs[-1].append(item)
+    runs[-1].sort()
+    return heapq.merge(*runs)
+
+
+async def json_array(items: Iterable[bytes]) -> bytes:
+    """Join values of JSON that are encoded as they are read."""
+    array = bytearray(b"[")
+    async for item in in_pieces(items):
+        array += b"," + item if len(array) > 1 else item
+    array += b"]"
+    return bytes(array)
