@@ -1,6 +1,6 @@
 """``python -m benchmarks [NAME …]``: run all benchmarks, or those named.
 
-etcd    the same work here and on etcd, side by side (needs etcd, wrk: Debian etcd-server, wrk)
+etcd    the same work here and on etcd, side by side (Debian: etcd-server, wrk, gcc)
 cluster the same work on three nodes of ours and of etcd (needs them too)
 failover how long nobody is answered when the leader of three is killed; beside etcd
 crash   from the SIGKILL of a provider to a consumer's view without it; a change to a thousand
@@ -10,6 +10,8 @@ tls     a secured cluster: a flood of handshakes, a node lost with 1,000 clients
         with --against, the CPU of a request by TLS beside a plain one of the other build
 dns     queries a second by dnsperf, and how many are lost (needs it: Debian dnsperf)
 scale   a million instances on one node
+growth  what each operation of each door costs at 100, 10,000 and 1,000,000 instances
+consul  writes through the Consul door, beside a real Consul if there is one
 checks  10,000 health checks on one node: what they cost, and how soon a failure is known
 doors   what others speak to us: answers a second, and what thousands who wait take
 micro   the policies, the catalog and the log, each alone
@@ -33,6 +35,8 @@ NAMES = (
     "dns",
     "doors",
     "scale",
+    "growth",
+    "consul",
     "checks",
     "micro",
 )

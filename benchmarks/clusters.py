@@ -108,7 +108,8 @@ class EtcdCluster:
 
     engine = "etcd"
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, program: str) -> None:
+        self._program = program
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self._directory = directory
         self._ports = {name: tuple(free_ports(2)) for name in NAMES}
@@ -118,7 +119,7 @@ class EtcdCluster:
         peers = ",".join(f"{each}=http://127.0.0.1:{self._ports[each][1]}" for each in NAMES)
         self.processes[name] = subprocess.Popen(
             [
-                *("etcd", f"--name={name}", f"--data-dir={self._directory / name}"),
+                *(self._program, f"--name={name}", f"--data-dir={self._directory / name}"),
                 *(f"--listen-client-urls={client}", f"--advertise-client-urls={client}"),
                 *(f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"),
                 *(f"--initial-cluster={peers}", "--log-level=error"),
@@ -147,8 +148,8 @@ def our_cluster(engine: str, python: str = PYTHON) -> Iterator[OurCluster]:
 
 
 @contextlib.contextmanager
-def etcd_cluster() -> Iterator[EtcdCluster]:
-    with _directory() as directory, _running(EtcdCluster(directory)) as cluster:
+def etcd_cluster(program: str = "etcd") -> Iterator[EtcdCluster]:
+    with _directory() as directory, _running(EtcdCluster(directory, program)) as cluster:
         yield cluster
 
 

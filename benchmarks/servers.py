@@ -10,6 +10,7 @@ import tempfile
 import time
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
 
 from waypost.cli.demo.ports import free_ports
 
@@ -23,6 +24,7 @@ class Ours:
         self.native = ready["native"]
         self.http = ready["http"]
         self.dns = ready["dns"]
+        self.xds = ready.get("xds", "")
 
     @property
     def native_address(self) -> tuple[str, int]:
@@ -47,24 +49,25 @@ def ours(*arguments: str, data_dir: str | None = None, python: str = PYTHON) -> 
         process = subprocess.Popen(
             [python, "-m", "waypost", "serve", "--data-dir", directory, *ANY_PORTS, *arguments],
             stdout=subprocess.PIPE,
+            stderr=(log := stack.enter_context(tempfile.NamedTemporaryFile())),
             text=True,
         )
         stack.callback(_end, process)
         assert process.stdout is not None
         line = process.stdout.readline()
         if not line:
-            raise RuntimeError("the registry did not start; its standard error says why")
+            raise RuntimeError(f"the registry did not start: {Path(log.name).read_text()}")
         yield Ours(process, json.loads(line))
 
 
 @contextlib.contextmanager
-def etcd() -> Iterator[str]:
+def etcd(program: str = "etcd") -> Iterator[str]:
     """An etcd of one member; yields its client address."""
     client, peer = free_ports(2)
     with tempfile.TemporaryDirectory(dir=_disk()) as directory:
         process = subprocess.Popen(
             [
-                "etcd",
+                program,
                 f"--data-dir={directory}/data",
                 f"--listen-client-urls=http://127.0.0.1:{client}",
                 f"--advertise-client-urls=http://127.0.0.1:{client}",
@@ -87,13 +90,19 @@ def etcd() -> Iterator[str]:
             _end(process)
 
 
-def etcd_version() -> str:
+def etcd_version(program: str = "etcd") -> str:
     """The version line of the installed etcd; empty if there is none."""
-    if not shutil.which("etcd") or not shutil.which("wrk"):
+    if not shutil.which(program) or not shutil.which("wrk"):
         return ""
-    command = ["etcd", "--version"]
+    command = [program, "--version"]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     return done.stdout.partition("\n")[0]
+
+
+def processor_s(pid: int) -> float:
+    """The processor time that a process has taken."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def _disk() -> str | None:

@@ -8,7 +8,8 @@ from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import Final, Generic, TypeVar
 
 from waypost.catalog.rows import Records
-from waypost.model import Instance, InstanceKey, Record
+from waypost.catalog.service_records import key_of
+from waypost.model import InstanceKey, Record
 from waypost.registry.pieces import in_pieces
 from waypost.registry.verbs import NodeRegistry
 from waypost.registry.watches import Burst
@@ -23,7 +24,7 @@ class InstanceIndex(Generic[_Key]):
     is_slow = False
 
     def __init__(
-        self, registry: NodeRegistry, keys_of: Callable[[Instance], Collection[_Key]]
+        self, registry: NodeRegistry, keys_of: Callable[[Record], Collection[_Key]]
     ) -> None:
         """``keys_of`` gives the values that an instance is found by, if any."""
         self._registry = registry
@@ -51,7 +52,7 @@ class InstanceIndex(Generic[_Key]):
         hints, found = self._hints.pop(key, {}), list[Record]()
         for place in [hints] if isinstance(hints, tuple) else sorted(hints):
             record = (self._registry.catalog.service(place[0]) or {}).get(place[1])
-            if record is not None and key in self._keys_of(record.instance):
+            if record is not None and key in self._keys_of(record):
                 self._hint(key, place)
                 found.append(record)
         return found
@@ -69,7 +70,7 @@ class InstanceIndex(Generic[_Key]):
     def send_burst(self, burst: Burst) -> None:
         for change in burst.changes:
             if change.kind != "down":
-                self._add(change.record.instance)
+                self._add(change.record)
         if self._added > 2 * self._registry.catalog.services.instance_count + _SPARE:
             self._begin_anew()
 
@@ -81,12 +82,12 @@ class InstanceIndex(Generic[_Key]):
             self._stop = self._registry.listen("", self)
         for name in self._registry.catalog.service_names():
             for record in self._registry.catalog.records(name):
-                self._add(record.instance)
+                self._add(record)
                 yield
 
-    def _add(self, instance: Instance) -> None:
-        place = instance.service, instance.id
-        self._added += any([self._hint(key, place) for key in self._keys_of(instance)])  # noqa: C419
+    def _add(self, record: Record) -> None:
+        are_new = [self._hint(key, key_of(record)) for key in self._keys_of(record)]
+        self._added += any(are_new)
 
     def _hint(self, key: _Key, place: InstanceKey) -> bool:
         """Add a hint, and tell whether it is new."""

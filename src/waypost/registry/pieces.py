@@ -6,12 +6,13 @@ began: everything in it is at least that new.
 
 import asyncio
 import heapq
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from time import thread_time
 from typing import Any, Final, TypeVar
 
 PIECE_S: Final = 0.002
 """Of processor time, so that a short answer is one piece however busy the machine is."""
+PIECE_BYTES: Final = 65_536
 _SORTED_AT_ONCE: Final = 4_096
 _T = TypeVar("_T")
 
@@ -38,10 +39,32 @@ async def sorted_in_pieces(items: Iterable[_T]) -> Iterable[_T]:
     return heapq.merge(*runs)
 
 
-async def json_array(items: Iterable[bytes]) -> bytes:
-    """Join values of JSON that are encoded as they are read."""
-    array = bytearray(b"[")
+async def json_array(items: Iterable[bytes]) -> list[bytes]:
+    """Make an array of values that are encoded as they are read, as the pieces of a body.
+
+    An empty value is left out.  It lets a filter that finds nothing for a while pause, too.
+    """
+    pieces, piece, separator = list[bytes](), bytearray(b"["), b""
     async for item in in_pieces(items):
-        array += b"," + item if len(array) > 1 else item
-    array += b"]"
-    return bytes(array)
+        if item:
+            piece += separator + item
+            separator = b","
+        if len(piece) >= PIECE_BYTES:
+            pieces.append(bytes(piece))
+            piece.clear()
+    return [*pieces, bytes(piece) + b"]"]
+
+
+def joined(parts: Iterable[bytes]) -> Iterator[bytes]:
+    """Join small parts of a body, so that each write is worth its while."""
+    held: list[bytes] = []
+    size = 0
+    for part in parts:
+        held.append(part)
+        size += len(part)
+        if size >= PIECE_BYTES:
+            yield b"".join(held)
+            held.clear()
+            size = 0
+    if held:
+        yield b"".join(held)

@@ -18,7 +18,7 @@ from waypost.doors.consul.catalog_view import CatalogView
 from waypost.doors.consul.errors import ConsulError, NoLeader
 from waypost.doors.consul.filters import Test, parse
 from waypost.doors.consul.query import ConsulQuery
-from waypost.doors.web.door import Header, Headers, WholeAnswer
+from waypost.doors.web.door import Answer, Header, Headers, LongAnswer, WholeAnswer
 from waypost.doors.web.requests import read_body, sender_of
 from waypost.errors import (
     TooStale,
@@ -184,13 +184,14 @@ class Call:
         return self.plain(value, headers=self.headers(index))
 
     async def reply_kept(
-        self, name: str, table: Table, index: Revision, make: Callable[[], Awaitable[bytes]]
-    ) -> WholeAnswer:
+        self, name: str, table: Table, index: Revision, make: Callable[[], Awaitable[list[bytes]]]
+    ) -> Answer:
         """Answer a read of a whole table; ``make`` makes its JSON if none is cached."""
-        if self.query.is_narrowed or "filter" in self.query:
-            return self.reply(msgspec.Raw(await make()), index)
-        body = await self.door.kept(name, table, make)
-        return WholeAnswer.of(body, 200, JSON, self.headers(index))
+        is_own = self.query.is_narrowed or "filter" in self.query
+        parts = await (make() if is_own else self.door.kept(name, table, make))
+        if self.query.is_pretty:
+            return self.reply(msgspec.Raw(b"".join(parts)), index)
+        return LongAnswer(parts, JSON, self.headers(index))
 
     def headers(self, index: Revision) -> Headers:
         """What a read says of itself."""
@@ -232,7 +233,7 @@ def read_headers(
     ]
 
 
-Handler = Callable[[Call], Awaitable[WholeAnswer]]
+Handler = Callable[[Call], Awaitable[Answer]]
 
 
 def is_here(caller: str) -> bool:

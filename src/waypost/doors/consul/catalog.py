@@ -30,7 +30,7 @@ from waypost.doors.consul.filters import (
     wanted_meta,
 )
 from waypost.doors.consul.names import listed_name, service_of
-from waypost.doors.web.door import WholeAnswer
+from waypost.doors.web.door import Answer, WholeAnswer
 from waypost.errors import Invalid
 from waypost.health_checks import NodeEntry, validate_node
 from waypost.registry.callers import is_allowed
@@ -44,18 +44,18 @@ async def datacenters(call: Call) -> WholeAnswer:
     return call.plain([call.door.datacenter])
 
 
-async def services(call: Call) -> WholeAnswer:
+async def services(call: Call) -> Answer:
     """All services, each with all its tags."""
     test = call.filter(FLAT_FIELDS)
     meta = wanted_meta(call.query)
     if test is None and not meta:
         index = await call.read_digests(call.door.tags)
 
-        async def make() -> bytes:
+        async def make() -> list[bytes]:
             rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.door.tags.rows)
             shows = call.registry.catalog.shows
             shown = dict(row for name, row in rows.items() if shows(name))
-            return encode_json(dict(sorted({**shown, OWN_SERVICE: ()}.items())))
+            return [encode_json(dict(sorted({**shown, OWN_SERVICE: ()}.items())))]
 
         return await call.reply_kept("services", call.door.tags, index, make)
     index = await call.read(call.door.checks)
@@ -79,11 +79,11 @@ async def service(call: Call) -> WholeAnswer:
     return call.reply(chosen_flat(call.query, call.view().catalog_entries(name), test), index)
 
 
-async def nodes(call: Call) -> WholeAnswer:
+async def nodes(call: Call) -> Answer:
     test = call.filter(NODE_FIELDS)
     index = await call.read_digests(call.door.nodes)
 
-    async def make() -> bytes:
+    async def make() -> list[bytes]:
         view, meta = call.view().nodes, wanted_meta(call.query)
         found: list[bytes] = []
         async for name, otherwise in in_pieces(await view.all()):

@@ -26,7 +26,6 @@ from waypost.doors.consul.blocking_queries import (
 from waypost.doors.consul.call import JSON, Call, Handler, encode_json, read_headers
 from waypost.doors.consul.catalog_view import CatalogView, only_passing, services_on
 from waypost.doors.consul.errors import ConsulError, MethodNotAllowed, error_answer
-from waypost.doors.consul.health import FailingChecks
 from waypost.doors.consul.query import ConsulQuery
 from waypost.doors.consul.routes import ROUTES, redirected
 from waypost.doors.consul.unsupported import why_absent
@@ -34,7 +33,7 @@ from waypost.doors.web.cache import Cache
 from waypost.doors.web.door import Answer, HttpDoor, WholeAnswer
 from waypost.doors.web.router import Route, Router
 from waypost.health_checks import NodeName
-from waypost.model import Instance, Record, Revision, ServiceName
+from waypost.model import Record, Revision, ServiceName, is_pickable
 from waypost.registry.instance_index import InstanceIndex
 from waypost.registry.own_service import OWN_SERVICE
 from waypost.registry.verbs import NodeRegistry
@@ -67,7 +66,7 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         self.waits = Waits(registry)
         self._services = ServiceTopics(registry)
         self._entries = Cache[bytes](lambda: 2 * len(registry.catalog.services) + _SPARE)
-        self._lists = Cache[tuple[Revision, bytes]](lambda: _SPARE)
+        self._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
         self.tags = DigestTable(registry, tags_digest, lambda: 0)
         """Which services there are, and their tags."""
         self.nodes = DigestTable(registry, nodes_digest, registry.nodes_revision)
@@ -78,15 +77,15 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         )
         """All services, nodes and checks."""
         self._hosts = InstanceIndex(registry, _host_without_node)
-        self.failing = FailingChecks(registry, self.view)
+        self.by_trouble = InstanceIndex(registry, _trouble_of)
+        """Finds, under True, the instances of which a check may not pass."""
         self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def seen_by(self, registry: NodeRegistry) -> "ConsulDoor":
         """Share what says that something changed, and what is kept of services; not of lists."""
         seen = copy.copy(self)
         seen.registry = registry
-        seen._lists = Cache[tuple[Revision, bytes]](lambda: _SPARE)
-        seen.failing = FailingChecks(registry, seen.view)
+        seen._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
         return seen
 
     def at_once(self, scope: Scope) -> WholeAnswer | None:
@@ -177,7 +176,9 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         """Whether there is such a node even if nothing is on it."""
         return name in self.registry.catalog.nodes.entries or name in dict(self.servers())
 
-    async def kept(self, name: str, table: Table, make: Callable[[], Awaitable[bytes]]) -> bytes:
+    async def kept(
+        self, name: str, table: Table, make: Callable[[], Awaitable[list[bytes]]]
+    ) -> list[bytes]:
         """What ``make`` makes of a table: made again only when the table changes."""
         needed = table.index()
         async with self._making[name]:  # those who waited here get what was made meanwhile
@@ -214,6 +215,10 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         return self._services.topic(service)
 
 
-def _host_without_node(instance: Instance) -> list[str]:
+def _host_without_node(record: Record) -> list[str]:
     """The host of an instance that names no node: for Consul's clients, that is its node."""
-    return [] if instance.node else [instance.host]
+    return [] if record.instance.node else [record.instance.host]
+
+
+def _trouble_of(record: Record) -> list[bool]:
+    return [] if record.health == "passing" and is_pickable(record) else [True]

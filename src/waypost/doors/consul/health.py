@@ -1,12 +1,10 @@
 """``/v1/health``: services with their nodes and checks, and checks by node, service and state."""
 
-from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any, Final
 
-from waypost.doors.consul.blocking_queries import service_index
 from waypost.doors.consul.call import JSON, Call, encode_json
-from waypost.doors.consul.catalog_view import CatalogView, only_passing
+from waypost.doors.consul.catalog_view import CatalogView, check, only_passing
 from waypost.doors.consul.errors import ConsulError
 from waypost.doors.consul.filters import (
     CHECK_FIELDS,
@@ -17,50 +15,10 @@ from waypost.doors.consul.filters import (
     wanted_meta,
 )
 from waypost.doors.consul.names import service_of
-from waypost.doors.web.cache import Cache
-from waypost.doors.web.door import WholeAnswer
-from waypost.model import ServiceName
+from waypost.doors.web.door import Answer, WholeAnswer
 from waypost.registry.pieces import in_pieces, json_array, sorted_in_pieces
-from waypost.registry.verbs import NodeRegistry
 
 _STATES: Final = ("any", "passing", "warning", "critical")
-
-
-class FailingChecks:
-    """The checks that do not pass: kept for each service until that changes.
-
-    Most instances are well, and whoever looks for the others asks again and again.
-    """
-
-    def __init__(self, registry: NodeRegistry, view: Callable[[], CatalogView]) -> None:
-        self._registry = registry
-        self._view = view
-        self._kept = Cache[list[dict[str, Any]]](lambda: 2 * len(registry.catalog.services))
-
-    async def all(self) -> list[dict[str, Any]]:
-        """List them: of nodes, then of services."""
-        catalog, view = self._registry.catalog, self._view()
-        found = _failing(
-            check for node in catalog.checks.nodes for check in view.stored_node_checks(node)
-        )
-        async for name in in_pieces(catalog.service_names()):
-            index = service_index(catalog, name)
-            kept = self._kept.get(name, index)
-            found += self._kept.put(name, index, self._of(view, name)) if kept is None else kept
-        return found
-
-    def _of(self, view: CatalogView, service: ServiceName) -> list[dict[str, Any]]:
-        records = (self._registry.catalog.service(service) or {}).values()
-        return _failing(
-            check
-            for record in records
-            if record.health != "passing" or record.suspect or record.instance.weight == 0
-            for check in view.own_checks(record)
-        )
-
-
-def _failing(checks: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
-    return [check for check in checks if check["Status"] != "passing"]
 
 
 async def service(call: Call) -> WholeAnswer:
@@ -101,7 +59,7 @@ async def checks(call: Call) -> WholeAnswer:
     return call.reply(_chosen(call, found, test), index)
 
 
-async def state(call: Call) -> WholeAnswer:
+async def state(call: Call) -> Answer:
     """All checks that are in a state."""
     wanted = call.rest
     if not wanted:
@@ -115,13 +73,16 @@ async def state(call: Call) -> WholeAnswer:
         checks = [each for each in checks if wanted in ("any", each["Status"])]
         return [(*by_check(each), encode_json(each)) for each in _chosen(call, checks, test)]
 
-    async def make() -> bytes:
+    async def make() -> list[bytes]:
         view, catalog = call.view(), call.registry.catalog
         of_nodes: list[tuple[str, str, bytes]] = []
         others: list[tuple[str, str, bytes]] = []
         if wanted in ("critical", "warning"):
-            async for check in in_pieces(await call.door.failing.all()):
-                others += encoded([check])
+            async for name, states in in_pieces(catalog.checks.nodes.copy().items()):
+                others += encoded([check(each, name) for each in states if each.status == wanted])
+            async for record in in_pieces(await call.door.by_trouble.find(True)):
+                if catalog.shows(record.instance.service):
+                    others += encoded(view.own_checks(record))
         else:
             async for name, _ in in_pieces(await view.nodes.all()):
                 of_nodes += encoded(view.node_checks(name))
@@ -143,7 +104,7 @@ def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list
 
 
 def _checks_of(view: CatalogView, name: str) -> list[dict[str, Any]]:
-    return [check for record in view.records(name) for check in view.own_checks(record)]
+    return [each for record in view.records(name) for each in view.own_checks(record)]
 
 
 def _name(call: Call) -> str:

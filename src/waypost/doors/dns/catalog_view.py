@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from waypost.doors.dns.names import read_host
-from waypost.model import Instance, Record, resolvable
+from waypost.model import Record, resolvable
 from waypost.registry.instance_index import InstanceIndex
 from waypost.registry.own_service import OWN_META, OWN_SERVICE, host_of, own_records
 from waypost.registry.verbs import NodeRegistry
@@ -137,6 +137,6 @@ class CatalogView:
         return max(self._registry.catalog.nodes.spellings(name), default="")
 
 
-def _address_of(instance: Instance) -> list[bytes]:
-    host = read_host(instance.host)
+def _address_of(record: Record) -> list[bytes]:
+    host = read_host(record.instance.host)
     return [host] if isinstance(host, bytes) else []

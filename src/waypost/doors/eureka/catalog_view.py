@@ -37,7 +37,6 @@ from waypost.doors.eureka.xml import element
 from waypost.model import (
     Change,
     ChangeKind,
-    Instance,
     InstanceId,
     Record,
     Revision,
@@ -46,7 +45,7 @@ from waypost.model import (
     written_name,
 )
 from waypost.registry.instance_index import InstanceIndex
-from waypost.registry.pieces import in_pieces
+from waypost.registry.pieces import in_pieces, joined
 from waypost.registry.verbs import NodeRegistry
 
 Form = Literal["json", "xml"]
@@ -144,14 +143,15 @@ def application(app: str, instances: list[bytes], form: Form) -> bytes:
 
 def applications(
     revision: Revision, counts: Counter[Status], parts: list[bytes], form: Form
-) -> bytes:
-    """Applications; ``counts`` are those of all that there are."""
+) -> list[bytes]:
+    """Applications, as the parts of a body; ``counts`` are those of all that there are."""
     code = hash_code(counts).encode()
     if form == "xml":
         head = b"<versions__delta>%d</versions__delta><apps__hashcode>%b</apps__hashcode>"
-        return b"<applications>%b%b</applications>" % (head % (revision, code), b"".join(parts))
+        return [b"<applications>", head % (revision, code), *parts, b"</applications>"]
     head = b'"versions__delta":"%d","apps__hashcode":"%b"' % (revision, code)
-    return b'{"applications":{%b,"application":[%b]}}' % (head, b",".join(parts))
+    separated = [each for part in parts for each in (b",", part)][1:]
+    return [b'{"applications":{%b,"application":[' % head, *separated, b"]}}"]
 
 
 def hash_code(counts: Counter[Status]) -> str:
@@ -167,7 +167,7 @@ class _SharedAnswer:
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
         self.revision = -1
-        self.body = b""
+        self.body: list[bytes] = []
 
 
 class CatalogView:
@@ -183,7 +183,7 @@ class CatalogView:
         self._shown: dict[ServiceName, ApplicationView] = {}
         self._kept: dict[tuple[What, Form, bool], _SharedAnswer] = {}
 
-    async def told(self, what: What, form: Form, *, gzip: bool) -> bytes:
+    async def told(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Every application, or the delta: the same to all who ask at one revision."""
         asked_at = self._registry.revision
         kept = self._kept.setdefault((what, form, gzip), _SharedAnswer())
@@ -195,7 +195,7 @@ class CatalogView:
                 kept.revision = revision
             return kept.body
 
-    async def _all(self, form: Form) -> bytes:
+    async def _all(self, form: Form) -> list[bytes]:
         revision, counts, parts = self._registry.revision, Counter[Status](), list[bytes]()
         async for shown in self._each():
             for _ in shown.showing(form):
@@ -204,7 +204,7 @@ class CatalogView:
             parts.append(shown.application(form))
         return applications(revision, counts, parts, form)
 
-    async def _delta(self, form: Form) -> bytes:
+    async def _delta(self, form: Form) -> list[bytes]:
         async for _ in self._each():
             pass  # so that what follows, all at one revision, finds most of it shown already
         catalog, counts = self._registry.catalog, Counter[Status]()
@@ -225,7 +225,7 @@ class CatalogView:
             by_app.setdefault(app_of(service), []).append(with_action(one, action, form))
             if number % AT_ONCE == 0:
                 await asyncio.sleep(0)
-        parts = [application(app, instances, form) for app, instances in by_app.items()]
+        parts = [application(app, by_app.pop(app), form) async for app in in_pieces(list(by_app))]
         return applications(revision, counts, parts, form)
 
     async def application(self, service: ServiceName, form: Form) -> bytes | None:
@@ -255,7 +255,7 @@ class CatalogView:
                 return self.instance(record.instance.service, instance_id, form)
         return None
 
-    async def with_address(self, field: str, address: str, form: Form) -> bytes:
+    async def with_address(self, field: str, address: str, form: Form) -> list[bytes]:
         """The instances that have an address among those of ``vipAddress``, or the secure one.
 
         If there is none, that is an empty list: at an error, clients keep what they had.
@@ -334,12 +334,13 @@ class CatalogView:
         )
 
 
-def _id_of(instance: Instance) -> list[InstanceId]:
-    return [instance.id]
+def _id_of(record: Record) -> list[InstanceId]:
+    return [record.instance.id]
 
 
-def _addresses_of(instance: Instance) -> list[str]:
-    texts = (instance.meta.get(PREFIX + field) for field in ("vipAddress", "secureVipAddress"))
+def _addresses_of(record: Record) -> list[str]:
+    meta = record.instance.meta
+    texts = (meta.get(PREFIX + field) for field in ("vipAddress", "secureVipAddress"))
     return [address for text in texts if text for address in text.split(",")]
 
 
@@ -377,16 +378,16 @@ def _as_added(everything: dict[ServiceName, ApplicationView | None]) -> Iterator
     )
 
 
-async def pack(body: bytes) -> bytes:
+async def pack(body: list[bytes]) -> list[bytes]:
     """Compress an answer in a thread."""
     return await asyncio.to_thread(_packed, body)
 
 
-def is_worth_packing(body: bytes) -> bool:
+def is_worth_packing(body: list[bytes]) -> bool:
     """Whether it becomes much smaller by that."""
-    return len(body) >= _GZIP_BYTES_MIN
+    return sum(map(len, body)) >= _GZIP_BYTES_MIN
 
 
-def _packed(body: bytes) -> bytes:
+def _packed(body: list[bytes]) -> list[bytes]:
     packer = zlib.compressobj(1, wbits=GZIP)
-    return packer.compress(body) + packer.flush()
+    return [*map(packer.compress, joined(body)), packer.flush()]

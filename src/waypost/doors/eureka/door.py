@@ -41,7 +41,7 @@ from waypost.doors.eureka.bodies import (
 from waypost.doors.eureka.catalog_view import GZIP, CatalogView, Form, What, is_worth_packing, pack
 from waypost.doors.eureka.names import id_of, service_of
 from waypost.doors.eureka.xml import parse
-from waypost.doors.web.door import Answer, Handler, HttpDoor
+from waypost.doors.web.door import Answer, Handler, HttpDoor, LongAnswer
 from waypost.doors.web.errors import BodyTooLarge, UnknownRoute
 from waypost.doors.web.requests import BODY_BYTES_MAX, query_pairs, read_body
 from waypost.doors.web.router import Route, Router, with_heads
@@ -58,7 +58,8 @@ from waypost.wire import Resolve
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
 _LATEST: Final = Resolve("", consistency="linearizable")
-_MEDIA: Final[dict[Form, str]] = {"json": "application/json", "xml": "application/xml"}
+_MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
+_GZIPPED: Final = (b"content-encoding", b"gzip")
 _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
 
 
@@ -132,32 +133,31 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
 
     # Reads
 
-    async def _told(self, what: What, request: Request) -> Response:
+    async def _told(self, what: What, request: Request) -> Answer:
         form, gzip = _form(request), _takes_gzip(request)
         if what == "delta":  # this client may know something newer than this node
             await self.registry.require_majority()
         body = await self._view.told(what, form, gzip=gzip)
-        headers = {"content-encoding": "gzip"} if gzip else {}
-        return Response(body, 200, headers, _MEDIA[form])
+        return LongAnswer(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
-    async def _application(self, request: Request, app: str) -> Response:
+    async def _application(self, request: Request, app: str) -> Answer:
         found = await self._view.application(service_of(app), _form(request))
         return await _found(request, found, f"{app!r} has no instance")
 
-    async def _instance(self, request: Request, app: str, instance: str) -> Response:
+    async def _instance(self, request: Request, app: str, instance: str) -> Answer:
         found = self._view.instance(service_of(app), id_of(instance), _form(request))
         return await _found(request, found, f"{app!r} has no instance {instance!r}")
 
-    async def _anywhere(self, request: Request, instance: str) -> Response:
+    async def _anywhere(self, request: Request, instance: str) -> Answer:
         found = await self._view.anywhere(id_of(instance), _form(request))
         return await _found(request, found, f"there is no instance {instance!r}")
 
-    async def _with_address(self, field: str, request: Request, address: str) -> Response:
+    async def _with_address(self, field: str, request: Request, address: str) -> Answer:
         return await _sent(request, await self._view.with_address(field, address, _form(request)))
 
     # Writes
 
-    async def _register(self, request: Request, app: str) -> Response:
+    async def _register(self, request: Request, app: str) -> Answer:
         info = _posted_info(request, await _body(request))
         if info.app != app.upper():
             raise Invalid(
@@ -176,7 +176,7 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
         await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
         return Response(status_code=204)
 
-    async def _renew(self, request: Request, app: str, instance: str) -> Response:
+    async def _renew(self, request: Request, app: str, instance: str) -> Answer:
         try:
             await self._refresh(request, app, instance)
         except (UnknownService, UnknownInstance, UnknownSession) as error:
@@ -198,20 +198,20 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
         if _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty):
             raise UnknownInstance("it has changed since it registered: register it again")
 
-    async def _cancel(self, request: Request, app: str, instance: str) -> Response:  # noqa: ARG002
+    async def _cancel(self, request: Request, app: str, instance: str) -> Answer:  # noqa: ARG002
         service, own_id = service_of(app), id_of(instance)
         require(Deregister(service, own_id))
         if not self.registry.is_connected(service, own_id):
             await self.registry.deregister(service, own_id)
         return Response()
 
-    async def _override(self, request: Request, app: str, instance: str) -> Response:
+    async def _override(self, request: Request, app: str, instance: str) -> Answer:
         value = _query(request).get("value", "")
         health, why = overriding(read_status(value, "value"))
         await self.registry.set_health(service_of(app), id_of(instance), health, why)
         return Response()
 
-    async def _end_override(self, request: Request, app: str, instance: str) -> Response:
+    async def _end_override(self, request: Request, app: str, instance: str) -> Answer:
         service, own_id = service_of(app), id_of(instance)
         value = _query(request).get("value", "UNKNOWN")
         health, why = health_of(read_status(value, "value"))
@@ -222,7 +222,7 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
             await self.registry.set_health(service, own_id, health, why)
         return Response()
 
-    async def _merge_metadata(self, request: Request, app: str, instance: str) -> Response:
+    async def _merge_metadata(self, request: Request, app: str, instance: str) -> Answer:
         pairs = own_meta(_query(request))
         await self.registry.merge_meta(service_of(app), id_of(instance), pairs)
         return Response()
@@ -248,17 +248,16 @@ def _takes_gzip(request: Request) -> bool:
     return "gzip" in request.headers.get("accept-encoding", "").lower()
 
 
-async def _found(request: Request, body: bytes | None, missing: str) -> Response:
+async def _found(request: Request, body: bytes | None, missing: str) -> Answer:
     if body is None:
         raise UnknownInstance(missing)
-    return await _sent(request, body)
+    return await _sent(request, [body])
 
 
-async def _sent(request: Request, body: bytes) -> Response:
-    headers: dict[str, str] = {}
+async def _sent(request: Request, body: list[bytes]) -> Answer:
     if _takes_gzip(request) and is_worth_packing(body):
-        body, headers = await pack(body), {"content-encoding": "gzip"}
-    return Response(body, 200, headers, _MEDIA[_form(request)])
+        return LongAnswer(await pack(body), _MEDIA[_form(request)], [_GZIPPED])
+    return LongAnswer(body, _MEDIA[_form(request)])
 
 
 async def _body(request: Request) -> bytes:

@@ -2,7 +2,7 @@
 
 A stream is written no faster than its reader reads: each write waits until the one before has left
 for the socket, and what changes meanwhile is coalesced by the registry's feed.  So a reader that
-does not read costs one piece of ``PIECE_BYTES`` and what the kernel buffers; the kernel drops the
+does not read costs one piece of 64 KiB and what the kernel buffers; the kernel drops the
 connection when nothing of that is taken for a while (``server.UNREAD_MS``).
 
 Every event that completes a revision carries it as its ``id``: a reader that comes back with it (as
@@ -23,6 +23,7 @@ from waypost.doors.http.bodies import ChangeEvent
 from waypost.doors.web.disconnects import run_until_disconnect
 from waypost.errors import Overloaded
 from waypost.model import Change, Record, Revision
+from waypost.registry.pieces import joined
 from waypost.registry.pull_watch import FEEDS_MAX, FeedItem, FeedSnapshot
 from waypost.views import instance_view
 from waypost.wire import Changes
@@ -30,7 +31,6 @@ from waypost.wire import Changes
 log = logging.getLogger("waypost.http")
 
 STREAMS_MAX: Final = FEEDS_MAX
-PIECE_BYTES: Final = 65_536
 BOOKMARK_S: Final = 10.0
 """No reader of some services waits longer for a bookmark while others change."""
 RECONNECT_MS: Final = 1000
@@ -108,7 +108,7 @@ class EventStream:
         sent_at = loop.time()
         item = self._first
         while True:
-            for piece in _pieces(self._events(item)):
+            for piece in joined(self._events(item)):
                 await _send(send, piece)
                 await asyncio.sleep(0)  # others have their turn between the pieces of a large one
                 sent_at = loop.time()
@@ -156,21 +156,6 @@ def _changes(revision: Revision, changes: list[Change]) -> Iterator[bytes]:
 
 def _bookmark(revision: Revision) -> bytes:
     return b'event: bookmark\nid: %d\ndata: {"revision":%d}\n\n' % (revision, revision)
-
-
-def _pieces(parts: Iterator[bytes]) -> Iterator[bytes]:
-    """Join small parts, so that a write is worth its while."""
-    held: list[bytes] = []
-    size = 0
-    for part in parts:
-        held.append(part)
-        size += len(part)
-        if size >= PIECE_BYTES:
-            yield b"".join(held)
-            held.clear()
-            size = 0
-    if held:
-        yield b"".join(held)
 
 
 async def _send(send: Send, data: bytes) -> None:

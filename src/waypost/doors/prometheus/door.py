@@ -5,20 +5,20 @@ told as one, and an empty list only when there is nothing.  Whatever is register
 ill ones too, because it is those whose metrics somebody will want; ``health`` asks for less.
 """
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 from starlette.requests import Request
-from starlette.responses import Response
 
 from waypost.catalog.queries import select
 from waypost.doors.prometheus.targets import group_of
-from waypost.doors.web.door import Handler, HttpDoor
+from waypost.doors.web.door import Handler, HttpDoor, LongAnswer
 from waypost.doors.web.errors import UnknownRoute
 from waypost.doors.web.requests import Parameters
 from waypost.doors.web.router import Route, Router, with_heads
 from waypost.model import HEALTHS, HealthFilter, Query, validate_service
-from waypost.registry.pieces import in_pieces, json_array
+from waypost.registry.pieces import json_array
 from waypost.registry.verbs import NodeRegistry
 
 PATH: Final = "/prometheus/sd"
@@ -42,7 +42,7 @@ class PrometheusDoor(HttpDoor[Route[Handler]]):
         """Say what is served."""
         return UnknownRoute(f"nothing is served at {path[:200]!r}: Prometheus' http_sd asks {PATH}")
 
-    async def _list(self, request: Request) -> Response:
+    async def _list(self, request: Request) -> LongAnswer:
         asked = Parameters(request.scope["query_string"], PARAMETERS)
         query = Query(
             health=asked.choice("health", HEALTH_FILTERS, "any"),
@@ -54,9 +54,10 @@ class PrometheusDoor(HttpDoor[Route[Handler]]):
         services = map(validate_service, asked.all("service"))
         names = list(dict.fromkeys(services))
         names = names or [each.service for each in (await self.registry.list_from()).services]
-        groups: list[bytes] = []
-        async for name in in_pieces(names):
-            found = select(self.registry.catalog.records(name), query)
-            if found:
-                groups.append((await json_array(map(_encode, map(group_of, found))))[1:-1])
-        return Response(await json_array(groups), media_type="application/json")
+        return LongAnswer(await json_array(self._groups(names, query)), b"application/json")
+
+    def _groups(self, services: list[str], query: Query) -> Iterator[bytes]:
+        for service in services:
+            for record in select(self.registry.catalog.records(service), query):
+                yield _encode(group_of(record))
+            yield b""

@@ -18,6 +18,7 @@ from waypost.doors.web.errors import WrongMethod, error_answer
 from waypost.doors.web.requests import check_head, check_origin
 from waypost.doors.web.router import AnyRoute, Router
 from waypost.errors import WaypostError
+from waypost.registry.pieces import in_pieces, joined
 from waypost.registry.verbs import NodeRegistry
 
 log = logging.getLogger("waypost.http")
@@ -64,6 +65,25 @@ class WholeAnswer(msgspec.Struct, frozen=True, gc=False):
         start = {"type": "http.response.start", "status": self.status_code, "headers": self.headers}
         await send(start)
         await send({"type": "http.response.body", "body": self.body})
+
+
+class LongAnswer(msgspec.Struct, frozen=True, gc=False):
+    """A response whose body may be too long to be copied at once: it leaves as the client reads."""
+
+    parts: list[bytes]
+    content_type: bytes
+    headers: Headers = []
+    status_code: int = 200
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
+        """Send it."""
+        left = sum(map(len, self.parts))
+        headers = [*self.headers, (b"content-length", b"%d" % left)]
+        headers.append((b"content-type", self.content_type))
+        await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
+        async for piece in in_pieces(joined(self.parts)):
+            left -= len(piece)
+            await send({"type": "http.response.body", "body": piece, "more_body": left > 0})
 
 
 Handler = Callable[..., Awaitable[Answer]]

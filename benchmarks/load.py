@@ -1,0 +1,170 @@
+"""Drives Waypost and etcd with ``load.c``, so that neither waits for its load.
+
+Both get changes of some ten thousand instances or keys.  A bulk request has 128 of them.
+"""
+
+import json
+import struct
+import subprocess
+import tempfile
+import uuid
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.servers import processor_s
+from waypost import wire
+from waypost.commands import Register
+from waypost.model import Instance
+from waypost.transport.frames import encode_frame
+
+INSTANCES = 10_240
+BULK = 128
+_H2_FRAME_BYTES = 16_384
+
+
+class Shape(NamedTuple):
+    connections: int
+    per_request: int
+    window: int
+    """Requests that each connection to Waypost has outstanding.  A call of gRPC is always alone."""
+
+
+SINGLE = Shape(500, 1, 1)
+IN_BULK = Shape(8, BULK, 4)
+
+
+class Loaded(NamedTuple):
+    per_second: float
+    p99_ms: float
+    per_processor_s: float
+    """Of the process that was named; 0 if none was."""
+
+
+def registrations(address: str, shape: Shape, seconds: int, pid: int = 0) -> Loaded:
+    """Register instances again and again, each connection with a session of its own."""
+    run = uuid.uuid4().hex[:8]
+
+    def greeting(number: int) -> bytes:
+        name = f"load-{run}-{number}"
+        hello = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load", name)))
+        attach = wire.AttachSession(name, 60_000, 60_000)
+        return hello + encode_frame(wire.ATTACH, 0, wire.encode(attach))
+
+    def request(number: int, instances: list[Instance]) -> bytes:
+        commands = [Register(each, f"load-{run}-{number}") for each in instances]
+        return encode_frame(wire.WRITE, 0, wire.encode(commands))
+
+    return _run("native", address, shape, seconds, _requests(shape, greeting, request), pid)
+
+
+def puts(address: str, shape: Shape, seconds: int) -> Loaded:
+    """The same on an etcd, by its gRPC interface: single puts, or transactions."""
+    no_limit = _h2(8, 0, struct.pack(">I", 2**31 - 2**16))  # WINDOW_UPDATE
+    preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _h2(4, 0, b"") + no_limit
+
+    def request(_: int, instances: list[Instance]) -> bytes:
+        if len(instances) == 1:
+            return _call("Put", put_request(instances[0]))
+        return _call("Txn", b"".join(_field(2, _field(2, put_request(i))) for i in instances))
+
+    requests = _requests(shape, lambda _: preface, request)
+    return _run("grpc", address, shape._replace(window=1), seconds, requests)
+
+
+def instance(n: int) -> Instance:
+    service, host, port = f"bench-{n % 100}", f"10.0.{n // 100}.1", 8000 + n
+    name = f"{service}-{host}-{port}"
+    return Instance(
+        service, name, host, port, None, "a", "v00000000", ("bench",), {"scheme": "http"}
+    )
+
+
+def key_and_value(given: Instance) -> tuple[bytes, bytes]:
+    """An instance as the users of etcd write it."""
+    fields = ("host", "port", "zone", "tags", "version", "meta")
+    value = json.dumps({name: getattr(given, name) for name in fields}, separators=(",", ":"))
+    return f"/services/{given.service}/{given.id}".encode(), value.encode()
+
+
+def put_request(given: Instance) -> bytes:
+    key, value = key_and_value(given)
+    return _field(1, key) + _field(2, value)
+
+
+def _field(number: int, content: bytes) -> bytes:
+    """A length-delimited protobuf field (protobuf encoding, "length-delimited records")."""
+    size, length = len(content), b""
+    while size > 127:
+        length += bytes((size & 127 | 128,))
+        size >>= 7
+    return bytes((number << 3 | 2,)) + length + bytes((size,)) + content
+
+
+def _call(method: str, message: bytes) -> bytes:
+    """The frames of one call: RFC 9113, with literal headers (RFC 7541, 6.2.2)."""
+    headers = {
+        ":method": "POST",
+        ":scheme": "http",
+        ":path": f"/etcdserverpb.KV/{method}",
+        ":authority": "etcd",
+        "content-type": "application/grpc",
+        "te": "trailers",
+    }
+    block = "".join(
+        f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in headers.items()
+    )
+    frames, body = _h2(1, 4, block.encode()), struct.pack(">BI", 0, len(message)) + message
+    while body:
+        piece, body = body[:_H2_FRAME_BYTES], body[_H2_FRAME_BYTES:]
+        frames += _h2(0, 0 if body else 1, piece)
+    return frames
+
+
+def _h2(kind: int, flags: int, payload: bytes) -> bytes:
+    return struct.pack(">IBI", len(payload) << 8 | kind, flags, 0) + payload
+
+
+def _requests(
+    shape: Shape, greeting: Callable[[int], bytes], request: Callable[[int, list[Instance]], bytes]
+) -> bytes:
+    """What ``load.c`` reads: counts and sizes are 32 bits each."""
+    number = struct.Struct("I").pack
+    instances = map(instance, range(INSTANCES))
+    count = INSTANCES // shape.connections // shape.per_request
+    parts = [number(shape.connections)]
+    for connection in range(shape.connections):
+        parts += number(len(greeting(connection))), greeting(connection), number(count)
+        for _ in range(count):
+            made = request(connection, [next(instances) for _ in range(shape.per_request)])
+            parts += number(len(made)), made
+    return b"".join(parts)
+
+
+@cache
+def _built() -> "tempfile.TemporaryDirectory[str]":
+    folder = tempfile.TemporaryDirectory()
+    source = Path(__file__).with_suffix(".c")
+    subprocess.run(["cc", "-O2", "-o", f"{folder.name}/load", source], check=True)
+    return folder
+
+
+def _run(
+    protocol: str, address: str, shape: Shape, seconds: int, requests: bytes, pid: int = 0
+) -> Loaded:
+    port = address.rpartition(":")[2]
+    command = [f"{_built().name}/load", protocol, port, str(seconds), str(shape.window)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        process.stdin.write(requests)
+        process.stdin.close()
+        process.stdout.readline()
+        before = pid and processor_s(pid)
+        figures = process.stdout.readline().split()
+        spent = pid and processor_s(pid) - before
+    if process.returncode:
+        raise RuntimeError(f"the load on {address} has failed; its standard error says why")
+    rate = float(figures[0]) * shape.per_request
+    return Loaded(rate, float(figures[1]), spent and rate * seconds / spent)
