@@ -1,15 +1,17 @@
 """Writes snapshots of this node's state, and loads those of other nodes, beside the event loop.
 
-A snapshot is due when the log has grown by the size of the last snapshot.  The time for a start,
-and the amount that is written, therefore stay in proportion to the state.  Without a disk, the log
-is only cut.
+A snapshot is due when the log has grown by a quarter of the last snapshot.  The memory that the log
+takes, the time for a start, and the amount that is written therefore stay in proportion to the
+state.  Without a disk, the log is only cut.
 
 Invariants: the log is cut only up to an intact snapshot.  Only one snapshot is written or loaded at
 a time.
 """
 
 import asyncio
+import contextlib
 import logging
+import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -26,8 +28,10 @@ from waypost.storage.wal import Wal
 log = logging.getLogger("waypost.engine")
 
 SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
-"""A snapshot is due when the log has grown by this, or by the size of the last snapshot if that is
-larger."""
+"""No snapshot is due before the log has grown by this."""
+_TURN_S_MAX: Final = 0.015
+_TURN_BYTES_MAX: Final = 4 << 20
+_LARGE_BYTES: Final = 32 << 20
 COMPACT_ENTRIES: Final = 1024
 COMPACT_BYTES: Final = 4 << 20
 """How much of its log a node without a disk keeps; nobody will ask for it again."""
@@ -94,7 +98,7 @@ class OwnSnapshots:
         """Whether it is time for a snapshot, and everything that was applied is durable."""
         driver = self._driver
         return (
-            driver.applied_bytes >= max(SNAPSHOT_LOG_BYTES_MIN, self._size)
+            driver.applied_bytes >= max(SNAPSHOT_LOG_BYTES_MIN, self._size // 4)
             and self._storage is not None
             and not self.is_writing
             and driver.member.status.durable >= driver.applied
@@ -127,6 +131,8 @@ class OwnSnapshots:
         self._driver.member.compact(snap)
         self._run()  # the disk thread must get the mark of the snapshot before it may cut the log
         await disk.run(lambda: storage.wal.drop_below(storage.snapshots.floor))
+        if self._size >= _LARGE_BYTES:
+            await asyncio.to_thread(_release_free_memory)
 
     async def stage(self, snap: Snap, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a state from an external log until the driver loads it."""
@@ -161,13 +167,39 @@ class OwnSnapshots:
 async def _store(store: SnapshotStore, snap: Snap, epoch: Epoch, chunks: Iterable[bytes]) -> int:
     """Write a snapshot on another thread; returns its size once it is durable and verified."""
     writer = await asyncio.to_thread(store.begin, snap, epoch)
-    size = 0
+    left, size, turn_s = iter(chunks), 0, 0.0
     try:
-        for chunk in chunks:
+        while chunk := _made_within(left, turn_s):
             size += len(chunk)
+            paused_s = time.thread_time()
             await asyncio.to_thread(writer.add, chunk)
+            # On a busy event loop it gets a share of the time.  With one chunk a turn, it would
+            # fall behind the writes, and the log would grow in memory.
+            turn_s = min((time.thread_time() - paused_s) / 2, _TURN_S_MAX)
         await asyncio.to_thread(writer.finish)
     except BaseException:
         await asyncio.shield(asyncio.to_thread(writer.abort))
         raise
     return size
+
+
+def _made_within(chunks: Iterator[bytes], seconds: float) -> bytes:
+    """The next chunk, and as many more as this much processor time makes.
+
+    They become one, because the writer's thread waits for the GIL several times for each chunk.
+    """
+    some: list[bytes] = []
+    until_s = time.thread_time() + seconds
+    for chunk in chunks:
+        some.append(chunk)
+        if time.thread_time() >= until_s or sum(map(len, some)) >= _TURN_BYTES_MAX:
+            break
+    return b"".join(some)
+
+
+def _release_free_memory() -> None:
+    """Give back what the dropped entries took.  glibc keeps what lies between blocks in use."""
+    with contextlib.suppress(AttributeError, ImportError, OSError, TypeError):  # there is no glibc
+        import ctypes
+
+        ctypes.CDLL(None).malloc_trim(0)
