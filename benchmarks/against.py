@@ -1,11 +1,13 @@
-"""This build beside the one of another commit: the same work on both, in turn.
+"""This build beside the one of another commit, and beside its peers: the same work on all, in turn.
 
-    python -m benchmarks etcd cluster dns doors scale micro --against COMMIT [--rounds 5]
+    python -m benchmarks etcd cluster consul dns doors scale micro --against COMMIT [--rounds 5]
 
 The other build is checked out into a temporary folder, with an environment of its own.  Each round
-measures both, and the median of the rounds' ratios counts, because the machine's speed drifts.  A
-ratio is this build's speed over the other's: above 1 is faster.  The load comes from this build's
-``waypost bench`` on both sides.
+measures all sides, and the median of the rounds' ratios counts, because the machine's speed drifts.
+A ratio is this build's speed over the other's: above 1 is better, also for memory and for a p99.
+
+A peer takes part if it is installed.  ``WAYPOST_BENCH_ETCD`` names the programs of etcd, with
+commas between them, and ``WAYPOST_BENCH_CONSUL`` that of Consul.
 """
 
 import contextlib
@@ -15,23 +17,28 @@ import re
 import statistics
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks import dns, doors, tls
-from benchmarks.clusters import our_cluster
-from benchmarks.etcd import register_ten, wrk
-from benchmarks.servers import Ours, ours
+from benchmarks import consul, dns, doors, load, tls
+from benchmarks.clusters import etcd_cluster, our_cluster
+from benchmarks.etcd import posted, put_bodies, register_ten, wrk
+from benchmarks.servers import Ours, etcd, etcd_version, ours, processor_s
+from waypost import compiled
 
 ROOT = Path(__file__).parents[1]
 RATIO_MIN = 0.95
 ASKED = {"CPU of a registration, 500 x 1": 1 / 0.9, "waypost resolve from a shell": 1 / 0.8}
 ASKED |= {f"CPU of a {verb} by TLS, 8 x 64": 1 / 1.5 for verb in ("write", "resolve")}
-"""Ratios that are asked for where it is not ``RATIO_MIN``."""
-SECONDS = "4"
+ASKED |= {"500 x 1, not compiled": 1.2, "bulk, not compiled": 1.2}
+"""Ratios to the other build that are asked for where it is not ``RATIO_MIN``."""
+SECONDS = 3
+SHAPES = {"500 x 1": load.SINGLE, "bulk": load.IN_BULK}
 Speeds = dict[str, float]
 """By the name of what was measured: how much of it a second."""
 
@@ -76,23 +83,27 @@ def checked_out(commit: str) -> Iterator[Build]:
             subprocess.run([*git, "remove", "--force", str(root)], check=True)
 
 
+def _rate_and_p99(name: str, per_second: float, p99_ms: float, *_: float) -> Speeds:
+    return {name: per_second, f"{name}: 1 s over its p99": 1000 / p99_ms}
+
+
 def _etcd(build: Build) -> Speeds:
+    speeds: Speeds = {}
+    for name, shape in SHAPES.items():
+        with ours(python=build.python) as registry:
+            loaded = load.registrations(registry.native, shape, SECONDS, registry.process.pid)
+        speeds |= _rate_and_p99(name, *loaded)
+        speeds[f"CPU of a registration, {name}"] = loaded.per_processor_s
+        if build.root == ROOT:
+            with ours(WAYPOST_PURE="1") as registry:
+                loaded = load.registrations(registry.native, shape, SECONDS)
+        speeds[f"{name}, not compiled"] = loaded.per_second
     with ours(python=build.python) as registry:
-        before = _processor_s(registry)
-        found = registry.bench("write", "--connections", "500", "--window", "1", *_seconds())
-        written = found["ops_per_s"] * found["seconds"]
-        speeds = {
-            "registrations, 500 x 1": found["ops_per_s"],
-            "CPU of a registration, 500 x 1": written / (_processor_s(registry) - before),
-        }
-    with ours(python=build.python) as registry:
-        found = registry.bench("write", "--connections", "8", "--window", "512", *_seconds())
-        speeds["bulk registrations, 8 x 512"] = found["ops_per_s"]
         found = registry.bench("renew", "--connections", "8", "--window", "64", *_seconds())
         speeds["renewals"] = found["ops_per_s"]
         register_ten(registry.http)
         url = f"http://{registry.http}/api/v1/services/bench-ten"
-        speeds["HTTP resolves of 10"], _ = wrk(url, connections=64, seconds=int(SECONDS))
+        speeds["HTTP resolves of 10"], _ = wrk(url, connections=64, seconds=SECONDS)
         speeds["waypost resolve from a shell"] = _shell_resolves(build, registry)
     return speeds
 
@@ -113,9 +124,9 @@ def _tls(build: Build) -> Speeds:
 
 
 def _per_processor_s(registry: Ours, verb: str, line: str = "") -> float:
-    before = _processor_s(registry)
+    before = processor_s(registry.process.pid)
     found = registry.bench(verb, "--connections", "8", "--window", "64", *_seconds(), line=line)
-    return found["ops_per_s"] * found["seconds"] / (_processor_s(registry) - before)
+    return found["ops_per_s"] * found["seconds"] / (processor_s(registry.process.pid) - before)
 
 
 def _shell_resolves(build: Build, registry: Ours) -> float:
@@ -133,21 +144,20 @@ def _cluster(build: Build) -> Speeds:
     for engine in ("raft", "paxos"):
         with our_cluster(engine, build.python) as cluster:
             leader = cluster.leader()
-            for name, connections, window in (("500 x 1", "500", "1"), ("8 x 512", "8", "512")):
-                how = ("--connections", connections, "--window", window, *_seconds())
-                found = cluster.bench([leader], "write", *how)
-                speeds[f"{engine}: registrations, {name}"] = found["ops_per_s"]
             register_ten(cluster.http(leader))
             url = f"http://{cluster.http(leader)}/api/v1/services/bench-ten"
-            rate, _ = wrk(f"{url}?consistency=linearizable", connections=64, seconds=int(SECONDS))
+            rate, _ = wrk(f"{url}?consistency=linearizable", connections=64, seconds=SECONDS)
             speeds[f"{engine}: linearizable resolves"] = rate
+            for name, shape in SHAPES.items():
+                loaded = load.registrations(cluster.native(leader), shape, SECONDS)
+                speeds |= _rate_and_p99(f"{engine}: {name}", *loaded)
     return speeds
 
 
 def _dns(build: Build) -> Speeds:
     with ours(python=build.python) as server:
         dns.register(server)
-        figures = dns.ask(server, f"{dns.NAME} A\n{dns.NAME} SRV\n", SECONDS)
+        figures = dns.ask(server, f"{dns.NAME} A\n{dns.NAME} SRV\n", str(SECONDS))
     return {"DNS queries": figures["per second"]}
 
 
@@ -183,6 +193,7 @@ def _micro(build: Build) -> Speeds:
 MEASURES: dict[str, Callable[[Build], Speeds]] = {
     "etcd": _etcd,
     "cluster": _cluster,
+    "consul": lambda build: consul.speeds(partial(consul.door, build.python)),
     "dns": _dns,
     "doors": _doors,
     "scale": _scale,
@@ -191,41 +202,75 @@ MEASURES: dict[str, Callable[[Build], Speeds]] = {
 }
 
 
+def _peers(name: str) -> dict[str, Speeds]:
+    """Measure the peers that do the work of a benchmark, too."""
+    if name == "consul" and consul.PROGRAM:
+        return {"Consul": consul.speeds(consul.consul)}
+    found: dict[str, Speeds] = {}
+    for program in filter(etcd_version, os.environ.get("WAYPOST_BENCH_ETCD", "etcd").split(",")):
+        if name == "etcd":
+            with etcd(program) as address:
+                found |= _puts(program, address, "")
+        elif name == "cluster":
+            with etcd_cluster(program) as cluster:
+                found |= _puts(program, cluster.native(cluster.leader()), "raft: ")
+    return found
+
+
+def _puts(program: str, address: str, prefix: str) -> dict[str, Speeds]:
+    by_gateway = posted(address, "/v3/kv/put", put_bodies(), 500, seconds=SECONDS)
+    by_grpc: Speeds = {}
+    for name, shape in SHAPES.items():
+        by_grpc |= _rate_and_p99(prefix + name, *load.puts(address, shape, SECONDS))
+    side = f"etcd {etcd_version(program).split()[-1]}"
+    gateway = _rate_and_p99(f"{prefix}500 x 1", *by_gateway)
+    return {f"{side}, gateway": gateway, f"{side}, gRPC": by_grpc}
+
+
+Pairs = dict[str, dict[str, list[tuple[float, float]]]]
+"""By what was measured and by the other side: this build's speed and that side's, in each round."""
+
+
 def main(names: list[str], commit: str, rounds: int) -> int:
-    """Compare, print a table, and return 1 if something became slower than ``RATIO_MIN``."""
+    """Compare, print a table, and return 1 if something is slower than it should be."""
     here = Build("this build", ROOT, sys.executable)
-    pairs: dict[str, list[tuple[float, float]]] = {}
+    # Debian builds with a profile, and does not say so in its configuration.
+    has_pgo = "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
+    has_pgo |= sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
+    print(
+        f"Python {sys.version.split()[0]} {'with' if has_pgo else 'without'} PGO, {compiled.BUILD}"
+    )
+    pairs: Pairs = {}
     with checked_out(commit) as other:
         for number in range(rounds):
             for name in names:
                 print(f"round {number + 1} of {rounds}: {name}", flush=True)
-                order = (here, other) if number % 2 else (other, here)
-                found = {build.name: MEASURES[name](build) for build in order}
-                for what, speed in found[here.name].items():
-                    pairs.setdefault(what, []).append((speed, found[other.name][what]))
+                # This build is measured between the others, which change places.
+                sides = _peers(name) if number % 2 else {commit: MEASURES[name](other)}
+                mine = MEASURES[name](here)
+                sides |= {commit: MEASURES[name](other)} if number % 2 else _peers(name)
+                for side, speeds in sides.items():
+                    for what, speed in speeds.items():
+                        pairs.setdefault(what, {}).setdefault(side, []).append((mine[what], speed))
     return _show(pairs, commit)
 
 
-def _show(pairs: dict[str, list[tuple[float, float]]], commit: str) -> int:
+def _show(pairs: Pairs, commit: str) -> int:
     slower = 0
-    print(f"\n{'':36}{'this build':>14}{commit[:12]:>14}{'ratio':>8}   (each round)")
-    for what, speeds in pairs.items():
-        ratios = [mine / theirs for mine, theirs in speeds]
-        ratio = statistics.median(ratios)
-        mine, theirs = (statistics.median(side) for side in zip(*speeds, strict=True))
-        asked = ASKED.get(what, RATIO_MIN)
-        slower += ratio < asked
-        note = f"   below {asked:.2f}" if ratio < asked else ""
-        each = "  ".join(f"{ratio:.2f}" for ratio in ratios)
-        print(f"{what:36}{mine:14,.4g}{theirs:14,.4g}{ratio:8.2f}   ({each}){note}")
+    print(f"\n{'':38}{'this build':>11}{'the other':>11}{'':23}{'ratio':>6}   (each round)")
+    for what, sides in pairs.items():
+        for side, speeds in sides.items():
+            ratios = [mine / theirs for mine, theirs in speeds]
+            ratio = statistics.median(ratios)
+            medians = map(statistics.median, zip(*speeds, strict=True))
+            both = "".join(f"{each:11,.0f}" if each > 99 else f"{each:11.3g}" for each in medians)
+            asked = ASKED.get(what, RATIO_MIN) if side == commit else 0
+            slower += ratio < asked
+            note = f"   below {asked:.2f}" if ratio < asked else ""
+            each = "  ".join(f"{ratio:.2f}" for ratio in ratios)
+            print(f"{what:38}{both}  {side[:21]:21}{ratio:6.2f}   ({each}){note}")
     return 1 if slower else 0
 
 
-def _processor_s(registry: Ours) -> float:
-    """The processor time that the registry has taken."""
-    fields = Path(f"/proc/{registry.process.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def _seconds() -> tuple[str, str]:
-    return "--seconds", SECONDS
+    return "--seconds", str(SECONDS)

@@ -1,13 +1,13 @@
 """The same work on three nodes of ours, by raft and by paxos, and on three of etcd, in one run.
 
 All nine processes' data is on the same disk, fsync on; one cluster runs at a time, each on fresh
-data.  Where clients may go to the leader alone or to all members, both are measured, and the
-faster counts.
+data.  Loads by ``load.c`` go to the leader.  Those by wrk go to the leader and to all members, and
+the faster counts.
 
     registrations   500 connections with one outstanding each.  etcd: puts of a value of the same
                     size through its JSON gateway under wrk
     one connection  one registration after the other.  etcd: one put after the other, by its gRPC
-                    interface and by its gateway
+                    interface
     bulk            8 clients; ours keep 512 registrations outstanding each.  etcd: transactions of
                     128 puts by its gRPC interface, 8 clients
     resolves        10 instances over HTTP, linearizable, under wrk, 64 connections.  etcd: a range
@@ -22,11 +22,11 @@ import os
 import statistics
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from benchmarks import etcd as one
+from benchmarks import load
 from benchmarks.clusters import NAMES, EtcdCluster, OurCluster, etcd_cluster, our_cluster
 from benchmarks.servers import etcd_version
 
@@ -81,43 +81,18 @@ def _ways(leader: str) -> dict[str, list[str]]:
     return {"leader": [leader], "all": [leader, *(name for name in NAMES if name != leader)]}
 
 
-def _ours(*arguments: str) -> Callable[[OurCluster], Measure]:
-    def measure(cluster: OurCluster) -> Measure:
-        some: list[Measure] = []
-        for way, servers in _ways(cluster.leader()).items():
-            if way == "all" and "1" in arguments[2:3]:
-                continue  # one connection has one end
-            found = cluster.bench(servers, *arguments, "--seconds", str(SECONDS))
-            some.append((found["ops_per_s"], found["p99_ms"], way))
-        return _fastest(some)
+def _ours(shape: load.Shape, cluster: OurCluster) -> Measure:
+    found = load.registrations(cluster.native(cluster.leader()), shape, SECONDS)
+    return found.per_second, found.p99_ms, "leader"
 
-    return measure
+
+def _by_grpc(shape: load.Shape, cluster: EtcdCluster) -> Measure:
+    found = load.puts(cluster.native(cluster.leader()), shape, SECONDS)
+    return found.per_second, found.p99_ms, "gRPC"
 
 
 def _etcd_registrations(cluster: EtcdCluster) -> Measure:
-    lines = [
-        json.dumps({"key": one.base64_of(one.key_of(n)), "value": one.base64_of(one.value_of(n))})
-        for n in range(10_000)
-    ]
-    return _by_gateway(cluster, "/v3/kv/put", lines, 500)
-
-
-def _etcd_one_connection(cluster: EtcdCluster) -> Measure:
-    leader = cluster.native(cluster.leader())
-    lines = [
-        json.dumps({"key": one.base64_of(one.key_of(n)), "value": one.base64_of(one.value_of(n))})
-        for n in range(1_000)
-    ]
-    rate, p99 = one.posted(leader, "/v3/kv/put", lines, 1, seconds=SECONDS)
-    puts = [one.put_request(n) for n in range(1_000)]
-    by_grpc = grpc_calls(leader, "/etcdserverpb.KV/Put", puts, clients=1)
-    return _fastest([(rate, p99, "gateway"), by_grpc])
-
-
-def _etcd_bulk(cluster: EtcdCluster) -> Measure:
-    leader = cluster.native(cluster.leader())
-    rate, p99, how = grpc_calls(leader, "/etcdserverpb.KV/Txn", one.transactions(), clients=8)
-    return rate * one.PUTS_PER_TXN, p99, how
+    return _by_gateway(cluster, "/v3/kv/put", one.put_bodies(), 500)
 
 
 def _our_resolves(cluster: OurCluster) -> Measure:
@@ -164,47 +139,11 @@ def _at_once(runs: Sequence[Callable[[], tuple[float, float]]]) -> tuple[float, 
     return sum(rate for rate, _ in found), max(p99 for _, p99 in found)
 
 
-def grpc_calls(address: str, method: str, requests: list[bytes], *, clients: int) -> Measure:
-    """Threads, each with a channel of its own, one call after the other."""
-    import grpc
-
-    took: list[list[float]] = [[] for _ in range(clients)]
-    end = time.perf_counter() + SECONDS
-
-    def client(number: int) -> None:
-        with grpc.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
-            call = channel.unary_unary(
-                method,
-                request_serializer=lambda raw: raw,
-                response_deserializer=lambda raw: raw,
-            )
-            turn = number * 13
-            while (begun := time.perf_counter()) < end:
-                call(requests[turn % len(requests)])
-                took[number].append(time.perf_counter() - begun)
-                turn += 1
-
-    threads = [threading.Thread(target=client, args=(n,)) for n in range(clients)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    ranked = sorted(each for some in took for each in some)
-    if not ranked:
-        raise RuntimeError(f"no call of {method} at {address} was answered")
-    return len(ranked) / SECONDS, ranked[int(0.99 * len(ranked))] * 1000, "gRPC"
-
-
+ALONE = load.Shape(1, 1, 1)
 MEASURES: dict[str, tuple[Callable[[OurCluster], Measure], Callable[[EtcdCluster], Measure]]] = {
-    "registrations, 500 x 1": (
-        _ours("write", "--connections", "500", "--window", "1"),
-        _etcd_registrations,
-    ),
-    "one connection": (
-        _ours("write", "--connections", "1", "--window", "1"),
-        _etcd_one_connection,
-    ),
-    "bulk, 8 x 512": (_ours("write", "--connections", "8", "--window", "512"), _etcd_bulk),
+    "registrations, 500 x 1": (partial(_ours, load.SINGLE), _etcd_registrations),
+    "one connection": (partial(_ours, ALONE), partial(_by_grpc, ALONE)),
+    "bulk, 8 x 512": (partial(_ours, load.IN_BULK), partial(_by_grpc, load.IN_BULK)),
     "linearizable resolves": (_our_resolves, _etcd_resolves),
 }
 

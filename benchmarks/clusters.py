@@ -93,15 +93,6 @@ class OurCluster:
     def http(self, name: str) -> str:
         return f"127.0.0.1:{self._ports[name][1]}"
 
-    def bench(self, servers: list[str], *arguments: str) -> dict[str, float]:
-        """One line of ``waypost bench``, each connection to the next of the servers."""
-        where = ",".join(map(self.native, servers))
-        command = [PYTHON, "-m", "waypost", "bench", *arguments, "--json", "--server", where]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode:
-            raise RuntimeError(f"{' '.join(command)} failed: {done.stderr}")
-        return json.loads(done.stdout)
-
 
 class EtcdCluster:
     """etcd, three times, with its defaults: heartbeat 100 ms, election 1,000 ms."""

@@ -1,38 +1,33 @@
 """The same work here and on etcd, in turn, on the same machine and disk, fsync on.
 
     registrations   500 connections with one outstanding each.  etcd: puts of a value of the same
-                    size through its JSON gateway under wrk; ``etcdctl check perf`` is run once
-                    beside it, and the faster of the two counts
+                    size, through its JSON gateway under wrk, and by its gRPC interface
     bulk            8 clients; ours keep 512 registrations outstanding on a connection each.  etcd:
-                    transactions of 128 puts, 8 clients, by its gRPC interface and by its gateway:
-                    the faster counts
+                    transactions of 128 puts by its gRPC interface, 8 clients
     resolves        10 instances over HTTP under wrk, 64 connections.  etcd: a range over 10 keys
                     through its gateway; values of the same bytes
     renewals        of sessions, ours alone
 
+Every load is a program in C: ``load.c`` or wrk; only renewals come from ``waypost bench``.
 Rounds alternate, and the median of the ratios counts: the machine's speed drifts.
 """
 
 import base64
 import json
-import os
 import re
 import statistics
 import subprocess
 import sys
 import tempfile
-import threading
-import time
 import urllib.request
 from collections.abc import Mapping
 from pathlib import Path
 
+from benchmarks import load
 from benchmarks.servers import Ours, etcd, etcd_version, ours
 
 ROUNDS = 3
 SECONDS = 5
-PUTS_PER_TXN = 128
-
 _PUT_LUA = """
 local bodies = {}
 local n = 0
@@ -56,22 +51,22 @@ def main() -> None:
     renewals: list[float] = []
     for _ in range(ROUNDS):
         with ours() as registry:
-            mine = registry.bench("write", "--connections", "500", "--window", "1", *_seconds())
+            mine = load.registrations(registry.native, load.SINGLE, SECONDS)
         with etcd() as other:
-            theirs, theirs_p99 = _etcd_puts(other)
-        rows.setdefault("registrations, 500 x 1", []).append((mine["ops_per_s"], theirs))
-        p99.append((mine["p99_ms"], theirs_p99))
+            theirs, theirs_p99 = posted(other, "/v3/kv/put", put_bodies(), 500)
+        rows.setdefault("500 x 1, against its gateway", []).append((mine.per_second, theirs))
+        p99.append((mine.p99_ms, theirs_p99))
+        with etcd() as other:
+            theirs = load.puts(other, load.SINGLE, SECONDS).per_second
+        rows.setdefault("500 x 1, against its gRPC", []).append((mine.per_second, theirs))
 
         with ours() as registry:
-            mine = registry.bench("write", "--connections", "8", "--window", "512", *_seconds())
+            mine = load.registrations(registry.native, load.IN_BULK, SECONDS)
             renewed = registry.bench("renew", "--connections", "8", "--window", "64", *_seconds())
         renewals.append(renewed["ops_per_s"])
         with etcd() as other:
-            theirs = _etcd_bulk_grpc(other)
-        rows.setdefault("bulk, against its gRPC", []).append((mine["ops_per_s"], theirs))
-        with etcd() as other:
-            theirs = _etcd_bulk_gateway(other)
-        rows.setdefault("bulk, against its gateway", []).append((mine["ops_per_s"], theirs))
+            theirs = load.puts(other, load.IN_BULK, SECONDS).per_second
+        rows.setdefault("bulk, against its gRPC", []).append((mine.per_second, theirs))
 
         with ours() as registry, etcd() as other:
             put_ten(other, _ten(registry))
@@ -79,8 +74,6 @@ def main() -> None:
             rate, _ = wrk(url, connections=64)
             theirs, _ = _etcd_ranges(other)
         rows.setdefault("HTTP resolves of 10", []).append((rate, theirs))
-    with etcd() as other:
-        print(f"etcdctl check perf --load xl: {_etcd_check_perf(other):,.0f} puts/s")
     _show(rows, p99, renewals)
 
 
@@ -127,105 +120,14 @@ def _seconds() -> tuple[str, str]:
     return "--seconds", str(SECONDS)
 
 
-def key_of(n: int) -> bytes:
-    return f"/services/bench-{n % 100}/bench-{n % 100}-10.0.1.1-{8000 + n}".encode()
-
-
-def value_of(n: int) -> bytes:
-    """What a registration holds, as etcd's users write it: JSON of about the same size."""
-    return (
-        f'{{"host":"10.0.1.1","port":{8000 + n},"zone":"a","tags":["bench"],"version":"{n}",'
-        '"meta":{"scheme":"http"}}'
-    ).encode()
-
-
 def base64_of(raw: bytes) -> str:
     return base64.b64encode(raw).decode()
 
 
-def _etcd_puts(address: str) -> tuple[float, float]:
-    lines = [
-        json.dumps({"key": base64_of(key_of(n)), "value": base64_of(value_of(n))})
-        for n in range(10_000)
-    ]
-    return posted(address, "/v3/kv/put", lines, 500)
-
-
-def _etcd_check_perf(address: str) -> float:
-    """What etcd's own check reaches with its largest load: 1,000 clients for a minute."""
-    done = subprocess.run(
-        ["etcdctl", f"--endpoints={address}", "check", "perf", "--load=xl"],
-        env={**os.environ, "ETCDCTL_API": "3"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    found = re.search(r"hroughput.*?(\d+) writes/s", done.stdout + done.stderr)
-    return float(found[1]) if found else 0.0
-
-
-def _etcd_bulk_gateway(address: str) -> float:
-    lines = []
-    for start in range(0, 100 * PUTS_PER_TXN, PUTS_PER_TXN):
-        puts = [
-            {"requestPut": {"key": base64_of(key_of(n)), "value": base64_of(value_of(n))}}
-            for n in range(start, start + PUTS_PER_TXN)
-        ]
-        lines.append(json.dumps({"success": puts}))
-    rate, _ = posted(address, "/v3/kv/txn", lines, 8)
-    return rate * PUTS_PER_TXN
-
-
-def _etcd_bulk_grpc(address: str) -> float:
-    """Eight threads, each with a channel of its own, sending transactions made beforehand."""
-    try:
-        import grpc
-    except ImportError:
-        print("  (grpcio is not installed: etcd's bulk is measured through its gateway alone)")
-        return 0.0
-    requests = transactions()
-    counts = [0] * 8
-    end = time.perf_counter() + SECONDS
-
-    def client(number: int) -> None:
-        with grpc.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
-            call = channel.unary_unary(
-                "/etcdserverpb.KV/Txn",
-                request_serializer=lambda raw: raw,
-                response_deserializer=lambda raw: raw,
-            )
-            while time.perf_counter() < end:
-                call(requests[(number * 13 + counts[number]) % len(requests)])
-                counts[number] += 1
-
-    threads = [threading.Thread(target=client, args=(n,)) for n in range(8)]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    return sum(counts) * PUTS_PER_TXN / SECONDS
-
-
-def put_request(n: int) -> bytes:
-    """A put, as its gRPC interface takes it."""
-    return _field(1, key_of(n)) + _field(2, value_of(n))
-
-
-def transactions() -> list[bytes]:
-    """A hundred transactions of puts."""
-    return [
-        b"".join(_field(2, _field(2, put_request(n))) for n in range(start, start + PUTS_PER_TXN))
-        for start in range(0, 100 * PUTS_PER_TXN, PUTS_PER_TXN)
-    ]
-
-
-def _field(number: int, content: bytes) -> bytes:
-    """A length-delimited protobuf field (protobuf encoding, "length-delimited records")."""
-    size, length = len(content), b""
-    while size > 127:
-        length += bytes((size & 127 | 128,))
-        size >>= 7
-    return bytes((number << 3 | 2,)) + length + bytes((size,)) + content
+def put_bodies() -> list[str]:
+    """Puts as etcd's JSON gateway takes them."""
+    pairs = (load.key_and_value(load.instance(n)) for n in range(load.INSTANCES))
+    return [json.dumps({"key": base64_of(key), "value": base64_of(value)}) for key, value in pairs]
 
 
 RANGE_OF_TEN = {

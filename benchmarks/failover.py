@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 
 import waypost
-from benchmarks import etcd as one
+from benchmarks import load
 from benchmarks.clusters import (
     NAMES,
     Cluster,
@@ -160,7 +160,8 @@ def _through_grpc(cluster: EtcdCluster) -> Opening:
             attempt = number
             while True:
                 try:
-                    await calls[attempt % len(calls)](one.put_request(number), timeout=1.0)
+                    put = load.put_request(load.instance(number))
+                    await calls[attempt % len(calls)](put, timeout=1.0)
                     return
                 except grpc.aio.AioRpcError:
                     attempt += 1

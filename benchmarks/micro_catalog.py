@@ -2,8 +2,8 @@
 
     python benchmarks/micro_catalog.py [INSTANCES] [--services N] [--per-session N] [--json]
 
-Commands are decoded from bytes just before they are applied, as a replica does, and only ``apply``
-is timed.  Times are processor time; memory is the growth of the resident set from an empty catalog
+Commands are applied from their bytes, as a replica does it, and only ``apply`` is timed.
+Times are processor time; memory is the growth of the resident set from an empty catalog
 to a full one: records, sessions and history.  The garbage collector is off, as in band in a node.
 """
 

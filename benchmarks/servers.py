@@ -42,12 +42,15 @@ class Ours:
 
 
 @contextlib.contextmanager
-def ours(*arguments: str, data_dir: str | None = None, python: str = PYTHON) -> Iterator[Ours]:
+def ours(
+    *arguments: str, data_dir: str | None = None, python: str = PYTHON, **environment: str
+) -> Iterator[Ours]:
     """A registry of ours: durable, in a process of its own; ``python`` says of which build."""
     with contextlib.ExitStack() as stack:
         directory = data_dir or stack.enter_context(tempfile.TemporaryDirectory(dir=_disk()))
         process = subprocess.Popen(
             [python, "-m", "waypost", "serve", "--data-dir", directory, *ANY_PORTS, *arguments],
+            env=os.environ | environment,
             stdout=subprocess.PIPE,
             stderr=(log := stack.enter_context(tempfile.NamedTemporaryFile())),
             text=True,

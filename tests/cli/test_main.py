@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import WAYPOST, World, eventually
 
+from waypost import compiled
 from waypost.cli.demo.ports import free_ports
 from waypost.cli.main import COMMANDS
 
@@ -37,6 +38,7 @@ def test_python_m_waypost_is_waypost(world: World) -> None:
 
     assert done.code == 0
     assert done.out.startswith("waypost 0.")
+    assert done.out.endswith(f" ({compiled.BUILD})\n")
 
 
 def test_the_help_lists_every_command(world: World) -> None:

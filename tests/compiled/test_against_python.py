@@ -1,6 +1,6 @@
 """The compiled part does what the Python code does, byte for byte, or leaves it to that code.
 
-``python -m tests.compiled.test_against_python SECONDS`` goes on with further seeds.
+``python -m tests.compiled.test_against_python --seconds 60`` goes on with further seeds.
 """
 
 import gc
@@ -255,8 +255,8 @@ def test_what_it_takes_of_damaged_writes_is_applied_as_python_applies_it(seed: i
 
 
 if __name__ == "__main__":
-    end, seeds = time.monotonic() + float(sys.argv[1]), 0
-    while time.monotonic() < end:
+    end, seeds = time.monotonic() + float(sys.argv[-1]), 0
+    while compiled.IS_INSTALLED and time.monotonic() < end:
         seeds += 1
         test_a_log_gives_the_same_outcomes_and_snapshots_with_and_without_it(seeds)
         test_what_it_takes_of_damaged_writes_is_applied_as_python_applies_it(seeds)

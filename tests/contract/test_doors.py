@@ -1,6 +1,8 @@
 """The same registry behind its other doors: HTTP, and the library for blocking code."""
 
-from tests.contract.clusters import Cluster
+import time
+
+from tests.contract.clusters import Cluster, until
 from tests.contract.telling import told
 
 import waypost
@@ -83,3 +85,21 @@ def test_the_five_line_classes_find_each_other(cluster: Cluster, service: str) -
         assert registry.get_service(service) == "http://10.0.0.1:8080"
     finally:
         registry.close()
+
+
+@told
+async def test_every_node_has_the_same_history_and_the_same_snapshot_whichever_was_asked(
+    cluster: Cluster, service: str
+) -> None:
+    for name in cluster.names:
+        async with cluster.peer(name) as peer, cluster.http(name) as http:
+            await peer.register(service, name)
+            await http.delete(f"/services/{service}/instances/{name}")
+    nodes = [each.node for each in cluster.up.values()]
+    await until(lambda: len({node.revision for node in nodes}) == 1)
+
+    entries = [each for each in nodes[0].catalog.history.entries() if service in each.services()]
+    told = [(kind, by.door) for e in entries for name, kind, by, _ in e.changes if name == service]
+    assert told == [("up", "native"), ("down", "http")] * len(cluster.names)
+    assert all(abs(each.wall_ms / 1000 - time.time()) < 600 for each in entries)
+    assert len({b"".join(node.dump()[1]) for node in nodes}) == 1

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import os
 import secrets
 import shutil
 import signal
@@ -45,11 +46,15 @@ class NodeProcess:
 
     def begin(self) -> None:
         """Start it; ``wait_ready`` returns when its doors are open."""
+        # One node does without the compiled part, so that every cluster is a mixed one.
+        environment = os.environ | ({"WAYPOST_PURE": "1"} if self.name == "b" else {})
         command = [*self._at, sys.executable, "-m", "waypost", "serve", "--name", self.name]
         command += ["--data-dir", str(self.directory), "--http-port", "0", "--dns-port", "0"]
         command += ["--port", self.address.rsplit(":", 1)[1], *self._options]
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, text=True)
+            self.process = subprocess.Popen(
+                command, stdout=subprocess.PIPE, stderr=log, text=True, env=environment
+            )
 
     def wait_ready(self) -> None:
         assert self.process is not None

@@ -138,7 +138,7 @@ def test_a_node_that_does_not_lead_takes_nothing_from_a_follower() -> None:
     )
     log.run()
 
-    assert log.writes.waiting == (0, 0)
+    assert log.writes.waiting() == (0, 0)
     ((nid, kind, answer),) = log.sent
     assert (nid, kind) == (3, FORWARD_FAILED)
     assert decode_forward_failed(answer).code == "unavailable"

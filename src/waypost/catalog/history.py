@@ -10,19 +10,18 @@ Invariants: entries stand in order of revision and are never empty.  Every chang
 here.  The changes of one revision are in one block, so all of them are told or none.
 """
 
+import struct
 from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache
 from itertools import takewhile
-from operator import itemgetter
-from struct import pack as pack_numbers
 from typing import Final
 from zlib import crc32
 
 import msgspec
 import zstandard
 
-from waypost.catalog.rows import Row, pack, unpack
+from waypost.catalog.rows import Row, unpack
 from waypost.model import Change, ChangeKind, Revision, ServiceName
 
 CHANGES_MAX: Final = 100_000
@@ -30,7 +29,10 @@ BYTES_MAX: Final = 48 << 20
 """Before compression.  Only large instances reach it."""
 _BLOCKS: Final = 200
 """A block is closed when it has this share of either limit."""
-_service_of: Final = itemgetter(0)
+_ARRAY_32: Final = 0xDD
+_LIST_HEAD: Final = struct.Struct(">BI")
+"""How a list begins in MessagePack."""
+_pack_into: Final = msgspec.msgpack.Encoder().encode_into
 
 
 class Author(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -55,7 +57,7 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
     """In order.  The row is the record after the change, and says why."""
 
     def services(self) -> dict[ServiceName, None]:
-        return dict.fromkeys(map(_service_of, self.changes))
+        return {service: None for service, *_ in self.changes}
 
     def unpacked(self, services: Container[ServiceName] | None = None) -> list[Change]:
         """The changes as watchers are told them: those of some services, or all."""
@@ -101,8 +103,8 @@ class History:
         """The entries that are in no block yet."""
         self._changes_max = changes_max
         self._count = self._size = 0
-        self._latest_count = self._latest_size = 0
-        self._latest_packed: list[msgspec.Raw] = []
+        self._latest_count = 0
+        self._latest_packed = bytearray(_LIST_HEAD.size)
         self._latest_services: dict[ServiceName, None] = {}
         self._compress = zstandard.ZstdCompressor(level=1).compress
 
@@ -118,28 +120,27 @@ class History:
         """Add what the next entry changed, in these services."""
         assert entry.revision > self.revision
         self.revision = entry.revision
-        packed = pack(entry)
         self.latest.append(entry)
-        self._latest_packed.append(msgspec.Raw(packed))
+        _pack_into(entry, self._latest_packed, -1)
         self._latest_services |= services
         self._latest_count += len(entry.changes)
-        self._latest_size += len(packed)
         is_long = self._latest_count * _BLOCKS >= self._changes_max
-        if is_long or self._latest_size * _BLOCKS >= BYTES_MAX:
+        if is_long or len(self._latest_packed) * _BLOCKS >= BYTES_MAX:
             self._close_block()
 
     def _close_block(self) -> None:
+        _LIST_HEAD.pack_into(self._latest_packed, 0, _ARRAY_32, len(self.latest))
         block = Block(
             self.revision,
             self.latest[-1].at_ms,
             self._latest_count,
-            self._latest_size,
+            len(self._latest_packed),
             _checksums(self._latest_services),
             # A copy, because the compressor's result keeps the memory that the worst case needs.
-            bytes(memoryview(self._compress(pack(self._latest_packed)))),
+            bytes(memoryview(self._compress(self._latest_packed))),
         )
-        self.latest, self._latest_packed, self._latest_services = [], [], {}
-        self._latest_count = self._latest_size = 0
+        self.latest, self._latest_services = [], {}
+        self._latest_count, self._latest_packed = 0, bytearray(_LIST_HEAD.size)
         self.add_block(block)
 
     def add_block(self, block: Block) -> None:
@@ -203,4 +204,4 @@ def _opened(entries: bytes) -> list[EntryChanges]:
 
 def _checksums(services: Iterable[ServiceName]) -> bytes:
     numbers = list(map(crc32, map(str.encode, services)))
-    return pack_numbers(f"<{len(numbers)}I", *numbers)
+    return struct.pack(f"<{len(numbers)}I", *numbers)

@@ -76,6 +76,7 @@ class ServiceTable:
         "author",
         "by_name",
         "captures",
+        "changed",
         "changes",
         "instance_count",
         "orphan_count",
@@ -90,6 +91,8 @@ class ServiceTable:
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
         self.changes = EntryChanges().changes
         """What the entry of the log that is being applied has changed so far."""
+        self.changed: dict[ServiceName, None] = {}
+        """The services of these changes."""
         self.author = Author()
         """Whose write is being applied."""
 
@@ -108,8 +111,8 @@ class ServiceTable:
 
     def put(self, service: ServiceEntry, before: Record | None, record: Record) -> None:
         """Add a record to a service, which may be new, or replace the one ``before``."""
-        if self.captures:
-            self.keep(service)
+        if service.revision != record.revision:
+            self._begin_change(service, record.revision)
         instance_id = record.instance.id
         kind: ChangeKind = "changed"
         if before is None:
@@ -122,19 +125,17 @@ class ServiceTable:
             if was_orphan != is_orphan(record):
                 (self._drop_orphan if was_orphan else self._add_orphan)(service, instance_id)
         service.rows[instance_id] = row = pack(record)
-        service.revision = record.revision
         self.changes.append((service.name, kind, self.author, row))
 
     def remove(self, service: ServiceEntry, last: Record) -> None:
         """Remove an instance; ``last`` is its record with the reason why it went."""
-        self.keep(service)
+        self._begin_change(service, last.revision)
         del service.rows[last.instance.id]
         if is_orphan(last):
             self._drop_orphan(service, last.instance.id)
         self.instance_count -= 1
         if not service.rows:
             del self.by_name[service.name]
-        service.revision = last.revision
         self.changes.append((service.name, "down", self.author, pack(last)))
 
     def draw(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
@@ -142,6 +143,13 @@ class ServiceTable:
         self.keep(service)
         granted, service.bucket = draw(service.bucket, len(service.rows), wanted, now_ms)
         return granted
+
+    def _begin_change(self, service: ServiceEntry, revision: Revision) -> None:
+        """Do what is due before an entry changes a service for the first time."""
+        if self.captures:
+            self.keep(service)
+        service.revision = revision
+        self.changed[service.name] = None
 
     def keep(self, service: ServiceEntry) -> None:
         """A service is about to change: let whoever reads a capture have it as it was."""

@@ -166,10 +166,9 @@ class Catalog:
         self.now_ms = max(self.now_ms, batch.stamp_ms)
         entry = EntryChanges(index, self.now_ms, batch.wall_ms)
         self.applied = applied = Applied(entry=entry)
-        self.services.changes = entry.changes
+        self.services.changes, self.services.changed = entry.changes, applied.changed
         applied.outcomes, applied.repeated = self.origins.apply(index, batch, self._run_part)
         if entry.changes:
-            applied.changed = entry.services()
             self.history.add(entry, applied.changed)
         if self.owners.owned:
             release_what_ended(self)

@@ -12,8 +12,8 @@ enum { INSTANCES_PER_SERVICE_MAX = 100000 };
 /* What is needed of the catalog.  No command replaces one of these. */
 typedef struct {
     PyObject *object;
-    PyObject *services, *by_name, *changes, *author, *captures; /* The ServiceTable, and of it. */
-    PyObject *checked;                                          /* CheckTable.instances */
+    PyObject *services, *by_name, *changes, *author; /* The ServiceTable, and of it. */
+    PyObject *checked;                               /* CheckTable.instances */
     PyObject *revision_object;
     uint64_t revision, now_ms;
 } Catalog;
@@ -30,7 +30,6 @@ static bool open_catalog(PyObject *object, Catalog *catalog) {
     catalog->by_name = attribute(catalog->services, names.by_name);
     catalog->changes = attribute(catalog->services, names.changes);
     catalog->author = attribute(catalog->services, names.author);
-    catalog->captures = attribute(catalog->services, names.captures);
     catalog->checked = attribute(checks, names.instances);
     catalog->revision_object = attribute(object, names.revision);
     if (PyErr_Occurred())
@@ -45,7 +44,6 @@ static void close_catalog(Catalog *catalog) {
     Py_XDECREF(catalog->by_name);
     Py_XDECREF(catalog->changes);
     Py_XDECREF(catalog->author);
-    Py_XDECREF(catalog->captures);
     Py_XDECREF(catalog->checked);
     Py_XDECREF(catalog->revision_object);
 }
@@ -69,11 +67,15 @@ static PyObject *pack(const Record *record) {
 }
 
 /* Before the first change of a service in an entry, a snapshot under way gets its copy. */
-static bool begin_change(const Catalog *catalog, PyObject *service) {
+static bool begin_change(const Catalog *catalog, PyObject *service, PyObject *name) {
     OWNED *revision = PyObject_GetAttr(service, names.revision);
     if (!revision || revision == catalog->revision_object)
         return revision != NULL;
-    if (PyList_Size(catalog->captures)) {
+    OWNED *changed = attribute(catalog->services, names.changed);
+    OWNED *captures = attribute(catalog->services, names.captures);
+    if (!captures || PyDict_SetItem(changed, name, Py_None))
+        return false;
+    if (PyList_Size(captures)) {
         OWNED *kept = CALL(catalog->services, names.keep, service);
         if (!kept)
             return false;
@@ -92,7 +94,8 @@ static bool change(const Catalog *catalog, const Place *place, PyObject *kind, R
     record->revision = catalog->revision;
     OWNED *row = pack(record);
     OWNED *told = row ? PyTuple_Pack(4, place->name, kind, catalog->author, row) : NULL;
-    if (!told || !begin_change(catalog, place->service) || PyList_Append(catalog->changes, told))
+    if (!told || !begin_change(catalog, place->service, place->name) ||
+        PyList_Append(catalog->changes, told))
         return false;
     if (kind == names.down)
         return PyDict_DelItem(place->rows, place->id) == 0 && count_instances(catalog, -1);
@@ -232,20 +235,29 @@ static PyObject *run(const Catalog *catalog, const Command *command) {
     }
 }
 
-PyObject *apply_part(PyObject *object, Span part) {
-    if (!count_plain(part, true)) /* Nothing enters the log unless its texts are UTF-8. */
-        return Py_NewRef(Py_None);
+static PyObject *run_all(PyObject *object, const Command *commands, size_t count) {
     __attribute__((cleanup(close_catalog))) Catalog catalog = {0};
-    OWNED *outcomes = PyList_New(0);
+    OWNED *outcomes = PyList_New(count);
     if (!outcomes || !open_catalog(object, &catalog))
         return NULL;
-    Reader in = reader_of(part, true);
-    for (size_t left = read_array(&in); left; left--) {
-        Command command;
-        read_command(&in, &command);
-        OWNED *outcome = run(&catalog, &command);
-        if (!outcome || PyList_Append(outcomes, outcome))
+    for (size_t i = 0; i < count; i++) {
+        PyObject *outcome = run(&catalog, &commands[i]);
+        if (!outcome || PyList_SetItem(outcomes, i, outcome)) /* The list takes the reference. */
             return NULL;
     }
     return Py_NewRef(outcomes);
+}
+
+PyObject *apply_part(PyObject *object, Span part) {
+    /* All commands are read before the first is applied, because Python gets all or none. */
+    Reader in = reader_of(part, true); /* Nothing enters the log unless its texts are UTF-8. */
+    size_t count = read_array(&in);
+    Command *commands = PyMem_Malloc(count * sizeof(Command));
+    if (!commands)
+        return PyErr_NoMemory();
+    for (size_t i = 0; i < count && !in.has_failed; i++)
+        read_command(&in, &commands[i]);
+    PyObject *outcomes = is_read(&in) ? run_all(object, commands, count) : Py_NewRef(Py_None);
+    PyMem_Free(commands);
+    return outcomes;
 }

@@ -124,16 +124,6 @@ INLINE void read_command(Reader *in, Command *command) {
     command->encoded = since(start, in);
 }
 
-/* How many commands a write has; 0 unless all of them are plain. */
-static inline size_t count_plain(Span part, bool is_trusted) {
-    Reader in = reader_of(part, is_trusted);
-    Command command;
-    size_t count = read_array(&in);
-    for (size_t i = 0; i < count && !in.has_failed; i++)
-        read_command(&in, &command);
-    return in.has_failed || in.at != in.end ? 0 : count;
-}
-
 /* False for a row that has something in it that no plain command could have. */
 INLINE bool read_record(Span row, Record *record) {
     Reader in = reader_of(row, true);

@@ -60,7 +60,14 @@ void leave_place(Place *place) {
 
 static PyObject *count(PyObject *Py_UNUSED(module), PyObject *bytes) {
     Span part;
-    return span_of(bytes, &part) ? PyLong_FromSize_t(count_plain(part, false)) : NULL;
+    if (!span_of(bytes, &part))
+        return NULL;
+    Reader in = reader_of(part, false);
+    Command command;
+    size_t commands = read_array(&in);
+    for (size_t i = 0; i < commands && !in.has_failed; i++)
+        read_command(&in, &command);
+    return PyLong_FromSize_t(is_read(&in) ? commands : 0);
 }
 
 static PyObject *validate(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t given) {

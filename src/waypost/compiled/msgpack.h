@@ -63,6 +63,9 @@ INLINE void expect(Reader *in, bool is_so) {
     }
 }
 
+/* Whether it has read all of its bytes without failing. */
+INLINE bool is_read(const Reader *in) { return !in->has_failed && in->at == in->end; }
+
 INLINE Span take(Reader *in, size_t size) {
     expect(in, size <= (size_t)(in->end - in->at));
     Span taken = {in->at, in->has_failed ? 0 : size};

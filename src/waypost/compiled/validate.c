@@ -109,5 +109,5 @@ PyObject *validate_part(Span part, Span session, PyObject *by_name) {
             return NULL;
         expect(&in, !place.row || has_address_of(place.row_bytes, &command.instance));
     }
-    return PyLong_FromSize_t(in.has_failed || in.at != in.end ? 0 : count);
+    return PyLong_FromSize_t(is_read(&in) ? count : 0);
 }

@@ -1,6 +1,6 @@
 """Writes snapshots of this node's state, and loads those of other nodes, beside the event loop.
 
-A snapshot is due when the log has grown by a quarter of the last snapshot.  The memory that the log
+A snapshot is due when the log has grown by a fifth of the last snapshot.  The memory that the log
 takes, the time for a start, and the amount that is written therefore stay in proportion to the
 state.  Without a disk, the log is only cut.
 
@@ -29,6 +29,8 @@ log = logging.getLogger("waypost.engine")
 
 SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
 """No snapshot is due before the log has grown by this."""
+_REST_S: Final = 2.0
+"""After a small snapshot, the next one waits this long, unless four times as much was written."""
 _TURN_S_MAX: Final = 0.015
 _TURN_BYTES_MAX: Final = 4 << 20
 _LARGE_BYTES: Final = 32 << 20
@@ -72,6 +74,7 @@ class OwnSnapshots:
         self._run = run
         self._task: asyncio.Task[None] | None = None
         self._size = 0
+        self._rests_until_s = 0.0
         self._compacted = 0
         self._staged: list[bytes] | None = None
 
@@ -97,8 +100,10 @@ class OwnSnapshots:
     def is_due(self) -> bool:
         """Whether it is time for a snapshot, and everything that was applied is durable."""
         driver = self._driver
+        is_overdue = driver.applied_bytes >= 4 * SNAPSHOT_LOG_BYTES_MIN
         return (
-            driver.applied_bytes >= max(SNAPSHOT_LOG_BYTES_MIN, self._size // 4)
+            driver.applied_bytes >= max(SNAPSHOT_LOG_BYTES_MIN, self._size // 5)
+            and (is_overdue or time.monotonic() >= self._rests_until_s)
             and self._storage is not None
             and not self.is_writing
             and driver.member.status.durable >= driver.applied
@@ -133,6 +138,8 @@ class OwnSnapshots:
         await disk.run(lambda: storage.wal.drop_below(storage.snapshots.floor))
         if self._size >= _LARGE_BYTES:
             await asyncio.to_thread(_release_free_memory)
+        else:
+            self._rests_until_s = time.monotonic() + _REST_S
 
     async def stage(self, snap: Snap, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a state from an external log until the driver loads it."""

@@ -193,7 +193,7 @@ class Node:
                 "this node has stopped after a failure, which its log explains, and takes no "
                 "writes: restart it; acknowledged writes are kept"
             )
-        commands, size = self.writes.waiting
+        commands, size = self.writes.waiting()
         self.admission.admit(kind, commands, size)
 
     def committed(self, index: int, payload: bytes | memoryview, token: int) -> None:

@@ -51,7 +51,6 @@ class WriteQueue:
         self._is_retry_due = False
         self._timers = timers
 
-    @property
     def waiting(self) -> tuple[int, int]:
         """How many commands and bytes have not been answered yet."""
         replica, forwarding = self._replica, self.forwarding

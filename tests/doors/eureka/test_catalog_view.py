@@ -77,7 +77,7 @@ async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
 
     changing = asyncio.create_task(change_all())
     while not changing.done():
-        found = json.loads(await view.told("all", "json", gzip=False))["applications"]
+        found = json.loads(b"".join(await view.told("all", "json", gzip=False)))["applications"]
         counts = Counter(one["status"] for app in found["application"] for one in app["instance"])
         code = "".join(f"{status}_{counts[status]}_" for status in sorted(counts))
         assert found["apps__hashcode"] == code
@@ -94,13 +94,13 @@ async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
     view = CatalogView(world.registry)
     for _ in range(20):
         await change(world, chance)
-    mine = by_id(json.loads(await view.told("all", "json", gzip=False)))
+    mine = by_id(json.loads(b"".join(await view.told("all", "json", gzip=False))))
     catalog = world.registry.catalog
     for _ in range(60):
         # What came before is older than the deltas' window.
         catalog.now_ms += WINDOW_MS + 1
         await change(world, chance)
-        delta = json.loads(await view.told("delta", "json", gzip=False))
+        delta = json.loads(b"".join(await view.told("delta", "json", gzip=False)))
         for app in delta["applications"]["application"]:
             for one in app["instance"]:
                 key = app["name"], one["instanceId"]
@@ -109,7 +109,7 @@ async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
                     mine.pop(key, None)
                 else:
                     mine[key] = one
-        full = json.loads(await view.told("all", "json", gzip=False))
+        full = json.loads(b"".join(await view.told("all", "json", gzip=False)))
         assert mine == by_id(full)
         code = delta["applications"]["apps__hashcode"]
         assert code == full["applications"]["apps__hashcode"]

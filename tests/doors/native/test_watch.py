@@ -54,6 +54,23 @@ async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
 
 
 @native
+async def test_what_changes_between_the_parts_of_a_snapshot_is_told_after_it(world: World) -> None:
+    peer = await world.connect()
+    for part in range(6):
+        ids = (f"o-{part}-{n}" for n in range(wire.RECORDS_PER_SNAPSHOT_MAX))
+        await peer.write(*(Register(Instance("orders", each, "10.0.0.1", 80)) for each in ids))
+
+    watching = await watch(peer)
+    peer.ask(wire.WRITE, [Deregister("orders", "o-5-0")])
+
+    frames = [await peer.frame() for _ in range(8)]
+    kinds = [kind for kind, frame_id, _ in frames if frame_id == watching]
+    assert kinds == [wire.SNAPSHOT] * 6 + [wire.CHANGES]
+    assert wire.decode_snapshot(frames[6][2]).records[0].instance.id == "o-5-0"
+    assert told(wire.decode_changes(frames[7][2])) == [("down", "o-5-0")]
+
+
+@native
 async def test_a_watch_tells_every_change_once_and_in_order(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
     watching = await watch(peer)

@@ -219,7 +219,7 @@ class Conversation:
     def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """A write of this connection was committed."""
         self._connection.write_ended()
-        self._connection.send(wire.OUTCOMES, ticket, wire.encode(wire.Outcomes(revision, outcomes)))
+        self._connection.send(wire.OUTCOMES, ticket, wire.encode((revision, outcomes)))
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         """A write of this connection was refused whole, or its fate is unknown."""
