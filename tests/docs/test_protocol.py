@@ -28,7 +28,7 @@ STRUCTS = {
     name: each
     for module in (wire, commands, model)
     for name, each in vars(module).items()
-    if isinstance(each, type) and issubclass(each, msgspec.Struct)
+    if isinstance(each, type) and issubclass(each, msgspec.Struct) and not name.startswith("_")
 }
 INNER = {
     # of the node itself, and never in a frame of a client
