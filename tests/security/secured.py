@@ -44,6 +44,7 @@ async def connected(node: Standalone, token: str | None = None) -> AsyncIterator
     """A raw connection to the native port, greeted if there is a token."""
     host, _, port = node.native_address.rpartition(":")
     peer = await Peer.connect((host, int(port)), 0)
+    peer.is_polite = True  # a test may take long enough for the node to ping
     try:
         if token is not None:
             await peer.hello(token=token)
