@@ -39,6 +39,8 @@ ASKED |= {"500 x 1, not compiled": 1.2, "bulk, not compiled": 1.2}
 """Ratios to the other build that are asked for where it is not ``RATIO_MIN``."""
 SECONDS = 3
 SHAPES = {"500 x 1": load.SINGLE, "bulk": load.IN_BULK}
+ONE_AT_A_TIME = {"bulk, 8 x 1": load.IN_BULK._replace(window=1)}
+"""As many requests wait as on etcd, so that latencies can be compared."""
 Speeds = dict[str, float]
 """By the name of what was measured: how much of it a second."""
 
@@ -87,11 +89,20 @@ def _rate_and_p99(name: str, per_second: float, p99_ms: float, *_: float) -> Spe
     return {name: per_second, f"{name}: 1 s over its p99": 1000 / p99_ms}
 
 
+def _registrations(address: str, shapes: dict[str, load.Shape], prefix: str = "") -> Speeds:
+    speeds: Speeds = {}
+    for name, shape in shapes.items():
+        speeds |= _rate_and_p99(prefix + name, *load.registrations(address, shape, SECONDS))
+    return speeds
+
+
 def _etcd(build: Build) -> Speeds:
     speeds: Speeds = {}
     for name, shape in SHAPES.items():
         with ours(python=build.python) as registry:
             loaded = load.registrations(registry.native, shape, SECONDS, registry.process.pid)
+            if shape is load.IN_BULK:
+                speeds |= _registrations(registry.native, ONE_AT_A_TIME)
         speeds |= _rate_and_p99(name, *loaded)
         speeds[f"CPU of a registration, {name}"] = loaded.per_processor_s
         if build.root == ROOT:
@@ -148,9 +159,8 @@ def _cluster(build: Build) -> Speeds:
             url = f"http://{cluster.http(leader)}/api/v1/services/bench-ten"
             rate, _ = wrk(f"{url}?consistency=linearizable", connections=64, seconds=SECONDS)
             speeds[f"{engine}: linearizable resolves"] = rate
-            for name, shape in SHAPES.items():
-                loaded = load.registrations(cluster.native(leader), shape, SECONDS)
-                speeds |= _rate_and_p99(f"{engine}: {name}", *loaded)
+            shapes = SHAPES | ONE_AT_A_TIME if engine == "raft" else SHAPES
+            speeds |= _registrations(cluster.native(leader), shapes, f"{engine}: ")
     return speeds
 
 
@@ -222,6 +232,7 @@ def _puts(program: str, address: str, prefix: str) -> dict[str, Speeds]:
     by_grpc: Speeds = {}
     for name, shape in SHAPES.items():
         by_grpc |= _rate_and_p99(prefix + name, *load.puts(address, shape, SECONDS))
+    by_grpc |= {name.replace("bulk", *ONE_AT_A_TIME): speed for name, speed in by_grpc.items()}
     side = f"etcd {etcd_version(program).split()[-1]}"
     gateway = _rate_and_p99(f"{prefix}500 x 1", *by_gateway)
     return {f"{side}, gateway": gateway, f"{side}, gRPC": by_grpc}

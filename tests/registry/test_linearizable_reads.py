@@ -19,9 +19,9 @@ def with_rounds(test: Callable[[LinearizableReads, list[int]], Awaitable[None]])
     asyncio.run(run())
 
 
-async def begun(rounds: LinearizableReads) -> "asyncio.Task[None]":
+async def begun(rounds: LinearizableReads) -> "asyncio.Future[None]":
     """A read whose round has begun, unless another one is under way."""
-    task = asyncio.create_task(rounds.barrier())
+    task = rounds.barrier()
     for _ in range(3):
         await asyncio.sleep(0)
     return task
@@ -29,7 +29,7 @@ async def begun(rounds: LinearizableReads) -> "asyncio.Task[None]":
 
 def test_reads_of_one_turn_of_the_event_loop_share_a_round() -> None:
     async def test(rounds: LinearizableReads, asked: list[int]) -> None:
-        reads = [asyncio.create_task(rounds.barrier()) for _ in range(9)]
+        reads = [rounds.barrier() for _ in range(9)]
         while not asked:
             await asyncio.sleep(0)
         rounds.caught_up(-1)

@@ -83,8 +83,7 @@ class AuditTrail:
         self._disk = ThreadPoolExecutor(1, "waypost-audit")
         self._changes = _LineFiles(Path(data_dir) / FOLDER)
         self._sightings = _LineFiles(Path(data_dir) / FOLDER / "sightings")
-        self._last: Revision = json.loads(self._changes.last_line() or "{}").get("revision", 0)
-        self._sightings.last_line()
+        self._last: Revision = json.loads(self._changes.last_at_start or "{}").get("revision", 0)
         self._unwritten: list[bytes] = []
         self._seen: dict[tuple[str, str], _Sighting] = {}
         self._minute = wall_ms() // 60_000
@@ -146,6 +145,7 @@ class _LineFiles:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
+        self.last_at_start = self._repair()
 
     def lines(self, since: str, written: Future[None]) -> Iterator[bytes]:
         written.result()
@@ -182,8 +182,8 @@ class _LineFiles:
             oldest.unlink()
         return self._folder / f"{int(files[-1].stem) + 1 if files else 1:020}.jsonl"
 
-    def last_line(self) -> bytes:
-        """Return the last whole line, and remove one that a power cut has left unfinished."""
+    def _repair(self) -> bytes:
+        """Remove a line that a power cut has left unfinished, and return the last whole one."""
         for path in reversed(self._files()):
             with path.open("r+b") as file:
                 start = max(0, file.seek(0, os.SEEK_END) - _LAST_BYTES)

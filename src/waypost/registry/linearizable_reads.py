@@ -54,11 +54,11 @@ class LinearizableReads:
         self._watchdog: Timer | None = None
         self._failure: WaypostError | None = None
 
-    async def barrier(self) -> None:
+    def barrier(self) -> "asyncio.Future[None]":
         """Wait until everything that was committed before this call has been applied here."""
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.join(future)
-        await future
+        return future
 
     def join(self, reader: ReadWaiter) -> None:
         """Resolve ``reader`` once everything that is committed by now has been applied here."""

@@ -332,11 +332,17 @@ class Node:
         """
         return self.age_ms > CUT_OFF_MS
 
-    async def barrier(self) -> None:
+    def barrier(self) -> "asyncio.Future[None]":
         """Wait until everything that was committed before this call has been applied here."""
         asked_ns = self.clock()
-        await self._reads.barrier()
-        self._fresh_ns = max(self._fresh_ns, asked_ns)
+
+        def note_freshness(done: "asyncio.Future[None]") -> None:
+            if not done.cancelled() and done.exception() is None:
+                self._fresh_ns = max(self._fresh_ns, asked_ns)
+
+        barrier = self._reads.barrier()
+        barrier.add_done_callback(note_freshness)
+        return barrier
 
     async def require_majority(self) -> None:
         """Raise ``CutOff`` if this node cannot confirm anything for the whole cluster."""

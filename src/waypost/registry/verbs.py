@@ -279,6 +279,10 @@ class NodeRegistry:
         node = self._node
         return Resolved(node.revision, node.age_ms, node.source, known, records)
 
+    def barrier(self) -> "asyncio.Future[None]":
+        """Wait until a read of this node is linearizable."""
+        return self._node.barrier()
+
     async def make_fresh(self, request: Resolve) -> None:
         """Wait until this node is as fresh as ``request`` asks, or raise ``TooStale``."""
         if request.consistency == "linearizable":

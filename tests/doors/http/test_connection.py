@@ -7,6 +7,8 @@ import pytest
 from tests.doors.http.world import INSTANCE, World, of, served
 
 from waypost.doors.web.exchange import head_of
+from waypost.errors import Unavailable
+from waypost.registry.node import Node
 
 ALIVE = b'{"status":"alive"}'
 
@@ -56,6 +58,33 @@ async def test_a_request_that_is_repeated_has_the_answer_of_this_moment(world: W
         for number in range(4):
             await world.register("web", f"{number}")
             assert [await count() for _ in range(3)] == [number + 1] * 3
+    writer.close()
+
+
+@served
+async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_error(
+    world: World,
+) -> None:
+    await world.register("web", "a")
+    ask = f"GET {of('web')}?consistency=linearizable HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+    barriers: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
+
+    def barrier(_: Node) -> asyncio.Future[None]:
+        barriers.put_nowait(future := asyncio.Future())
+        return future
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Node, "barrier", barrier)
+        async with asyncio.timeout(10):
+            for at_once in (1, 1, 3, 1):  # parsed, known by its bytes, pipelined
+                writer.write(ask * at_once)
+                for _ in range(at_once):
+                    (await barriers.get()).set_result(None)
+                    await reader.readuntil(b"HTTP/1.1 200")
+            writer.write(ask)
+            (await barriers.get()).set_exception(Unavailable("no majority"))
+            await reader.readuntil(b"HTTP/1.1 503")
     writer.close()
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 from starlette.requests import Request
-from starlette.types import Receive, Scope, Send
+from starlette.types import Scope
 
 from waypost.catalog.queries import select
 from waypost.doors.http.bodies import decode
@@ -23,7 +23,7 @@ from waypost.doors.http.openapi import Operation, document
 from waypost.doors.http.routes import OPERATIONS, SERVICES_PATH
 from waypost.doors.http.streams import EventStreams
 from waypost.doors.web.cache import Cache
-from waypost.doors.web.door import Answer, HttpDoor, WholeAnswer
+from waypost.doors.web.door import Answer, AtOnce, Headers, HttpDoor, WholeAnswer
 from waypost.doors.web.errors import UnknownRoute
 from waypost.doors.web.requests import Parameters, read_body
 from waypost.doors.web.router import Router, with_heads
@@ -31,7 +31,6 @@ from waypost.errors import Invalid, WaypostError
 from waypost.model import PLAIN_QUERY
 from waypost.registry.verbs import NodeRegistry
 from waypost.views import instance_view
-from waypost.wire import Resolve
 
 _OF_SERVICES: Final = SERVICES_PATH + "/"
 _RESOLVE: Final = _OF_SERVICES + "{service}"
@@ -40,7 +39,15 @@ _SERVICE: Final = "[^/]++(?:/[^/]++)?"
 _SPARE: Final = 64
 """So many services may have gone before all that is kept is made anew."""
 _LINEARIZABLE: Final = b"consistency=linearizable"
-_linearizable: Final = Resolve("", PLAIN_QUERY, "linearizable")
+
+
+class _EncodedService(msgspec.Struct, frozen=True, gc=False):
+    """The parts of an answer that change only with its service."""
+
+    name: str
+    instances: bytes
+    tag: str
+    headers: Headers
 
 
 class JsonDoor(HttpDoor[Operation]):
@@ -53,7 +60,7 @@ class JsonDoor(HttpDoor[Operation]):
         super().__init__(router, registry)
         self.metrics = HttpMetrics()
         self.streams = EventStreams()
-        self._encoded = Cache[bytes](lambda: len(registry.catalog.services) + _SPARE)
+        self._encoded = Cache[_EncodedService](lambda: len(registry.catalog.services) + _SPARE)
         self.openapi = document(OPERATIONS)
         """The document of this very door."""
 
@@ -63,47 +70,29 @@ class JsonDoor(HttpDoor[Operation]):
         seen.registry = registry
         return seen
 
-    def at_once(self, scope: Scope) -> WholeAnswer | None:
-        """Answer a service without further conditions."""
-        path: str = scope["path"]
-        if not path.startswith(_OF_SERVICES) or scope["query_string"] or scope["method"] != "GET":
+    def at_once(self, scope: Scope) -> AtOnce:
+        """Answer a service without further conditions; if linearizably, then after a barrier."""
+        path, query = scope["path"], scope["query_string"]
+        is_plain = scope["method"] == "GET" and query in (b"", _LINEARIZABLE)
+        if not is_plain or not path.startswith(_OF_SERVICES):
             return None
         started = time.perf_counter()
-        answer = self._whole(path[len(_OF_SERVICES) :], scope)
-        if answer is not None:
-            self._observe(_RESOLVE, "GET", answer, started)
+        service = self._encoded_service(path[len(_OF_SERVICES) :])
+        if service is None:
+            return None
+        if query:
+            if "awaited" not in scope:
+                return self.registry.barrier()
+            if scope["awaited"].exception() is not None:
+                return None
+            started = scope["awaited_since"]
+        answer = self._whole(service, scope)
+        self._observe(_RESOLVE, "GET", answer, started)
         return answer
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer one request.
-
-        A linearizable read of a service without further conditions has an answer in the cache, too,
-        once this node has caught up.
-        """
-        path: str = scope["path"]
-        service = path[len(_OF_SERVICES) :]
-        if (
-            scope["query_string"] == _LINEARIZABLE
-            and scope["method"] == "GET"
-            and path.startswith(_OF_SERVICES)
-        ):
-            started = time.perf_counter()
-            answer: Answer | None = None
-            try:
-                if self._instances(service) is not None:
-                    await self.registry.make_fresh(_linearizable)
-                    answer = self._whole(service, scope)
-            except WaypostError as error:
-                answer = self.error_answer(error)
-            if answer is not None:  # or there is no instance, or none any more
-                self._observe(_RESOLVE, "GET", answer, started)
-                await answer(scope, receive, send)
-                return
-        await super().__call__(scope, receive, send)
 
     async def respond(self, request: Request) -> Answer:
         """Answer a request, and count it."""
-        started = time.perf_counter()
+        started = request.scope.get("awaited_since") or time.perf_counter()
         answer = await super().respond(request)
         route, method = "(unknown)", "(other)"
         found = self.router.find(request.scope["path"])
@@ -117,21 +106,16 @@ class JsonDoor(HttpDoor[Operation]):
         seconds = time.perf_counter() - started
         self.metrics.observe(route, method, answer.status_code, seconds)
 
-    def _whole(self, service: str, scope: Scope) -> WholeAnswer | None:
-        """All instances of a service that may be used; None if it is not known."""
+    def _whole(self, service: _EncodedService, scope: Scope) -> WholeAnswer:
+        if has_current(scope["headers"], service.tag):
+            return WholeAnswer(304, service.headers, b"")
         registry = self.registry
-        instances = self._instances(service)
-        if instances is None:
-            return None
-        tag = etag(instances)
-        headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]
-        if has_current(scope["headers"], tag):
-            return WholeAnswer(304, headers, b"")
-        shown = registry.shown_service(service)
-        body = service_answer(shown, registry.revision, registry.age_ms, registry.source, instances)
-        return WholeAnswer(200, headers, body)
+        body = service_answer(
+            service.name, registry.revision, registry.age_ms, registry.source, service.instances
+        )
+        return WholeAnswer(200, service.headers, body)
 
-    def _instances(self, service: str) -> bytes | None:
+    def _encoded_service(self, service: str) -> _EncodedService | None:
         """The instances of a service that may be used, as JSON; None if it is not known."""
         catalog = self.registry.catalog
         revision = catalog.service_revision(service)
@@ -140,8 +124,11 @@ class JsonDoor(HttpDoor[Operation]):
         kept = self._encoded.get(service, revision)
         if kept is None:
             records = select((catalog.service(service) or {}).values(), PLAIN_QUERY)
-            views = [instance_view(record) for record in records]
-            kept = self._encoded.put(service, revision, msgspec.json.encode(views))
+            instances = msgspec.json.encode([instance_view(record) for record in records])
+            tag = etag(instances)
+            headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]
+            kept = _EncodedService(self.registry.shown_service(service), instances, tag, headers)
+            self._encoded.put(service, revision, kept)
         return kept
 
     async def call(self, route: Operation, request: Request, parameters: dict[str, str]) -> Answer:

@@ -6,7 +6,6 @@ registry, and tells the outcome.  Errors are raised, and become problem document
 
 import asyncio
 from collections.abc import Coroutine, Iterable
-from functools import lru_cache
 from importlib import resources
 from typing import Any, Final
 
@@ -236,12 +235,10 @@ def service_answer(
     )
 
 
-@lru_cache(16)
 def etag(instances: bytes) -> str:
     """A tag of a service's instances, encoded; it moves with them and not with the revision.
 
-    Python keeps the hash with the bytes, so that of a cached answer is computed once; it differs
-    from process to process, which costs a client of two nodes an answer in full, and nothing else.
+    It differs from process to process, which only costs a client of two nodes an answer in full.
     """
     return f'W/"{hash(instances) & 0xFFFF_FFFF_FFFF_FFFF:016x}"'
 

@@ -11,6 +11,7 @@ taken for the next one; a client that reads nothing holds back its own answers a
 import asyncio
 import logging
 import re
+import time
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, cast
 from urllib.parse import unquote_to_bytes
@@ -18,6 +19,7 @@ from urllib.parse import unquote_to_bytes
 import httptools
 from starlette.types import Scope
 
+from waypost.doors.web.door import WholeAnswer
 from waypost.doors.web.exchange import Exchange, head_of, head_of_repeated
 from waypost.doors.web.repeated import REPEATED_BYTES_MAX
 from waypost.errors import Overloaded
@@ -162,14 +164,20 @@ class HttpConnection(asyncio.Protocol):
         Clients that poll send nothing else, and to read it takes longer than to answer it.
         """
         scope = self._server.repeated.get(data)
-        if scope is not None and self._doors.mode != "open":
-            scope = {**scope, **self._common}
-        answer = None if scope is None else self._doors.at_once(scope)
-        if answer is None:
+        if scope is None:
             return False
-        self.write([head_of_repeated(answer), answer.body])
-        self._idle_since_s = self._loop.time()
-        return True
+        if self._doors.mode != "open":
+            scope = {**scope, **self._common}
+        answer = self._doors.at_once(scope)
+        if isinstance(answer, WholeAnswer):
+            self.write([head_of_repeated(answer), answer.body])
+            self._idle_since_s = self._loop.time()
+        elif answer is not None:
+            exchange = Exchange(self, {**scope, **self._common}, keeps=True)
+            exchange.complete()
+            self._exchanges.append(exchange)
+            self._go_on_after(answer)
+        return answer is not None
 
     def on_message_begin(self) -> None:
         self._url, self._headers = b"", []
@@ -249,12 +257,27 @@ class HttpConnection(asyncio.Protocol):
             answer = None if exchange.has_body else self._doors.at_once(exchange.scope)
             if answer is None:
                 exchange.task = self._loop.create_task(self._answer(exchange))
-            else:
-                if exchange.keeps:
-                    self._server.repeated.keep(self._chunk, exchange.scope)
+                break
+            if exchange.keeps and "awaited" not in exchange.scope:
+                self._server.repeated.keep(self._chunk, exchange.scope)
+            if isinstance(answer, WholeAnswer):
                 exchange.answer(answer)
+            else:
+                self._go_on_after(answer)
         if len(self._exchanges) > 1:
             self.pause_reading()
+
+    def _go_on_after(self, future: "asyncio.Future[None]") -> None:
+        """Let the first request wait for what its door has asked."""
+        exchange = self._exchanges[0]
+        exchange.task = exchange.scope["awaited"] = future
+        exchange.scope["awaited_since"] = time.perf_counter()
+        future.add_done_callback(self._end_wait)
+
+    def _end_wait(self, _: object) -> None:
+        self._exchanges[0].task = None
+        self.resume_reading()
+        self._go_on()
 
     async def _answer(self, exchange: Exchange) -> None:
         try:

@@ -4,6 +4,7 @@ A door is an ASGI application for every path under its own.  It answers all that
 included, in the words of its protocol; what every request goes through is the same for all doors.
 """
 
+import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
@@ -86,6 +87,9 @@ class LongAnswer(msgspec.Struct, frozen=True, gc=False):
             await send({"type": "http.response.body", "body": piece, "more_body": left > 0})
 
 
+AtOnce = WholeAnswer | asyncio.Future[None] | None
+"""What a door can do without a task.  None leaves the request to the call.  When a future is done,
+the door is asked again, and finds that future in the scope as ``awaited``."""
 Handler = Callable[..., Awaitable[Answer]]
 """Takes the request, and the parameters in its path by their names."""
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
@@ -109,8 +113,8 @@ class HttpDoor(ABC, Generic[_Route]):
         Nothing that the door keeps of the whole one may reach him, but what is the same for all.
         """
 
-    def at_once(self, scope: Scope) -> WholeAnswer | None:  # noqa: ARG002
-        """Answer a request without a body if that needs no waiting; None leaves it to the call."""
+    def at_once(self, scope: Scope) -> AtOnce:  # noqa: ARG002
+        """Answer a request without a body if that needs no task."""
         return None
 
     def close(self) -> None:
@@ -129,6 +133,8 @@ class HttpDoor(ABC, Generic[_Route]):
         """Perform a request, or tell what is wrong with it; raises ``ClientGone``."""
         try:
             check_head(request.scope)
+            if "awaited" in request.scope:
+                request.scope["awaited"].result()  # its error is the request's
             return await self.perform(request)
         except ClientGone:
             raise

@@ -7,7 +7,7 @@ from typing import Any, Final
 from starlette.responses import PlainTextResponse
 from starlette.types import Message, Receive, Scope, Send
 
-from waypost.doors.web.door import HttpDoor, WholeAnswer
+from waypost.doors.web.door import AtOnce, HttpDoor
 from waypost.doors.web.hosts import Hosts
 from waypost.doors.web.proxies import Proxies
 from waypost.doors.web.requests import sender_of
@@ -49,8 +49,8 @@ class Doors:
         """Doors as somebody may see them, by the name of his identity."""
         self.mode: Mode = "open"
 
-    def at_once(self, scope: Scope) -> WholeAnswer | None:
-        """Answer a request without a body if that needs no waiting; None leaves it to the call."""
+    def at_once(self, scope: Scope) -> AtOnce:
+        """Answer a request without a body if that needs no task."""
         try:
             if self.mode == "open":
                 self._hosts.check(scope)

@@ -41,7 +41,8 @@ class Exchange:
         """Whether the connection stays open after it."""
         self.has_body = not dict(scope["headers"]).keys().isdisjoint(_OF_BODIES)
         self.is_over = False
-        self.task: asyncio.Task[None] | None = None
+        self.task: asyncio.Future[None] | None = None
+        """What answers it, or what its answer waits for."""
         self._connection = connection
         self._body = bytearray()
         self._body_size = 0
