@@ -14,7 +14,7 @@ WORKERS ?= 4
 LIGHT = -p no:schemathesis
 
 .PHONY: help demo demo-cluster demo-doors
-.PHONY: test test-processes test-clients test-doors prove bench wheels format clean
+.PHONY: test test-processes test-clients test-doors test-deploy prove bench wheels format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## What can be made
@@ -61,6 +61,10 @@ test-clients: $(STAMP)  ## Test with other people's clients and servers
 test-doors: $(STAMP)  ## The same, with one real client for each door: what CI has time for
 	$(PYTEST) $(LIGHT) tests/real_clients -m "not prove" \
 		-k "test_by_tls or dig_and_kdig or (test_story and grpcio) or (test_clients and py-consul)"
+
+test-deploy: WORKERS = 3
+test-deploy: $(STAMP)  ## The same, with the servers of docs/deploy.md: three restarts of each
+	$(PYTEST) $(LIGHT) tests/deploy
 
 prove: $(STAMP)  ## Look for rare faults for MINUTES=60
 	$(BIN)/python -m tests.prove --minutes $(MINUTES)

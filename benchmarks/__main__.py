@@ -15,8 +15,10 @@ consul  writes through the Consul door, beside a real Consul if there is one
 checks  10,000 health checks on one node: what they cost, and how soon a failure is known
 doors   what others speak to us: answers a second, and what thousands who wait take
 micro   the policies, the catalog and the log, each alone
+calls   the CPU of a call by name, beside the plain client, for each library
 
 ``--against COMMIT`` measures this build beside that one instead: see ``against``.
+``python -m benchmarks.balancing`` simulates the tail latency of policies.
 """
 
 import argparse
@@ -39,6 +41,7 @@ NAMES = (
     "consul",
     "checks",
     "micro",
+    "calls",
 )
 
 

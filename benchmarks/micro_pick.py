@@ -45,7 +45,7 @@ def records(n: int) -> list[Record]:
         Record(
             instance=Instance(
                 service="orders", id=f"orders-{i}", host="10.0.0.1", port=8080,
-                weight=float(chance.randint(1, 10)), incarnation=1,
+                weight=float(chance.randint(1, 10)), zone="ab"[i >= 8], incarnation=1,
             ),
             health="passing", since_ms=0, why="", suspect=False, session="", revision=1,
         )
@@ -59,15 +59,25 @@ def with_weight(record: Record, weight: float) -> Record:
 
 
 def busy_pool(policy: str, n: int) -> Pool:
-    """A pool as it is under load: estimates differ, and some calls are open."""
+    """A pool as it is under load: estimates differ, and some calls are open.
+
+    The largest also has a zone that spills over, instances that are ejected, and load weights.
+    """
     chance = Random(1)
-    pool = Pool(policy, random=chance.random, clock=time.perf_counter_ns)
+    pool = Pool(
+        policy, random=chance.random, clock=time.perf_counter_ns, zone="a" if n == SIZES[-1] else ""
+    )
     pool.replace(records(n))
     for endpoint in pool.endpoints:
         pool.start(endpoint)
         pool.finish(endpoint, chance.randint(10_000_000, 100_000_000), True)
         if chance.random() < 0.3:
             pool.start(endpoint)
+    if n == SIZES[-1]:
+        for endpoint in [each for each in pool.endpoints if each.instance.zone == "a"][:6] * 5:
+            pool.start(endpoint)
+            pool.finish(endpoint, 0, False)
+        pool.weigh({each.id: chance.uniform(0.1, 1) for each in pool.endpoints})
     return pool
 
 

@@ -17,6 +17,7 @@ LANES = {
     "cli": "processes",
     "client/test_cluster.py": "processes",
     "contract": "processes",
+    "deploy": "clients",
     "docs": "processes",
     "real_clients": "clients",
     "log/etcd": "processes",

@@ -118,6 +118,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.CHECKS: {"register orders", "operate orders"},
     wire.DRAIN: {"register orders", "operate orders"},
     wire.VERIFY: {"register orders", "operate orders"},
+    wire.LOAD: {"register orders", "operate orders"},
     wire.CLUSTER: set(),
     wire.BACKUP: set(),
     wire.ACCESS: set(),

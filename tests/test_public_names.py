@@ -10,6 +10,7 @@ import pytest
 import waypost
 
 HEAVY = ("httpx2", "starlette", "httptools", "asyncio", "msgspec", "rich", "click", "uvloop")
+HEAVY += ("aiohttp", "grpc", "httpx", "mcp", "opentelemetry", "requests", "urllib3")
 
 
 def test_importing_the_package_imports_nothing_heavy() -> None:
@@ -18,7 +19,9 @@ def test_importing_the_package_imports_nothing_heavy() -> None:
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
 
 
-@pytest.mark.parametrize("name", ["connect", "ServiceRegistry", "ServiceConsumer"])
+@pytest.mark.parametrize(
+    "name", ["connect", "ServiceRegistry", "ServiceConsumer", "Balancer", "asgi"]
+)
 def test_the_client_needs_no_part_of_the_server(name: str) -> None:
     program = f"""if True:
         import sys, waypost
@@ -41,7 +44,8 @@ def test_the_types_name_exactly_what_there_is() -> None:
         for alias in node.names
     }
 
-    assert told == set(waypost._HOMES.items())
+    adapters = {(name, "waypost") for name in (*waypost._CALLERS, *waypost._SERVERS)}
+    assert told == set(waypost._HOMES.items()) | adapters
     for name in waypost._HOMES:
         assert getattr(waypost, name).__name__ == name or name == "Health"
 

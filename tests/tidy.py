@@ -23,8 +23,9 @@ BANNED_NAMES = {
     "misc",
 }
 FUNCTION_LINES_MAX = 70
-PUBLIC_TWICE = {"Check", "Watch"}
-"""Users import those of the client; the others go over the wire."""
+PUBLIC_TWICE = {"Check", "Watch", "Transport", "AsyncTransport"}
+"""Users import ``Check`` and ``Watch`` of the client, and the others go over the wire.
+The adapters for other people's libraries use those libraries' names."""
 
 
 def faults(path: Path) -> Iterator[str]:

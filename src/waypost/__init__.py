@@ -19,6 +19,10 @@ __version__ = "0.1.0"
 
 _HOMES = {
     "connect": "waypost.client.connect",
+    "Balancer": "waypost.calls.balancer",
+    "explain": "waypost.calls.call_report",
+    "description_of": "waypost.client.descriptions",
+    "LoadReport": "waypost.model",
     "Answer": "waypost.client.registry",
     "Registration": "waypost.client.registration",
     "Registry": "waypost.client.registry",
@@ -56,7 +60,17 @@ _HOMES = {
 }
 
 
+_CALLERS = ("aiohttp", "grpc", "httpx", "httpx2", "mcp", "otel", "requests", "urllib3")
+_SERVERS = ("asgi", "celery", "gunicorn", "wsgi")
+
+
 def __getattr__(name: str) -> object:
+    if name in _CALLERS or name in _SERVERS:
+        try:
+            return import_module(f"waypost.{name}")
+        except ModuleNotFoundError as error:
+            error.add_note(f"waypost.{name} needs it: install Waypost with its extra [{name}]")
+            raise
     if name not in _HOMES:
         raise AttributeError(f"module 'waypost' has no attribute {name!r}")
     value: object = getattr(import_module(_HOMES[name]), name)

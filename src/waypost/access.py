@@ -270,5 +270,6 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.CHECKS: _may_change,
     wire.DRAIN: _may_change,
     wire.VERIFY: _may_change,
+    wire.LOAD: _may_change,
 }
 """CLUSTER, BACKUP, ACCESS, AUDIT and SIGHTINGS are for admins."""

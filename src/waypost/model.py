@@ -134,6 +134,22 @@ class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The identity that made it.  Only a watcher who may operate the service is told."""
 
 
+class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How busy one process of an instance has been since its last report."""
+
+    service: ServiceName
+    id: InstanceId
+    answered: int = 0
+    """Requests that it has answered without failing."""
+    failed: int = 0
+    open_s: float = 0.0
+    """The seconds for which requests were open, added up; those that still are count, too."""
+    open: float = 0.0
+    """Requests that run or wait now.  Model servers tell nothing else."""
+    process: int = 0
+    """Tells the workers of one instance apart."""
+
+
 HealthFilter = Literal["resolvable", "any"] | Health
 
 

@@ -19,6 +19,7 @@ from waypost.model import (
     PLAIN_QUERY,
     Change,
     InstanceId,
+    LoadReport,
     Query,
     Record,
     Revision,
@@ -50,6 +51,7 @@ AUDIT: Final = 20
 """Asks for the audit trail, from so many milliseconds ago on, or with -1 for its next piece."""
 SIGHTINGS: Final = 21
 """The same for what this node alone has seen: log-ins, refusals and reads of keys."""
+LOAD: Final = 22
 
 # Either side.
 PING: Final = 16
@@ -74,6 +76,9 @@ CHECKED: Final = 46
 SUPERSEDED: Final = 47
 PIECE: Final = 48
 ALLOWED: Final = 49
+PACE: Final = 50
+"""Answers ``LOAD``: the milliseconds until the next report."""
+WEIGHTS: Final = 51
 
 REQUEST_BYTES_MAX: Final = 1 << 20
 """The largest frame that a node accepts from a client."""
@@ -234,6 +239,8 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     service: ServiceName
     since: Revision = 0
+    weights: bool = False
+    """Whether to send ``WEIGHTS``, too."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -497,3 +504,5 @@ decode_cluster_state = msgspec.msgpack.Decoder(ClusterState).decode
 decode_access_ask = msgspec.msgpack.Decoder(AccessAsk).decode
 decode_access_state = msgspec.msgpack.Decoder(AccessState).decode
 decode_fault = msgspec.msgpack.Decoder(Fault).decode
+decode_load = msgspec.msgpack.Decoder(LoadReport).decode
+decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode

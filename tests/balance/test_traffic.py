@@ -28,6 +28,7 @@ def test_one_that_fails_fast_gets_less_than_its_fair_share(seed: int, consumers:
 
 
 @SEEDS
+@pytest.mark.usefixtures("no_ejection")
 def test_the_world_does_show_what_fails_fast_to_a_policy_that_does_not_look(seed: int) -> None:
     service = world("round_robin", seed, consumers=10)
     service.instances["i07"].is_failing = True
@@ -39,6 +40,7 @@ def test_the_world_does_show_what_fails_fast_to_a_policy_that_does_not_look(seed
 
 @SEEDS
 @pytest.mark.parametrize("consumers", [1, 10])
+@pytest.mark.usefixtures("no_ejection")
 def test_a_slow_one_gets_less(seed: int, consumers: int) -> None:
     service = world("least_response_time", seed, consumers=consumers)
     service.instances["i07"].work_ns *= 4
@@ -76,6 +78,7 @@ def test_a_newcomer_is_neither_flooded_nor_avoided(seed: int, consumers: int) ->
 
 
 @SEEDS
+@pytest.mark.usefixtures("no_ejection")
 def test_faster_ones_get_more_and_everybody_waits_less(seed: int) -> None:
     medians: dict[str, float] = {}
     for policy in ("round_robin", "least_response_time"):
@@ -104,3 +107,9 @@ def test_failures_that_befall_everybody_unbalance_nobody(seed: int) -> None:
     shares = service.shares(since_s=5)
     assert max(shares.values()) < 1.5 / INSTANCES
     assert min(shares.values()) > 0.3 / INSTANCES
+
+
+@pytest.fixture
+def no_ejection(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Show what the policies do by themselves."""
+    monkeypatch.setattr("waypost.balance.outliers.eject", lambda *_: None)

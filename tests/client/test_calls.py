@@ -8,6 +8,7 @@ from random import Random
 import pytest
 from tests.balance.records import record
 
+from waypost.balance import DEFAULT_POLICY, POLICIES
 from waypost.client.client_thread import ClientLoop
 from waypost.client.live_views import LiveView
 from waypost.client.service import Service, went_well
@@ -43,7 +44,11 @@ class Consumer:
     """Calls the instances of a service, for at most ``deadline_ms`` each."""
 
     def __init__(
-        self, answers: dict[str, Answer], loop: asyncio.AbstractEventLoop, seed: int
+        self,
+        answers: dict[str, Answer],
+        loop: asyncio.AbstractEventLoop,
+        seed: int,
+        policy: str = DEFAULT_POLICY,
     ) -> None:
         self.answers = answers
         self.deadline_ms = 1e9
@@ -55,7 +60,7 @@ class Consumer:
         self.service = Service(
             live_view,
             Query(health="any"),
-            "least_response_time",
+            policy,
             client_loop=ClientLoop(loop),
             draw=Random(seed).random,
             clock_ns=lambda: self.now_ns,
@@ -87,14 +92,18 @@ def loop() -> Iterator[asyncio.AbstractEventLoop]:
 @SEEDS
 @pytest.mark.parametrize("gives_up", [asyncio.CancelledError(), TimeoutError()], ids=repr)
 @pytest.mark.parametrize(("deadline_ms", "pause_ms"), [(200, 0), (50, 0), (200, 1_000)])
+@pytest.mark.parametrize("policy", POLICIES)
 def test_an_instance_that_hangs_gets_three_of_sixty_calls_whoever_sets_the_deadline(
+    policy: str,
     loop: asyncio.AbstractEventLoop,
     seed: int,
     gives_up: BaseException,
     deadline_ms: float,
     pause_ms: float,
 ) -> None:
-    consumer = Consumer({"hangs": hangs, "sound": lambda call: 20 if call else 45}, loop, seed)
+    consumer = Consumer(
+        {"hangs": hangs, "sound": lambda call: 20 if call else 45}, loop, seed, policy
+    )
     consumer.deadline_ms = deadline_ms
     consumer.gives_up = gives_up
 
@@ -103,10 +112,11 @@ def test_an_instance_that_hangs_gets_three_of_sixty_calls_whoever_sets_the_deadl
 
 @SEEDS
 @pytest.mark.parametrize("others", [slow_at_first, steady])
+@pytest.mark.parametrize("policy", POLICIES)
 def test_alike_replicas_share_the_calls_after_a_slow_first_request(
-    loop: asyncio.AbstractEventLoop, seed: int, others: Answer
+    policy: str, loop: asyncio.AbstractEventLoop, seed: int, others: Answer
 ) -> None:
-    consumer = Consumer({"a": slow_at_first, "b": others}, loop, seed)
+    consumer = Consumer({"a": slow_at_first, "b": others}, loop, seed, policy)
     while consumer.now_ns < 10 * SECOND:
         consumer.call(1)
 

@@ -50,7 +50,7 @@ def test_what_was_applied_is_confirmed_once_per_turn() -> None:
     async def test(registry: Registry, node: ScriptedNode) -> None:
         watch = registry.watch("orders")
         watch_id, asked = await begun(node)
-        assert asked == wire.Watch("orders", 0)
+        assert asked == wire.Watch("orders", 0, weights=True)
 
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
         for revision in (5, 6, 7):

@@ -5,7 +5,7 @@
 incarnation.  It keeps what it has learned when the health, weight or address changes, but a new
 process with the same id starts afresh.
 
-Endpoints are compared by identity, and only the pool that created one changes it.
+Endpoints are compared by identity, and only the pool that created one and its owner change it.
 """
 
 from waypost.model import Instance, InstanceId, Record
@@ -15,15 +15,30 @@ class Endpoint:
     """A registered instance, and what this consumer has learned about it."""
 
     __slots__ = (
+        "answers",
         "cost",
+        "ejected_ns",
         "failed_at_ns",
+        "failure_rate",
+        "failures",
         "id",
         "in_flight",
         "is_out",
+        "is_slow",
+        "joined_ns",
+        "known_until_s",
+        "last_ns",
+        "load_weight",
+        "log_sum",
         "record",
+        "returns_ns",
         "sampled_at_ns",
+        "share",
+        "typical_ns",
         "waited_ns",
-    )
+        "why",
+        "why_ejected",
+    )  # fmt: skip
 
     def __init__(self, record: Record) -> None:
         self.id: InstanceId = record.instance.id
@@ -39,6 +54,22 @@ class Endpoint:
         """When its latest call ended, in the time of ``Latency``; None if none has."""
         self.cost = 1.0
         """How slow it is, in the unit of ``Latency``: only to be compared with other costs."""
+        self.share = 1.0
+        """How much it gets of the calls that its policy would give it, from 0 to 1."""
+        self.why = ""
+        """Why that is not all."""
+        self.load_weight = 1.0
+        """What the registry has made of its load; 1 is usual."""
+        self.joined_ns: int | None = None
+        """When its slow start began, or will after an ejection; None once that is over."""
+        self.known_until_s = 0.0
+        """See ``pool.KNOWN_S``."""
+        # The rest belongs to ``outliers``.
+        self.failures = self.answers = self.last_ns = 0
+        self.failure_rate = self.log_sum = self.typical_ns = 0.0
+        self.is_slow = False
+        self.ejected_ns = self.returns_ns = 0
+        self.why_ejected = ""
 
     @property
     def instance(self) -> Instance:

@@ -61,16 +61,16 @@ class Latency:
         "_answers",
         "_clock",
         "_endpoints",
-        "_heard_ns",
         "_now_ns",
         "_origin_ns",
         "_usual_ns",
+        "heard_ns",
     )
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
         self._endpoints: tuple[Endpoint, ...] = ()
-        self._heard_ns = self._answered_ns = clock()
+        self.heard_ns = self._answered_ns = clock()
         self._now_ns = 0
         """The time for fading: that of the clock, without long silences."""
         self._origin_ns = 0
@@ -92,13 +92,16 @@ class Latency:
                 endpoint.waited_ns = 0
         self._endpoints = endpoints
 
-    def observe(self, endpoint: Endpoint, elapsed_ns: int, ok: bool | None) -> None:
-        """Learn from a call.  ``ok`` is None if its caller has given up."""
+    def observe(self, endpoint: Endpoint, elapsed_ns: int, ok: bool | None) -> bool:
+        """Learn from a call, and tell whether it says anything.
+
+        ``ok`` is None if its caller has given up.
+        """
         assert elapsed_ns >= 0, "a call cannot finish before it starts"
         if ok is None:
             endpoint.waited_ns += elapsed_ns
             if endpoint.waited_ns <= PATIENCE * self._usual_ns:
-                return
+                return False
             endpoint.waited_ns = 0
         self._advance()
         ratio = self._ratio(elapsed_ns) if ok else SLOWEST
@@ -107,15 +110,16 @@ class Latency:
         elif self._has_failed_before(endpoint, elapsed_ns):
             endpoint.is_out = True
         if endpoint.is_out:
-            endpoint.cost = PENALTY * self._unit()
+            endpoint.cost = PENALTY * self.unit()
         elif endpoint.sampled_at_ns is None:
-            endpoint.cost = self._unit()
+            endpoint.cost = self.unit()
         else:
             weight = 1 - exp((endpoint.sampled_at_ns - self._now_ns) / TAU_NS)
-            endpoint.cost += ratio * weight * self._unit()
+            endpoint.cost += ratio * weight * self.unit()
         endpoint.sampled_at_ns = self._now_ns
         if not ok and endpoint.failed_at_ns is None:
-            endpoint.failed_at_ns = self._heard_ns
+            endpoint.failed_at_ns = self.heard_ns
+        return True
 
     def _trust(self, endpoint: Endpoint) -> None:
         """Note an answer, and give another chance to the instances that failed together with it."""
@@ -124,13 +128,13 @@ class Latency:
             for one in self._endpoints:
                 if one.is_out and (one.failed_at_ns or 0) >= self._answered_ns:
                     self._forget(one)
-        self._answered_ns = self._heard_ns
+        self._answered_ns = self.heard_ns
         endpoint.failed_at_ns = None
         endpoint.waited_ns = 0
 
     def _forget(self, endpoint: Endpoint) -> None:
         """Assume the usual response time."""
-        endpoint.cost = self._unit()
+        endpoint.cost = self.unit()
         endpoint.sampled_at_ns = None
         endpoint.is_out = False
 
@@ -147,16 +151,17 @@ class Latency:
     def _has_failed_before(self, endpoint: Endpoint, elapsed_ns: int) -> bool:
         """Whether it had failed before this call began, and has not answered since."""
         failed_at_ns = endpoint.failed_at_ns
-        return failed_at_ns is not None and self._heard_ns - elapsed_ns >= failed_at_ns
+        return failed_at_ns is not None and self.heard_ns - elapsed_ns >= failed_at_ns
 
     def _advance(self) -> None:
         heard_ns = self._clock()
-        self._now_ns += min(heard_ns - self._heard_ns, SILENCE_NS_MAX)
-        self._heard_ns = heard_ns
+        self._now_ns += min(heard_ns - self.heard_ns, SILENCE_NS_MAX)
+        self.heard_ns = heard_ns
         if self._now_ns - self._origin_ns > ORIGIN_AGE_MAX_NS:
             self._move_origin()
 
-    def _unit(self) -> float:
+    def unit(self) -> float:
+        """The cost of an instance that is as fast as usual."""
         return exp((self._now_ns - self._origin_ns) / TAU_NS)
 
     def _move_origin(self) -> None:

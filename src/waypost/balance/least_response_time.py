@@ -13,7 +13,9 @@ like the best.
 The two are always different.  If they could be the same, the busier of two instances would be
 picked in a quarter of all cases.  In a tie, the first one is picked, which is random as well.
 
-Weights have no effect, except that 0 drains an instance.
+All that holds while instances are drawn equally often.  If their shares differ, or the weights that
+the registry makes of their load, they are drawn by those, and the two may be the same.  Registered
+weights have no effect, except that 0 drains an instance.
 
 Sources: Mitzenmacher, The Power of Two Choices in Randomized Load Balancing (IEEE TPDS 12, 2001)
 and How Useful Is Old Information? (IEEE TPDS 11, 2000).  The measure of load is that of the peak
@@ -21,38 +23,44 @@ EWMA balancers of Finagle and linkerd.
 """
 
 from collections.abc import Sequence
+from math import floor
 
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.latency import ALIKE
 from waypost.balance.policy import Chance
+from waypost.balance.shares import lottery
 
 
 class LeastResponseTime:
     """Picks the better one of two random instances."""
 
-    __slots__ = ("_endpoints", "_random")
+    __slots__ = ("_endpoints", "_random", "compared")
 
     def __init__(self, random: Chance) -> None:
         self._random = random
-        self._endpoints: tuple[Endpoint, ...] = ()
+        self._endpoints: Sequence[Endpoint] = ()
+        self.compared: tuple[Endpoint, ...] = ()
+        """The two of the latest pick."""
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
         """Pick from these from now on."""
-        self._endpoints = endpoints
+        weights = [endpoint.share * endpoint.load_weight for endpoint in endpoints]
+        is_even = min(weights) == max(weights)
+        self._endpoints = endpoints if is_even else lottery(endpoints, weights, self._random())
 
-    def pick(self) -> Endpoint:
-        """Pick the better one of two."""
-        return self.choose(self._endpoints)
-
-    def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
-        """Pick the better one of two of these; a single one competes with itself."""
+    def choose(self, endpoints: Sequence[Endpoint] = ()) -> Endpoint:
+        """Pick the better one of two of these, or of all; a single one competes with itself."""
+        endpoints = endpoints or self._endpoints
         n = len(endpoints)
         # One of the n * (n - 1) ordered pairs: the second one is 1 to n - 1 places before the
         # first, cyclically.
-        pair = int(self._random() * (n * (n - 1)))
+        pair = floor(self._random() * (n * (n - 1)))
         i = pair % n
         a = endpoints[i]
         b = endpoints[i - 1 - pair // n]
+        self.compared = a, b
         if a.cost <= ALIKE * b.cost and b.cost <= ALIKE * a.cost:
             return a if a.in_flight <= b.in_flight else b
         return a if a.cost * (a.in_flight + 1) <= b.cost * (b.in_flight + 1) else b
+
+    pick = choose

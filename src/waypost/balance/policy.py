@@ -22,7 +22,10 @@ class Policy(Protocol):
     """
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Pick from these from now on: at least one, in the order of their ids."""
+        """Pick from these from now on: at least one, in the order of their ids.
+
+        Each has a ``share`` above 0, by which its chance is multiplied.
+        """
         ...
 
     def pick(self) -> Endpoint:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.policy import Chance
+from waypost.balance.shares import lottery
 
 
 class Random:
@@ -19,11 +20,13 @@ class Random:
 
     def __init__(self, random: Chance) -> None:
         self._random = random
-        self._endpoints: tuple[Endpoint, ...] = ()
+        self._endpoints: Sequence[Endpoint] = ()
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
         """Pick from these from now on."""
-        self._endpoints = endpoints
+        shares = [endpoint.share for endpoint in endpoints]
+        is_even = min(shares) == max(shares)
+        self._endpoints = endpoints if is_even else lottery(endpoints, shares, self._random())
 
     def pick(self) -> Endpoint:
         endpoints = self._endpoints

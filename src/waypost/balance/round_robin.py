@@ -12,6 +12,7 @@ from itertools import cycle
 
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.policy import Chance
+from waypost.balance.weighted import rotation, slots_of
 
 
 class RoundRobin:
@@ -27,6 +28,10 @@ class RoundRobin:
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
         """Continue after the instance that was picked last."""
+        shares = [endpoint.share for endpoint in endpoints]
+        if min(shares) < max(shares):
+            self._next = rotation(endpoints, slots_of(shares), self._random())
+            return
         if self._last is None:
             start = int(self._random() * len(endpoints))
         else:

@@ -53,15 +53,12 @@ class Weighted:
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
         """Compute a new schedule, unless instances and weights are unchanged."""
-        shares = dict(
-            zip(endpoints, slots_of([e.record.instance.weight for e in endpoints]), strict=True)
-        )
-        if shares == self._shares:
-            return
-        self._shares = shares
-        schedule = [endpoints[i] for i in lay_out(list(shares.values()))]
-        start = int(self._random() * len(schedule))
-        self._next = cycle(schedule[start:] + schedule[:start]).__next__
+        slots = slots_of([endpoint.instance.weight for endpoint in endpoints])
+        if any(endpoint.share < 1 for endpoint in endpoints):
+            slots = slots_of([n * e.share for n, e in zip(slots, endpoints, strict=True)])
+        shares = dict(zip(endpoints, slots, strict=True))
+        if shares != self._shares:
+            self._shares, self._next = shares, rotation(endpoints, slots, self._random())
 
     def pick(self) -> Endpoint:
         """Pick the next one of the schedule."""
@@ -69,8 +66,15 @@ class Weighted:
 
     def choose(self, endpoints: Sequence[Endpoint]) -> Endpoint:
         """Pick any of these, with a probability according to its weight."""
-        upto = list(accumulate(self._shares[endpoint] for endpoint in endpoints))
+        upto = list(accumulate(self._shares.get(endpoint, 1) for endpoint in endpoints))
         return endpoints[bisect_right(upto, self._random() * upto[-1])]
+
+
+def rotation(endpoints: Sequence[Endpoint], slots: list[int], at: float) -> Callable[[], Endpoint]:
+    """Return what gives the next pick of a schedule, beginning ``at`` this fraction of it."""
+    schedule = [endpoints[i] for i in lay_out(slots)]
+    start = int(at * len(schedule))
+    return cycle(schedule[start:] + schedule[:start]).__next__
 
 
 def slots_of(weights: Sequence[float | None]) -> list[int]:

@@ -13,8 +13,8 @@ import click
 import msgspec
 
 from waypost.cli import exits, output
+from waypost.cli.client_calls import run
 from waypost.cli.options import duration, is_given, json_option, server_option
-from waypost.cli.requests import run
 from waypost.cli.terminal import say
 from waypost.client.admin import ask_access
 from waypost.client.connection_string import connection_text, parse_connection_string

@@ -9,8 +9,8 @@ import click
 
 from waypost import wire
 from waypost.cli import exits, output
+from waypost.cli.client_calls import run
 from waypost.cli.options import duration, json_option, server_option
-from waypost.cli.requests import run
 from waypost.cli.terminal import visible_json
 from waypost.client.admin import ask_access, ask_cluster, read_audit
 from waypost.client.connection_string import connection_text, parse_connection_string

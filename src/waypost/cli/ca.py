@@ -2,8 +2,8 @@
 
 import click
 
+from waypost.cli.client_calls import run
 from waypost.cli.options import server_option
-from waypost.cli.requests import run
 from waypost.client.admin import read_certificate
 from waypost.errors import Invalid
 

@@ -11,9 +11,9 @@ import msgspec
 
 from waypost.cli import exits, output
 from waypost.cli.allow import line_of
+from waypost.cli.client_calls import run
 from waypost.cli.options import Word, is_given, json_option, server_option
 from waypost.cli.recover import recover
-from waypost.cli.requests import run
 from waypost.cli.terminal import say, warn
 from waypost.client.admin import ask_access, ask_cluster
 from waypost.cluster.directory_identity import validate_member_name

@@ -4,8 +4,8 @@ import click
 
 import waypost
 from waypost.cli import exits, output
+from waypost.cli.client_calls import asks
 from waypost.cli.options import duration
-from waypost.cli.requests import asks
 from waypost.cli.terminal import say, warn
 
 

@@ -22,9 +22,9 @@ import msgspec
 
 import waypost
 from waypost.cli import exits, output, program
+from waypost.cli.client_calls import log_events, log_warnings, run
 from waypost.cli.keeper import fork_keeper
 from waypost.cli.options import Word, address_option, duration, json_option, pair
-from waypost.cli.requests import log_events, log_warnings, run
 from waypost.cli.terminal import visible, warn
 from waypost.client.check import complete_checks
 from waypost.errors import Invalid, Unavailable, WaypostError
@@ -91,8 +91,8 @@ _T = TypeVar("_T")
     "checks",
     multiple=True,
     metavar="KIND[=TARGET]",
-    help="Have the registry look for itself: http=/PATH, tcp, grpc or grpc=SERVICE of this "
-    "instance; :PORT and a whole URL or host:port are taken too; repeatable.",
+    help="Have the registry look for itself: http=/PATH, mcp=/PATH, tcp, grpc or grpc=SERVICE "
+    "of this instance; :PORT and a whole URL or host:port are taken too; repeatable.",
 )
 @click.option(
     "--check-interval",
@@ -106,6 +106,12 @@ _T = TypeVar("_T")
     type=duration,
     default="0",
     help="How long a check may take; by default 10s, or the interval if that is shorter.",
+)
+@click.option(
+    "--load-from",
+    metavar="PATH",
+    default="",
+    help="The metrics of vLLM or SGLang, such as /metrics: a long queue then gets fewer calls.",
 )
 @address_option
 @json_option
@@ -161,7 +167,7 @@ def _checks(
 
 def _check(text: str, interval: float, timeout: float) -> waypost.Check:
     kind, equals, target = text.partition("=")
-    if kind not in ("http", "tcp", "grpc") or (equals and not target):
+    if kind not in ("http", "tcp", "grpc", "mcp") or (equals and not target):
         raise click.BadParameter(
             f"{text!r} is not a check: write http=/PATH, tcp or grpc=SERVICE, such as "
             "--check http=/health",
@@ -169,6 +175,8 @@ def _check(text: str, interval: float, timeout: float) -> waypost.Check:
         )
     if kind == "http":
         target = target or "/"
+    elif kind == "mcp":
+        target = target or "/mcp"
     elif kind == "grpc" and target and not {":", "/"} & set(target):
         target = f"/{target}"
     what: dict[str, Any] = {kind: target or True}
@@ -181,7 +189,8 @@ class _Provider:
     def __init__(
         self, name: str, details: dict[str, Any], *, drain_s: float, is_json: bool
     ) -> None:
-        """``details`` are what ``Registry.register`` takes."""
+        """``details`` are what ``Registry.register`` takes, and ``load_from``."""
+        self._load_from: str = details.pop("load_from")
         self._name = name
         self._details = details
         self._drain_s = drain_s
@@ -291,9 +300,19 @@ class _Provider:
         if is_permanent and self._program is None:
             self._registration = None  # it is meant to stay
             return exits.OK
-        if (error := await registration.ended()) is not None:
-            raise error
+        reporting = asyncio.create_task(self._report_load(registry, instance))
+        try:
+            if (error := await registration.ended()) is not None:
+                raise error
+        finally:
+            await _cancelled(reporting)
         return exits.OK
+
+    async def _report_load(self, registry: waypost.Registry, instance: waypost.Instance) -> None:
+        if self._load_from:
+            from waypost.serving.model_servers import report_model_load
+
+            await report_model_load(registry, instance, self._load_from)
 
     @property
     def _address(self) -> tuple[str, int]:

@@ -10,8 +10,8 @@ from waypost.balance import DEFAULT_POLICY, POLICIES, Pool
 from waypost.balance.refusal import why_none
 from waypost.chance import draw
 from waypost.cli import output
+from waypost.cli.client_calls import asks
 from waypost.cli.options import Word, duration, pair
-from waypost.cli.requests import asks
 from waypost.cli.terminal import warn
 from waypost.errors import NoInstance, UnknownService
 from waypost.model import HEALTHS, resolvable

@@ -7,7 +7,7 @@ import msgspec
 
 import waypost
 from waypost.cli import exits, output
-from waypost.cli.requests import asks
+from waypost.cli.client_calls import asks
 from waypost.cli.terminal import say
 from waypost.client.connection_string import without_token
 

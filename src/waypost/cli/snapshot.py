@@ -13,8 +13,8 @@ import click
 import msgspec
 
 from waypost.cli import exits, output
+from waypost.cli.client_calls import report_failure
 from waypost.cli.options import is_given, json_option, server_option
-from waypost.cli.requests import report_failure
 from waypost.cli.terminal import say
 from waypost.client.admin import read_backup
 from waypost.errors import CorruptData, Unavailable, WaypostError

@@ -18,8 +18,8 @@ import msgspec
 
 import waypost
 from waypost.cli import exits, output
+from waypost.cli.client_calls import log_events, log_warnings, run
 from waypost.cli.options import json_option, server_option
-from waypost.cli.requests import log_events, log_warnings, run
 from waypost.cli.terminal import warn
 from waypost.model import Change, Record
 from waypost.views import instance_view

@@ -21,6 +21,7 @@ from waypost.balance import DEFAULT_POLICY, Endpoint
 from waypost.client.check import Check
 from waypost.client.client_thread import CLOSED, OnClientLoop
 from waypost.client.connect_options import ConnectOptions
+from waypost.client.descriptions import Description
 from waypost.client.desired_state import State
 from waypost.client.live_views import Watch
 from waypost.client.registration import Registration
@@ -251,6 +252,8 @@ class BlockingRegistry:
         health: Health = "passing",
         checks: Sequence[Check] | None = None,
         wait: float | None = None,
+        mcp: Description | None = None,
+        a2a: Description | None = None,
     ) -> "BlockingRegistration":
         """Register an instance of a service, and keep it registered: see ``Registry.register``.
 
@@ -274,6 +277,8 @@ class BlockingRegistry:
             health=health,
             checks=checks,
             wait=wait,
+            mcp=mcp,
+            a2a=a2a,
         )
         try:
             return BlockingRegistration(registry.client_loop.wait(registering.start()))
@@ -300,12 +305,21 @@ class BlockingRegistry:
         zone: str = "",
         version: str = "",
         meta: Mapping[str, str] | None = None,
+        near: str | None = None,
+        panic: bool = False,
     ) -> BlockingService:
         """Give a live view of a service to pick from: see ``Registry.service``."""
         return BlockingService(
             self.wrapped,
             lambda registry: registry.service(
-                name, policy, tags=tags, zone=zone, version=version, meta=meta
+                name,
+                policy,
+                tags=tags,
+                zone=zone,
+                version=version,
+                meta=meta,
+                near=near,
+                panic=panic,
             ),
         )
 

@@ -60,6 +60,7 @@ class Channel:
         self.seen: Revision = 0
         """The highest revision that this client has seen; no later answer may be older."""
         self.cluster = ""
+        self._is_static = options.static is not None
         self._draw = draw
         self._spreading: asyncio.TimerHandle | None = None
         self._token_warning: asyncio.TimerHandle | None = None
@@ -105,12 +106,17 @@ class Channel:
             if (connection := self.connection) is not None:
                 return connection
             is_expected = insist or (patient and self._has_connected)
-            if self._failover.has_tried_all and not is_expected:
+            if self._is_static or (self._failover.has_tried_all and not is_expected):
                 raise self.unavailable()
             await self._changed.wait()
 
     def unavailable(self) -> Unavailable:
         """Make the error that says why there is no connection."""
+        if self._is_static:
+            return Unavailable(
+                "with 'static:' there is no registry, and only the instances listed there: add "
+                "NAME=HOST:PORT to $WAYPOST, or give the address of a registry"
+            )
         if self._refusal is not None:
             return Unauthenticated(self._refusal.message)
         whys = self._failover.whys() or "not connected yet"
@@ -174,7 +180,7 @@ class Channel:
             connection.abort("closed by this client")
 
     async def _run(self) -> None:
-        while True:
+        while not self._is_static:
             attempt = self._failover.next()
             await asyncio.sleep(attempt.wait_ms / 1000)
             try:

@@ -10,11 +10,13 @@ import msgspec
 from waypost import health_checks
 from waypost.errors import Invalid
 
+_MCP_VERSION = "2026-07-28"
+
 
 class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, gc=False):
     """What the registry shall look at, how often, and how long it waits; times are in seconds.
 
-    Exactly one of ``http``, ``tcp`` and ``grpc`` says what:
+    Exactly one of ``http``, ``tcp``, ``grpc`` and ``mcp`` says what:
     ``Check(http="/health")``, ``Check(tcp=True)``, ``Check(grpc="/orders", interval=5)``.
     """
 
@@ -24,6 +26,8 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """``host:port``; True for the instance's own, ``:port`` of its host."""
     grpc: str | bool = False
     """``host:port`` or ``host:port/service``; True, ``/service`` or ``:port/service`` likewise."""
+    mcp: str = ""
+    """Where an MCP server must answer a call of its protocol, written as for ``http``."""
     interval: float = health_checks.INTERVAL_MS_DEFAULT / 1000
     timeout: float = 0.0
     """0 stands for 10, or for the interval if that is shorter; it may be longer than that."""
@@ -51,7 +55,7 @@ def complete_checks(
     """Fill in what the checks leave to the instance; raises ``Invalid`` for one that is wrong."""
     counts: dict[str, int] = {}
     made: list[health_checks.Check] = []
-    for check in given:
+    for check in map(_as_http, given):
         kind, target = _target_of(check, host, port)
         counts[kind] = counts.get(kind, 0) + 1
         numbered = kind if counts[kind] == 1 else f"{kind}-{counts[kind]}"
@@ -77,11 +81,32 @@ def complete_checks(
     return tuple(made)
 
 
+def _as_http(check: Check) -> Check:
+    """An MCP check is an HTTP check with a certain request, which the registry recognises."""
+    if not check.mcp or check.http:
+        return check
+    headers = {
+        "content-type": "application/json",
+        "accept": "application/json, text/event-stream",
+        "mcp-protocol-version": _MCP_VERSION,
+        "mcp-method": "server/discover",
+    }
+    meta = {
+        "io.modelcontextprotocol/protocolVersion": _MCP_VERSION,
+        "io.modelcontextprotocol/clientCapabilities": dict[str, str](),
+    }
+    call = {"jsonrpc": "2.0", "id": 1, "method": "server/discover", "params": {"_meta": meta}}
+    body = msgspec.json.encode(call).decode()
+    return msgspec.structs.replace(
+        check, mcp="", http=check.mcp, method="POST", headers=check.headers | headers, body=body
+    )
+
+
 def _target_of(check: Check, host: str, port: int) -> tuple[health_checks.CheckKind, str]:
-    asked = [bool(check.http), bool(check.tcp), bool(check.grpc)]
+    asked = [bool(check.http), bool(check.tcp), bool(check.grpc), bool(check.mcp)]
     if sum(asked) != 1:
         raise Invalid(
-            f"check: it has {sum(asked)} of http, tcp and grpc: give exactly one, such as "
+            f"check: it has {sum(asked)} of http, tcp, grpc and mcp: give exactly one, such as "
             "Check(http='/health') or Check(tcp=True)",
             field="check",
         )

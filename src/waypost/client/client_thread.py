@@ -12,6 +12,7 @@ still open when the process ends are closed then.
 import asyncio
 import atexit
 import os
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, wait
@@ -129,6 +130,12 @@ def on_client_loop(
     return run
 
 
+def gevent_patches() -> Any:
+    """The module ``gevent.monkey`` if it has turned threads into greenlets, and else None."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey if monkey is not None and monkey.is_module_patched("threading") else None
+
+
 class ClientThread(ClientLoop):
     """The thread for clients.  Invariant: it runs as long as ``count`` is not 0."""
 
@@ -139,7 +146,11 @@ class ClientThread(ClientLoop):
         self.count = 0
         """The number of clients that are open or being opened."""
         self.thread = threading.Thread(target=self._serve, name="waypost client", daemon=True)
-        self.thread.start()
+        if (monkey := gevent_patches()) is None:
+            self.thread.start()
+        else:
+            # As a greenlet, the loop would seem to run in every request, which Django refuses.
+            monkey.get_original("_thread", "start_new_thread")(self._serve, ())
 
     def stop(self) -> None:
         """End the thread once it has finished its work."""
@@ -189,7 +200,8 @@ class _Threads:
             return
         with suppress(Unavailable):  # it has just ended
             wait([thread.submit(client.close()) for client in list(thread.clients)], STOP_S)
-        thread.thread.join(LAST_WORDS_S)
+        if thread.thread.is_alive():
+            thread.thread.join(LAST_WORDS_S)
 
     def leave_behind(self) -> None:
         """Start without any, in a forked child."""

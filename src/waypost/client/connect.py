@@ -11,6 +11,7 @@ from waypost.client.connect_options import CONNECT_TIMEOUT_S, TIMEOUT_S, Connect
 from waypost.client.connection_string import parse_connection_string
 from waypost.client.registry import Registry, open_registry
 from waypost.client.service_cache import directory_default
+from waypost.client.static import is_static, parse_static
 from waypost.errors import Invalid
 
 ADDRESS_VARIABLE: Final = "WAYPOST"
@@ -30,6 +31,8 @@ def connect(
     or else 127.0.0.1:8300.  ``timeout`` is for how many seconds a request may go on, retries
     included, and ``connect_timeout`` for how many one address may take to answer.
 
+    ``static:orders=127.0.0.1:8001`` stands for a registry that has only these instances.
+
     What was last known of each service is kept in ``cache_dir``, by default ``waypost`` under
     ``$XDG_CACHE_HOME`` or ``~/.cache``; None keeps nothing.
 
@@ -41,9 +44,10 @@ def connect(
             f"timeout: {timeout:g} s and {connect_timeout:g} s to connect must both be above 0",
             field="timeout",
         )
-    registry = parse_connection_string(
-        address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
-    )
+    address = address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
+    if is_static(address):
+        return Connector(ConnectOptions(addresses=(), static=parse_static(address)))
+    registry = parse_connection_string(address)
     if cache_dir == "auto":
         directory: Path | None = directory_default()
     else:
@@ -64,12 +68,12 @@ class Connector:
     """A connection to be: use it in ``async with`` or in ``with``."""
 
     def __init__(self, options: ConnectOptions) -> None:
-        self._options = options
+        self.options = options
         self._registry: Registry | None = None
         self._blocking: BlockingRegistry | None = None
 
     async def __aenter__(self) -> Registry:
-        self._registry = open_registry(self._options, asyncio.get_running_loop())
+        self._registry = open_registry(self.options, asyncio.get_running_loop())
         return self._registry
 
     async def __aexit__(self, *_: object) -> None:
@@ -78,7 +82,7 @@ class Connector:
 
     def blocking(self) -> BlockingRegistry:
         """Open it for blocking code without a ``with`` block; whoever does closes it."""
-        return BlockingRegistry(self._options)
+        return BlockingRegistry(self.options)
 
     def __enter__(self) -> BlockingRegistry:
         self._blocking = self.blocking()

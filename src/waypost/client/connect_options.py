@@ -7,6 +7,7 @@ import msgspec
 
 from waypost.client.addresses import Address
 from waypost.client.connection_string import ConnectionString
+from waypost.model import Instance
 
 TIMEOUT_S: Final = 5.0
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -24,3 +25,5 @@ class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """For how long one address may take to answer."""
     cache_dir: Path | None = None
     """Where the last known instances of each service are kept; None keeps them in memory only."""
+    static: tuple[Instance, ...] | None = None
+    """All instances that there are, for a client without a registry."""

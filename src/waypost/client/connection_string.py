@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from waypost.client.addresses import Address, parse_addresses
+from waypost.client.static import is_static
 from waypost.errors import Invalid, Unavailable
 from waypost.identities import validate_token
 
@@ -83,6 +84,11 @@ def without_token(text: str) -> str:
 
 
 def _parse(text: str) -> ConnectionString:
+    if is_static(text):
+        raise Invalid(
+            "address: 'static:' lists instances, and this needs a registry: give its 'host:port'",
+            field="address",
+        )
     token, at, rest = text.removeprefix(_SCHEME).rpartition("@")
     if at:
         validate_token(token)

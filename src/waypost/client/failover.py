@@ -45,7 +45,6 @@ class Failover:
 
     def __init__(self, addresses: Sequence[Address], draw: Callable[[], float]) -> None:
         """``draw`` yields random numbers in [0, 1)."""
-        assert addresses, "a registry has an address"
         self._draw = draw
         self._given = frozenset(addresses)
         self._order = _shuffled(addresses, draw)

@@ -51,6 +51,7 @@ class LiveView:
         self.watches: weakref.WeakSet[Watch] = weakref.WeakSet()
         self.refreshes: list[Callable[[], None]] = []
         """Called after the view has changed: once per turn of the loop, or less often if slow."""
+        self.on_weights: list[Callable[[dict[str, float]], None]] = []
         self.error: WaypostError | None = None
         """Why the registry refuses this watch for good."""
         self.watch_id = 0
@@ -136,7 +137,8 @@ class LiveView:
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
-        connection.say(wire.WATCH, self.watch_id, wire.encode(wire.Watch(self.service, since)))
+        watch = wire.Watch(self.service, since, weights=True)
+        connection.say(wire.WATCH, self.watch_id, wire.encode(watch))
 
     def take(self, cluster: str, kind: int, body: bytes) -> None:
         """Process an event of the watch."""
@@ -151,6 +153,9 @@ class LiveView:
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
                 told = self.view.apply(changes.revision, changes.changes)
+            case wire.WEIGHTS:
+                self._weigh(wire.decode_weights(body))
+                return
             case wire.BOOKMARK:
                 self.view.confirm(wire.decode_number(body))
                 told = []
@@ -161,10 +166,15 @@ class LiveView:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse)
         self._tell(told)
 
+    def _weigh(self, weights: dict[str, float]) -> None:
+        for weigh in self.on_weights:
+            weigh(weights)
+
     def lost(self) -> None:
         """Keep what is known: the connection has ended."""
         self.watch_id = 0
         self.view.lost()
+        self._weigh({})
         if self._hold is not None:
             self._hold.cancel()
             self._hold = None

@@ -208,6 +208,13 @@ class PendingRegistration:
         """Set once the session knows of it."""
         self._registration: Registration | None = None
 
+    def go_on_from(self, instance_id: str, incarnation: int) -> None:
+        """Keep the instance of another worker of this server, so that consumers see no change."""
+        self._id = instance_id
+        self._instance = msgspec.structs.replace(
+            self._instance, id=instance_id, incarnation=incarnation
+        )
+
     async def start(self) -> Registration:
         """Register, and return once it is done, or left for later."""
         try:
@@ -268,7 +275,7 @@ class PendingRegistration:
         if self._host is None and connection is not None:
             instance = msgspec.structs.replace(instance, host=connection.local_host)
         if self._id is None:
-            instance = msgspec.structs.replace(instance, id=_made_up_id(instance))
+            instance = msgspec.structs.replace(instance, id=made_up_id(instance))
         return validate_instance(instance)
 
     def __await__(self) -> Generator[object, None, Registration]:
@@ -283,7 +290,7 @@ class PendingRegistration:
         await self._registration.leave()
 
 
-def _made_up_id(instance: Instance) -> str:
+def made_up_id(instance: Instance) -> str:
     """Make an id that is readable and unique."""
     host = socket.gethostname() if instance.host == HOST_TO_FIND else instance.host
     name = f"{instance.service}-{host}-{instance.port}"

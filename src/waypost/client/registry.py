@@ -10,8 +10,9 @@ the loop of the thread for clients (``client_thread``).
 
 import asyncio
 import logging
+import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -19,6 +20,7 @@ import msgspec
 
 from waypost import wire
 from waypost.balance import DEFAULT_POLICY
+from waypost.balance.load_weights import REPORT_S
 from waypost.catalog.queries import select
 from waypost.chance import draw
 from waypost.client.channel import Channel
@@ -26,6 +28,7 @@ from waypost.client.check import Check
 from waypost.client.client_thread import ClientLoop, has_closed, on_client_loop, open_client
 from waypost.client.connect_options import ConnectOptions
 from waypost.client.connection import Connection
+from waypost.client.descriptions import Description, described
 from waypost.client.desired_state import HOST_TO_FIND, error_of
 from waypost.client.live_views import LiveViews, Watch
 from waypost.client.loop_watchdog import LoopWatchdog
@@ -43,6 +46,7 @@ from waypost.model import (
     Health,
     HealthFilter,
     Instance,
+    LoadReport,
     Query,
     Record,
     Revision,
@@ -55,6 +59,7 @@ from waypost.wire import ServiceSummary
 
 log = logging.getLogger("waypost")
 
+ZONE_VARIABLE: Final = "WAYPOST_ZONE"
 TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
 
@@ -104,6 +109,7 @@ class Registry:
         self._services: dict[tuple[object, ...], Service] = {}
         name = ",".join(sorted(map(str, options.addresses)))
         self._cache = ServiceCache(options.cache_dir, name)
+        self._cache.preload(options.static or ())
         self._channel = Channel(options)
         self._requests = RequestSender(self._channel, options.timeout_s)
         self._writes = WriteSender(self._channel)
@@ -144,6 +150,8 @@ class Registry:
         health: Health = "passing",
         checks: Sequence[Check] | None = None,
         wait: float | None = None,
+        mcp: Description | None = None,
+        a2a: Description | None = None,
     ) -> PendingRegistration:
         """Register an instance of a service, and keep it registered.
 
@@ -159,6 +167,9 @@ class Registry:
         ``checks`` are the health checks that the registry makes; the instance is critical until all
         of them pass.  They replace those that the instance has; without ``checks``, those stay.
 
+        ``mcp`` has the fields of an MCP server's ``server.json``, and ``a2a`` those of an agent
+        card.  Unless ``checks`` are given, the registry then checks it by a call of that protocol.
+
         If the registry is away, a warning is logged, the registration is ``pending``, and the
         instance is registered as soon as the registry returns.  With ``wait``, that raises
         ``Unavailable`` after so many seconds instead, and nothing is registered later.  A
@@ -166,6 +177,12 @@ class Registry:
 
         Raises ``Invalid`` at once for what is out of bounds; ``Rejected`` if the registry refuses.
         """
+        meta, implied = dict(meta or {}), list[Check]()
+        for kind, description in (("mcp", mcp), ("a2a", a2a)):
+            if description is not None:
+                pieces, check = described(kind, description, tls=meta.get("scheme") == "https")
+                meta |= pieces
+                implied.append(check)
         instance = Instance(
             service,
             id or "to-be-made-up",
@@ -175,7 +192,7 @@ class Registry:
             zone,
             version,
             tuple(tags),
-            dict(meta or {}),
+            meta,
             dict(ports or {}),
         )
         return PendingRegistration(
@@ -186,7 +203,7 @@ class Registry:
             ttl=ttl,
             grace=grace,
             health=health,
-            checks=checks,
+            checks=(implied or None) if checks is None else checks,
             wait=wait,
         )
 
@@ -239,6 +256,27 @@ class Registry:
             await Registration(self._session, desired).set_health("passing")
         else:
             await self._write(SetHealth(service, id, "passing"))
+
+    @on_client_loop
+    async def report_load(self, measure: Callable[[], LoadReport | None]) -> None:
+        """Tell the registry how busy an instance is, until this is cancelled or the client closed.
+
+        ``measure`` is called on the client's thread, as often as the registry asks for: up to 20
+        times a second.  It returns what has happened since its last call, or None if nothing has.
+        """
+        pause_s = REPORT_S
+        while self._closing is None:
+            load, connection = measure(), self._channel.connection
+            if load is not None and connection is not None:
+                try:
+                    pause_s = (
+                        wire.decode_number(await connection.ask(wire.LOAD, wire.encode(load)))
+                        / 1000
+                    )
+                except WaypostError as error:  # an older node does not know of load
+                    log.debug("the load of %s was not reported: %s", load.id, error)
+                    pause_s = 1.0
+            await asyncio.sleep(pause_s)
 
     # Consumers
 
@@ -312,14 +350,28 @@ class Registry:
         zone: str = "",
         version: str = "",
         meta: Mapping[str, str] | None = None,
+        near: str | None = None,
+        panic: bool = False,
     ) -> Service:
         """Give a live view of a service to pick from; the same one for the same arguments.
 
         Its policies: ``least_response_time``, ``random``, ``round_robin`` and ``weighted``.
+        ``zone`` leaves out all other zones.  ``near`` only prefers one, by default
+        ``$WAYPOST_ZONE``.  With ``panic``, critical instances are used once they are the majority.
         """
         name = validate_service(name)
         query = Query("any", tuple(tags), zone, version, dict(meta or {}))
-        key = (name, policy, query.tags, zone, version, tuple(sorted(query.meta.items())))
+        near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
+        key = (
+            name,
+            policy,
+            query.tags,
+            zone,
+            version,
+            near,
+            panic,
+            tuple(sorted(query.meta.items())),
+        )
         service = self._services.get(key)
         if service is not None:
             return service
@@ -333,6 +385,8 @@ class Registry:
                 draw=draw,
                 clock_ns=time.monotonic_ns,
                 timeout_s=self._timeout_s,
+                near=near,
+                panic=panic,
             )
             return self._services.setdefault(key, made)
 
@@ -361,6 +415,13 @@ class Registry:
             await self._closed(drain)
 
     @on_client_loop
+    async def disconnect(self) -> None:
+        """Close without deregistering: within their grace, another process may go on with them."""
+        await self._channel.close()
+        self.disconnected()
+        await self.close()
+
+    @on_client_loop
     async def _closed(self, drain: float | None) -> None:
         if self._closing is None:
             self._closing = asyncio.create_task(self._close(drain))
@@ -381,6 +442,8 @@ class Registry:
             self._requests.close()
             self._writes.close()
             self._views.close()
+            for service in self._services.values():
+                service.is_closed = True
             await self._channel.close()
             await self._cache.close()
             has_closed(self)

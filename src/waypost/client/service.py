@@ -8,8 +8,9 @@ The client's loop updates the view while other threads pick from it.  ``Pool`` n
 that; one that is free costs a tenth of a microsecond.
 """
 
+import logging
 from collections.abc import Callable
-from threading import Lock
+from threading import RLock
 from types import TracebackType
 
 import msgspec
@@ -19,6 +20,8 @@ from waypost.catalog.queries import select
 from waypost.client.client_thread import ClientLoop, on_client_loop
 from waypost.client.live_views import LiveView
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
+
+log = logging.getLogger("waypost")
 
 
 class Service:
@@ -34,6 +37,8 @@ class Service:
         draw: Callable[[], float],
         clock_ns: Callable[[], int],
         timeout_s: float,
+        near: str = "",
+        panic: bool = False,
     ) -> None:
         """``query`` asks for ``any`` health: which of them may be picked is the pool's to say."""
         self.client_loop = client_loop
@@ -42,11 +47,17 @@ class Service:
         self._timeout_s = timeout_s
         self._records: tuple[Record, ...] = ()
         self._clock_ns = clock_ns
-        self._lock = Lock()
+        self._lock = RLock()  # a handler of the log may call this very service
         self.is_ready = False
         """Whether anything is known, and has come through to the pool."""
+        self.is_closed = False
+        """Whether its client is closed, so that it changes no more."""
         self.policy = policy
-        self.pool = Pool(policy, random=draw, clock=clock_ns, service=live_view.service)
+        self.pool = Pool(
+            policy, random=draw, clock=clock_ns, service=live_view.service, zone=near, panic=panic
+        )
+        self.pool.on_ejected = self._log_ejection
+        live_view.on_weights.append(self._weigh)
         live_view.refreshes.append(self.refresh)
         self.refresh()
 
@@ -99,18 +110,34 @@ class Service:
 
     def begin(self, endpoint: Endpoint) -> "StartedCall":
         """Count a call of it, which must be ended."""
-        with self._lock:
-            self.pool.start(endpoint)
+        endpoint.in_flight += 1  # CPython 3.10 and later switch no threads within this statement
         return StartedCall(self, endpoint, self._clock_ns())
 
-    def end(self, started: "StartedCall", ok: bool | None) -> None:
-        """Count the call as over, and learn from it; ``ok`` is None if its caller gave up."""
-        elapsed_ns = self._clock_ns() - started.began_ns
+    def end(self, started: "StartedCall", ok: bool | None) -> int:
+        """Count the call as over, and learn from it; ``ok`` is None if its caller gave up.
+
+        Returns how many nanoseconds it took.
+        """
+        endpoint, now_ns = started.endpoint, self._clock_ns()
+        elapsed_ns = now_ns - started.began_ns
         with self._lock:
             if ok is None:
-                self.pool.abandon(started.endpoint, elapsed_ns)
+                self.pool.abandon(endpoint, elapsed_ns)
             else:
-                self.pool.finish(started.endpoint, elapsed_ns, ok)
+                self.pool.finish(endpoint, elapsed_ns, ok)
+        return elapsed_ns
+
+    def release(self, started: "StartedCall") -> None:
+        """Count the call as over, and learn nothing: a stream's duration is no response time."""
+        with self._lock:
+            self.pool.abandon(started.endpoint)
+
+    def _weigh(self, weights: dict[str, float]) -> None:
+        with self._lock:
+            self.pool.weigh(weights)
+
+    def _log_ejection(self, endpoint: Endpoint) -> None:
+        log.warning("%s/%s: %s", self.name, endpoint.id, endpoint.why or endpoint.why_ejected)
 
     @property
     def revision(self) -> Revision:

@@ -12,14 +12,15 @@ be the reason why something fails.
 import asyncio
 import logging
 import os
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
-from waypost.model import Record, ServiceName, Source
+from waypost.model import Instance, Record, ServiceName, Source
 
 log = logging.getLogger("waypost")
 
@@ -81,6 +82,13 @@ class ServiceCache:
         while len(self._remembered) > REMEMBERED_MAX:
             del self._remembered[next(iter(self._remembered))]
         self.write_later(known.service, lambda: known)
+
+    def preload(self, instances: Iterable[Instance]) -> None:
+        """Know these as healthy from the start."""
+        for instance in instances:
+            empty = self.known(instance.service, "", time.time_ns() // 1_000_000, [])
+            known = self._remembered.setdefault(instance.service, empty)
+            known.records.append(Record(instance, "passing", 0, "", False, "", 0))
 
     def recall(self, service: ServiceName) -> tuple[CachedService, Source] | None:
         """Say what was last known of a service, and where from; None if nothing was."""

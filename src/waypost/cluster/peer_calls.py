@@ -38,6 +38,7 @@ JOIN: Final = "join"
 STAGE: Final = "stage a secret"
 """Keep a secret that the cluster may decide on, or only tell whether the called node has it."""
 UNSECURED: Final = "list unsecured clients"
+LOAD: Final = "take reports of load"
 
 ANSWER_S: Final = 3.0
 SEND_TRIES: Final = 60
@@ -76,6 +77,10 @@ class PeerCalls:
             raise Unavailable(f"node {nid:08x} did not answer within {within_s:g} s") from None
         finally:
             del self._waiting[token]
+
+    def tell(self, nid: int, verb: str, body: bytes) -> None:
+        """Call a verb, and do not wait for what comes of it."""
+        self._send(nid, CALL, peer_frames.encode(PeerCall(0, verb, body)))
 
     def take(self, src: int, kind: int, body: bytes) -> None:
         """Handle a frame with a call or an answer."""

@@ -8,13 +8,14 @@ import msgspec
 
 from waypost.cluster.client_rebalance import ClientRebalance
 from waypost.cluster.membership import Membership
-from waypost.cluster.peer_calls import ANSWER_S, RENEW, SEEN, PeerCalls
+from waypost.cluster.peer_calls import ANSWER_S, LOAD, RENEW, SEEN, PeerCalls
 from waypost.cluster.security import ClusterSecurity
 from waypost.cluster.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from waypost.consensus.epoch import encode_epoch
 from waypost.epochs.peer_messages import PeerMessage, decode_message, encode_message
 from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, WaypostError
 from waypost.log.member_engine import MemberEngine
+from waypost.model import LoadReport
 from waypost.pki.node_keys import proof_of
 from waypost.registry.node import Node
 from waypost.storage.snapshots import SnapshotStore
@@ -41,6 +42,7 @@ from waypost.wire import ClusterAsk, ClusterState
 log = logging.getLogger("waypost.node")
 
 _decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int]).decode
+_decode_reports = msgspec.msgpack.Decoder(list[LoadReport]).decode
 _decode_counts = msgspec.msgpack.Decoder(tuple[int, int]).decode
 
 
@@ -77,6 +79,8 @@ class Cluster:
         self.serve = self.calls.serve
         self.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
+        self.serve(LOAD, self._take_load)
+        node.load_rounds.relay = self._relay_load
         node.writes.forwarding.send = self.peers.send
         node.peers = self
         engine.attach(self)
@@ -142,6 +146,16 @@ class Cluster:
         await self._node.barrier()  # watchers here are told of a revision once it is applied
         seen = await self._node.watches.all_seen(service, revision, deadline_ms / 1000)
         return peer_frames.encode(seen)
+
+    def _relay_load(self, reports: list[LoadReport]) -> None:
+        body = peer_frames.encode(reports)
+        for hello in self.peers.present:
+            self.calls.tell(hello.nid, LOAD, body)
+
+    async def _take_load(self, _: int, body: bytes) -> bytes:
+        for load in _decode_reports(body):
+            self._node.load_rounds.add(load)
+        return b""
 
     async def ask(self, ask: ClusterAsk) -> ClusterState:
         """Answer a client's question about the members, or make the change that it asks for."""

@@ -17,6 +17,7 @@ from msgspec import structs
 
 from waypost.errors import Invalid
 from waypost.health_checks import OUTPUT_BYTES_MAX, PROBE_HEADER, Check, CheckStatus, validate_check
+from waypost.probes.agent_probe import is_protocol_call, judge
 from waypost.probes.probe_result import ProbeResult
 
 HEAD_BYTES_MAX: Final = 16 * 1024
@@ -83,6 +84,7 @@ class HttpAnswer:
         "_location",
         "_preludes",
         "_reason",
+        "_session",
     )
 
     def __init__(self, check: Check) -> None:
@@ -95,7 +97,7 @@ class HttpAnswer:
         self._body_bytes = -1
         """The length that the answer announces; -1 if it announces none."""
         self._is_chunked = False
-        self._location = ""
+        self._location = self._session = ""
 
     def feed(self, data: bytes) -> ProbeResult | None:
         """Read the next bytes; returns the result once it is known."""
@@ -139,6 +141,8 @@ class HttpAnswer:
                     self._body_bytes = int(value.strip()[:18])
                 case b"location" if self._code in _REDIRECTS:
                     self._location = value.decode("utf-8", "replace").strip()
+                case b"mcp-session-id":
+                    self._session = value.decode("latin-1").strip()
                 case b"transfer-encoding" if b"chunked" in value.lower():
                     self._is_chunked = True
                 case _:
@@ -158,6 +162,8 @@ class HttpAnswer:
         body = _unchunked(self._body) if self._is_chunked else self._body
         output = body[:OUTPUT_BYTES_MAX].decode("utf-8", "replace")
         said = f"{shown(self._check)}: {self._code} {self._reason}"
+        if is_protocol_call(self._check) and not self._location:
+            return judge(self._check, self._code, output, self._session, said)
         elsewhere = None
         if self._location:
             said += f" Location: {_without_password(self._location)[:500]}"

@@ -36,6 +36,7 @@ from waypost.registry.engine import Engine
 from waypost.registry.key_waits import KeyWaits
 from waypost.registry.linearizable_reads import LinearizableReads
 from waypost.registry.liveness import Liveness
+from waypost.registry.load_rounds import LoadRounds
 from waypost.registry.peer_interfaces import PeerNodes
 from waypost.registry.replica import Replica
 from waypost.registry.session_leases import OwnedSession, SessionConnection
@@ -84,7 +85,7 @@ class Node:
         self.catalog = catalog
         self.replica = Replica(catalog)
         self.answers = EncodedAnswers(catalog)
-        self.watches = Watches(catalog)
+        self.watches, self.load_rounds = Watches(catalog), LoadRounds()
         self.key_waits = KeyWaits()
         self.keys_bytes_max = KEYS_BYTES_MAX
         self.runs_scripts = False
@@ -169,6 +170,7 @@ class Node:
     async def stop(self) -> None:
         """Refuse new requests, finish the writes that were appended, and close the log."""
         self.is_stopping = True
+        self.load_rounds.close()
         if self._timer is not None:
             self._timer.cancel()
         if self._engine is not None:

@@ -21,9 +21,12 @@ def waypost_registry(
 
     What clients keep for a later start goes to a temporary directory instead of ``~/.cache``.
     """
+    from waypost.calls.balancer import close_shared_clients
     from waypost.testing import registry
 
     with registry() as temporary:
         monkeypatch.setenv("WAYPOST", temporary.address)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("waypost-cache")))
+        close_shared_clients()  # an HTTP client of a module may have called another registry
         yield temporary
+        close_shared_clients()

@@ -54,6 +54,7 @@ from waypost.errors import (
 from waypost.health_checks import SEVERITIES, validate_checks
 from waypost.model import (
     Attachment,
+    LoadReport,
     validate_instance,
     validate_instance_id,
     validate_service,
@@ -76,7 +77,7 @@ if TYPE_CHECKING:
 TASKS_MAX: Final = 256
 _LISTED_AT_ONCE: Final = 2_000
 """The services of a registry with more instances are listed in pieces."""
-_ABOUT_A_SERVICE: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY)
+_ABOUT_A_SERVICE: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wire.LOAD)
 """Whoever sends these needs permission for that service."""
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
@@ -322,6 +323,8 @@ class Conversation:
                 self._drain(frame_id, wire.decode_drain(body))
             case wire.VERIFY:
                 self._verify(frame_id, wire.decode_verify(body))
+            case wire.LOAD:
+                self._load(frame_id, wire.decode_load(body))
             case wire.CLUSTER:
                 self._cluster(frame_id, wire.decode_cluster_ask(body))
             case peer_frames.INVITED:
@@ -345,6 +348,13 @@ class Conversation:
                     f"{wire.PROTOCOL_VERSION}: see docs/protocol.md",
                     field="kind",
                 )
+
+    def _load(self, frame_id: int, load: LoadReport) -> None:
+        service, rounds = validate_service(load.service), self._node.load_rounds
+        self._require(wire.LOAD, "report the load of", service)
+        if load.id in (self._node.catalog.service(service) or ()):
+            rounds.report(replace(load, service=service))
+        self._connection.send(wire.PACE, frame_id, wire.encode(round(rounds.round_s * 1000)))
 
     def _hello(self, frame_id: int, hello: wire.Hello) -> None:
         if hello.version < 1:

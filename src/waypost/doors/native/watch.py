@@ -62,6 +62,10 @@ class NativeWatch:
     def send_bookmark(self, revision: int) -> None:
         self._connection.send(wire.BOOKMARK, self._id, wire.encode(revision))
 
+    def send_weights(self, body: bytes) -> None:
+        if not self.is_slow:
+            self._connection.send(wire.WEIGHTS, self._id, body)
+
 
 class NativeWatches:
     """All watches of one connection, by their ids."""
@@ -109,12 +113,15 @@ class NativeWatches:
             sees_by=caller is not None and caller.may_operate(service),
             may_be_ahead=bool(self._node.native_addresses),
         )
+        if watch.weights:
+            self._node.load_rounds.listen(service, native.send_weights)
 
     def end(self, watch_id: int) -> None:
         """Close one; one that is not open is closed already."""
         native = self._open.pop(watch_id, None)
         if native is not None:
             self._node.watches.end(native.watcher)
+            self._node.load_rounds.forget(native.watcher.service, native.send_weights)
             if self._usage is not None:
                 self._usage.give_back("watches")
 

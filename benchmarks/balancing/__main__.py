@@ -1,0 +1,45 @@
+"""Prints the p99 of each policy in each setting, in milliseconds: the median of the seeds."""
+
+import argparse
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from statistics import median
+
+from benchmarks.balancing.rivals import LeastRequest, PeakEwma, Prequal
+from benchmarks.balancing.world import Ours, Setting, World, unequal, with_antagonists
+
+SETTINGS = {
+    f"antagonists, load {load}": Setting(100, load, 0.080, with_antagonists)
+    for load in (0.75, 0.93, 1.14, 1.41, 1.74)
+} | {"20 unequal, load 0.7": Setting(20, 0.7, 0.050, unequal)}
+POLICIES = {
+    "random": partial(Ours, policy="random"),
+    "round robin": partial(Ours, policy="round_robin"),
+    "least request": LeastRequest,
+    "peak EWMA": PeakEwma,
+    "Prequal": Prequal,
+    "ours, no load": partial(Ours, policy="least_response_time"),
+    "ours": partial(Ours, policy="least_response_time", is_weighed=True),
+}
+
+
+def p99_ms(setting: str, policy: str, seed: int) -> float:
+    took = World(SETTINGS[setting], seed).run(POLICIES[policy])
+    return 1000 * took[int(0.99 * len(took))]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=3)
+    seeds = range(parser.parse_args().seeds)
+    print(f"{'':23}", *(f"{name:>13}" for name in (*POLICIES, "to Prequal", "to least req.")))
+    with ProcessPoolExecutor() as workers:
+        for setting in SETTINGS:
+            runs = {name: workers.map(partial(p99_ms, setting, name), seeds) for name in POLICIES}
+            row = {name: median(found) for name, found in runs.items()}
+            ratios = (f"{row['ours'] / row[name]:13.2f}" for name in ("Prequal", "least request"))
+            print(f"{setting:23}", *(f"{ms:13,.0f}" for ms in row.values()), *ratios, flush=True)
+
+
+if __name__ == "__main__":
+    main()

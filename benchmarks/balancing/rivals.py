@@ -1,0 +1,104 @@
+"""The policies of others, as their papers and documentation describe them."""
+
+from collections import deque
+from dataclasses import dataclass
+from math import exp
+from operator import attrgetter
+from statistics import median
+
+from benchmarks.balancing.world import World
+
+
+class LeastRequest:
+    """Envoy's: the one of two draws at which this client has fewer requests open."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._open = [0] * len(world.servers)
+
+    def _pick(self) -> int:
+        drawn = self._world.draw.choices(range(len(self._open)), k=2)
+        return min(drawn, key=self._open.__getitem__)
+
+    def begin(self) -> int:
+        self._open[number := self._pick()] += 1
+        return number
+
+    def end(self, number: int, took_s: float) -> None:
+        self._open[number] -= 1
+
+
+class PeakEwma(LeastRequest):
+    """Finagle's and linkerd's, with a time constant of ten seconds."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._seen = [(0.030, 0.0)] * len(self._open)
+
+    def _cost(self, number: int) -> float:
+        cost, at = self._seen[number]
+        return cost * exp((at - self._world.now) / 10) * (self._open[number] + 1)
+
+    def _pick(self) -> int:
+        return min(self._world.draw.sample(range(len(self._open)), 2), key=self._cost)
+
+    def end(self, number: int, took_s: float) -> None:
+        super().end(number, took_s)
+        cost, at = self._seen[number]
+        kept = exp((at - self._world.now) / 10)
+        self._seen[number] = max(took_s, cost * kept + took_s * (1 - kept)), self._world.now
+
+
+@dataclass(slots=True)
+class Probe:
+    number: int
+    open: int
+    latency_s: float
+    at: float
+    uses_left: int
+
+
+class Prequal:
+    """Three probes for each request, which take no time here, and the hot-cold rule (section 4)."""
+
+    def __init__(self, world: World) -> None:
+        self._world, count = world, len(world.servers)
+        self._size = min(16, count // 3)
+        self._reuse = max(1.0, 2 / ((1 - self._size / count) * 3 - 1))
+        self._probes: dict[int, Probe] = {}
+        self._seen: deque[int] = deque(maxlen=64)
+        self._drops_oldest = False
+
+    def begin(self) -> int:
+        world = self._world
+        probes = self._probes = {n: p for n, p in self._probes.items() if world.now - p.at < 1}
+        number = world.draw.randrange(len(world.servers)) if len(probes) < 2 else self._choose()
+        for each in world.draw.sample(range(len(world.servers)), 3):
+            server = world.servers[each]
+            times = server.recent.get(server.open)
+            if not times and server.recent:
+                times = server.recent[min(server.recent, key=lambda n: abs(n - server.open))]
+            uses = int(self._reuse + world.draw.random())
+            probes.pop(each, None)
+            probes[each] = Probe(each, server.open, median(times or [0]), world.now, uses)
+            self._seen.append(server.open)
+        while len(probes) > self._size:
+            del probes[next(iter(probes))]
+        return number
+
+    def _choose(self) -> int:
+        probes, hot_above = self._probes, sorted(self._seen)[int(0.84 * len(self._seen))]
+        cold = sorted(
+            (p for p in probes.values() if p.open <= hot_above), key=attrgetter("latency_s")
+        )
+        hot = sorted((p for p in probes.values() if p.open > hot_above), key=attrgetter("open"))
+        best, *_, worst = *cold, *hot
+        best.open, best.uses_left = best.open + 1, best.uses_left - 1
+        if not best.uses_left:
+            del probes[best.number]
+        self._drops_oldest = not self._drops_oldest
+        del probes[next(iter(probes)) if self._drops_oldest else worst.number]
+        return best.number
+
+    def end(self, number: int, took_s: float) -> None:
+        """It learns from probes alone."""

@@ -1,0 +1,34 @@
+"""One timer for the hedges of all calls on an event loop.
+
+Almost every call ends long before its hedge is due, and a timer of its own would cost it more than
+all other decisions together.
+"""
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from time import monotonic
+
+
+class HedgeTimer:
+    __slots__ = ("_handle", "due", "loop", "wakes_s")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.due: dict[Callable[[], None], float] = {}
+        """Whoever adds a time before ``wakes_s`` calls ``wake_at``."""
+        self.wakes_s = inf
+        self._handle: asyncio.TimerHandle | None = None
+
+    def wake_at(self, at_s: float) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+        self.wakes_s, self._handle = at_s, self.loop.call_later(at_s - monotonic(), self._wake)
+
+    def _wake(self) -> None:
+        now_s, self.wakes_s = monotonic(), inf
+        for callback in [each for each, at_s in self.due.items() if at_s <= now_s]:
+            del self.due[callback]
+            callback()
+        if self.due:
+            self.wake_at(min(self.due.values()))

@@ -1,0 +1,59 @@
+"""Judges the answer to an HTTP check that is a call of MCP or A2A, which its headers show.
+
+Any web server may answer 200, so the body must be JSON-RPC.  An MCP server from before 2026-07-28
+does not know ``server/discover``.  It is asked to ``initialize``, and then to delete the session,
+or each check would leave one behind.
+"""
+
+import re
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost.health_checks import Check
+from waypost.probes.probe_result import ProbeResult
+
+SESSION_HEADER: Final = "mcp-session-id"
+_INITIALIZE: Final = (
+    '{"jsonrpc":"2.0","id":1,"method":"initialize","params":{"protocolVersion":"2025-11-25",'
+    '"capabilities":{},"clientInfo":{"name":"waypost","version":"1"}}}'
+)
+# Only the beginning of a body is read, so it cannot be parsed.
+_RESULT: Final = re.compile(r'"(supportedVersions|protocolVersion|capabilities)"\s*:')
+_OTHER_VERSION: Final = re.compile(r'"code"\s*:\s*-32022')
+_NO_SUCH_TASK: Final = re.compile(r'"code"\s*:\s*-32001')
+_SESSION: Final = re.compile(r"[!-~]{1,1024}")
+
+
+def is_protocol_call(check: Check) -> bool:
+    if "a2a-version" in check.headers:
+        return '"GetTask"' in check.body
+    return check.headers.get("mcp-method") in ("server/discover", "initialize")
+
+
+def judge(check: Check, code: int, body: str, session: str, said: str) -> ProbeResult:
+    """``said`` describes the request and its status."""
+    method = check.headers.get("mcp-method")
+    if check.method == "DELETE":
+        return ProbeResult("passing", f"{said}, after an older MCP server answered 'initialize'")
+    if code in (401, 403):
+        return ProbeResult("warning", f"{said}: it needs a token: give the check its header")
+    if code == 421:
+        return ProbeResult(
+            "warning", f"{said}: it refuses its address as Host: add that to allowed_hosts"
+        )
+    has_result = code == 200 and '"result"' in body and _RESULT.search(body)
+    if has_result and _SESSION.fullmatch(session):
+        headers = check.headers | {SESSION_HEADER: session}
+        return ProbeResult(
+            "passing", said, elsewhere=replace(check, method="DELETE", headers=headers, body="")
+        )
+    if has_result or (_OTHER_VERSION if method else _NO_SUCH_TASK).search(body):
+        return ProbeResult("passing", said)
+    older = None
+    if method == "server/discover" and code < 500:
+        headers = check.headers | {"mcp-method": "initialize"}
+        headers.pop("mcp-protocol-version", None)
+        older = replace(check, headers=headers, body=_INITIALIZE)
+    output = f"{said}: that is no answer of {'MCP' if method else 'A2A'}. Output: {body}"
+    return ProbeResult("critical", output, elsewhere=older)

@@ -1,0 +1,93 @@
+"""Holds back a server's SIGTERM until its instance is drained.
+
+Servers stop accepting before they run an application's shutdown code, so that is too late.  They
+hear of the signal in three ways: by ``signal.signal`` (uvicorn, gunicorn, granian with WSGI), by a
+handler of the event loop (granian, hypercorn without workers), or by an event of their parent
+(hypercorn's workers).
+"""
+
+import asyncio
+import os
+import signal
+import sys
+import threading
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from types import FrameType
+from typing import Any
+
+
+class StopSignal:
+    """Calls ``drain`` on another thread first.  A second SIGTERM does not wait for it."""
+
+    def __init__(self, drain: Callable[[], None]) -> None:
+        self._drain = drain
+        self._has_begun = self._is_drained = self._is_polled = False
+        self._installed: object = None
+
+    @property
+    def is_held(self) -> bool:
+        return self._has_begun or signal.getsignal(signal.SIGTERM) == self._installed
+
+    def hold(self) -> None:
+        """Get in front of the handler that the server has now.  Only the main thread can."""
+        if threading.current_thread() is not threading.main_thread() or self.is_held:
+            return
+        theirs = signal.getsignal(signal.SIGTERM)
+        name, owner = getattr(theirs, "__name__", ""), os.getpid()
+
+        def on_signal(number: int, frame: FrameType | None) -> None:
+            if not self._has_begun and os.getpid() == owner:
+                self._begin(signal.SIGTERM)
+            elif callable(theirs):
+                theirs(number, frame)
+            elif not self._is_polled or os.getpid() != owner:
+                signal.signal(number, theirs)
+                signal.raise_signal(number)
+
+        if "sighandler" in name or "noop" in name:
+            # A loop does not give its handler away, and SIGINT means the same to these servers.
+            with suppress(RuntimeError):  # it does not run yet
+                asyncio.get_running_loop().add_signal_handler(
+                    signal.SIGTERM, self._begin, signal.SIGINT
+                )
+                self._installed = signal.getsignal(signal.SIGTERM)
+        else:
+            signal.signal(signal.SIGTERM, on_signal)
+            self._installed = on_signal
+
+    def hold_hypercorn(self) -> None:
+        """Get in front of what its workers poll.  They look it up after they import the app."""
+        module: Any = sys.modules.get("hypercorn.asyncio.run")
+        if not hasattr(module, "check_multiprocess_shutdown_event"):
+            return
+
+        _under_hypercorn.append(self)  # an application may have several names
+
+        async def until_drained(event: Any, sleep: Callable[[float], Awaitable[None]]) -> None:
+            while not all(each._is_drained for each in _under_hypercorn):
+                for each in _under_hypercorn:
+                    each._is_polled = True
+                    if event.is_set() and not each._has_begun:
+                        each._begin(0)
+                await sleep(0.05)
+
+        module.check_multiprocess_shutdown_event = until_drained
+
+    def _begin(self, then: int) -> None:
+        def drain(is_first: bool) -> None:
+            if is_first:
+                self._drain()
+            self._is_drained = True
+            signal_main_thread(then)
+
+        is_first, self._has_begun = not self._has_begun, True
+        threading.Thread(target=drain, args=(is_first,), name="waypost drain", daemon=True).start()
+
+
+_under_hypercorn: list[StopSignal] = []
+
+
+def signal_main_thread(number: int) -> None:
+    """A signal to the process may reach another thread, and leave the main one asleep."""
+    signal.pthread_kill(threading.main_thread().ident or 0, number)

@@ -1,0 +1,129 @@
+"""Lets the workers of one server share one instance, by locks on a file.
+
+Every worker that serves holds a shared lock.  One of them, the *registrar*, holds an exclusive
+lock, keeps the instance registered, and notes it in the file.  The kernel releases the locks of a
+worker that dies, so another one goes on with the same instance.
+"""
+
+import errno
+import fcntl
+import hashlib
+import logging
+import multiprocessing
+import os
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+log = logging.getLogger("waypost")
+
+_SERVING, _REGISTRAR = 0, 1
+"""The bytes that are locked."""
+_NOTE_BYTES: Final = 256
+
+
+class SharedInstance(msgspec.Struct, frozen=True, array_like=True):
+    id: str
+    incarnation: int
+    registrar: int
+    """The id of its process."""
+
+
+class SoleWorker:
+    """A process that has its instance to itself."""
+
+    instance: SharedInstance | None = None
+
+    def read(self) -> SharedInstance | None:
+        return self.instance
+
+    def note(self, instance: SharedInstance | None) -> None:
+        self.instance = instance
+
+    def become_registrar(self) -> bool:
+        return True
+
+    def others_serve(self) -> bool:
+        """Stop counting as one that serves, and tell whether any other does."""
+        return False
+
+    def resign(self) -> None:
+        return
+
+    def close(self) -> None:
+        return
+
+
+class SupervisedWorker(SoleWorker):
+    """One of the processes that a server starts and replaces."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        status = os.fstat(self._file)
+        if status.st_uid != os.geteuid() or status.st_nlink > 1:
+            self.close()
+            raise PermissionError(errno.EACCES, "somebody else has made it", str(path))
+        fcntl.lockf(self._file, fcntl.LOCK_SH, 1, _SERVING)
+
+    def read(self) -> SharedInstance | None:
+        with suppress(msgspec.DecodeError):
+            return msgspec.json.decode(os.pread(self._file, _NOTE_BYTES, 0), type=SharedInstance)
+        return None
+
+    def note(self, instance: SharedInstance | None) -> None:
+        os.pwrite(self._file, msgspec.json.encode(instance).ljust(_NOTE_BYTES), 0)
+
+    def become_registrar(self) -> bool:
+        return self._lock(_REGISTRAR)
+
+    def others_serve(self) -> bool:
+        is_alone = self._lock(_SERVING)
+        fcntl.lockf(self._file, fcntl.LOCK_UN, 1, _SERVING)
+        return not is_alone
+
+    def resign(self) -> None:
+        fcntl.lockf(self._file, fcntl.LOCK_UN, 1, _REGISTRAR)
+
+    def close(self) -> None:
+        with suppress(OSError):
+            is_last = self._lock(_SERVING) and self.read() is None
+            if is_last and os.fstat(self._file).st_nlink == 1:
+                self._path.unlink()
+        os.close(self._file)
+
+    def _lock(self, byte: int) -> bool:
+        try:
+            fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
+
+
+def join_workers(service: str, port: int) -> SoleWorker:
+    """Count this process among those of its server."""
+    parent = multiprocessing.parent_process()
+    if parent is None and "gunicorn.arbiter" not in sys.modules:
+        return SoleWorker()
+    server = (
+        os.uname().nodename,
+        os.geteuid(),
+        parent.pid if parent else os.getppid(),
+        service,
+        port,
+    )
+    name = f"waypost-{hashlib.sha256(repr(server).encode()).hexdigest()[:24]}"
+    try:
+        memory = "/dev/shm"  # which a container with a read-only root has, too
+        return SupervisedWorker(
+            Path(memory if os.access(memory, os.W_OK) else tempfile.gettempdir(), name)
+        )
+    except OSError as error:
+        log.warning(
+            "each worker of %s registers by itself, for lack of a shared file: %s", service, error
+        )
+        return SoleWorker()

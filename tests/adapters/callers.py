@@ -1,0 +1,87 @@
+"""Every real HTTP client with its adapter, behind one interface."""
+
+import asyncio
+import contextvars
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from functools import partial
+from importlib import import_module
+from typing import Any, NamedTuple
+
+import waypost
+
+CALLERS = ("httpx", "httpx async", "httpx2", "httpx2 async", "requests", "urllib3", "aiohttp")
+
+
+class Answer(NamedTuple):
+    status: int
+    text: str
+
+
+Call = Callable[..., Awaitable[Answer]]
+"""Takes the method, the URL, and perhaps a body and headers."""
+
+
+@asynccontextmanager
+async def caller(
+    name: str, balancer: Any = None, *, ca: str = "", timeout: float = 20
+) -> AsyncIterator[Call]:
+    library = import_module(name.split(maxsplit=1)[0])
+    adapter = getattr(waypost, library.__name__)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if ca:
+        tls.load_verify_locations(ca)
+    options = {"timeout": timeout, "follow_redirects": True}
+    if name == "aiohttp":
+        client = library.ClientSession(
+            middlewares=[adapter.balanced(balancer)],
+            timeout=library.ClientTimeout(timeout),
+            trust_env=True,
+        )
+    elif name == "requests":
+        client = library.Session()
+        client.mount("http://", adapter.Adapter(balancer, pool_maxsize=64))
+        client.mount("https://", adapter.Adapter(balancer))
+    elif name == "urllib3":
+        client = adapter.PoolManager(balancer, ssl_context=tls, timeout=timeout, maxsize=64)
+    elif name.endswith("async"):
+        client = library.AsyncClient(
+            transport=adapter.AsyncTransport(balancer, verify=tls), **options
+        )
+    else:
+        client = library.Client(transport=adapter.Transport(balancer, verify=tls), **options)
+
+    def blocking(method: str, url: str, body: Any = None, headers: Any = None) -> Answer:
+        request = partial(client.request, method, url, headers=headers)
+        if name == "urllib3":
+            answer = request(body=body)
+            return Answer(answer.status, answer.data.decode())
+        answer = (
+            request(data=body, timeout=timeout, verify=ca or True)
+            if name == "requests"
+            else request(content=body)
+        )
+        return Answer(answer.status_code, answer.text)
+
+    async def awaited(method: str, url: str, body: Any = None, headers: Any = None) -> Answer:
+        body = _asynchronous(body) if isinstance(body, Iterator) else body
+        if name == "aiohttp":
+            async with client.request(method, url, data=body, headers=headers, ssl=tls) as answer:
+                return Answer(answer.status, await answer.text())
+        answer = await client.request(method, url, content=body, headers=headers)
+        return Answer(answer.status_code, answer.text)
+
+    if hasattr(client, "__aenter__"):
+        async with client:
+            yield awaited
+    else:
+        with client, ThreadPoolExecutor(64) as threads:
+            run = partial(asyncio.get_running_loop().run_in_executor, threads)
+            yield lambda *arguments: run(contextvars.copy_context().run, blocking, *arguments)
+
+
+async def _asynchronous(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+    for chunk in chunks:
+        yield chunk

@@ -1,0 +1,11 @@
+from collections.abc import Iterator
+
+import pytest
+
+from waypost.calls.balancer import close_shared_clients
+
+
+@pytest.fixture(autouse=True)
+def shared_clients_end_with_the_test() -> Iterator[None]:
+    yield
+    close_shared_clients()

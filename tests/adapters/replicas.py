@@ -1,0 +1,118 @@
+"""HTTP servers in the test's own event loop, which misbehave as they are told."""
+
+import asyncio
+import datetime
+import functools
+import re
+import socket
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from cryptography.hazmat.primitives.serialization import Encoding
+
+import waypost
+from waypost.pki import certificates
+
+
+def asynchronous(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    @functools.wraps(test)
+    def run(**arguments: Any) -> None:
+        asyncio.run(test(**arguments))
+
+    return run
+
+
+async def until(condition: Callable[[], object], seconds: float = 40) -> None:
+    async with asyncio.timeout(seconds):
+        while not condition():
+            await asyncio.sleep(0.01)
+
+
+class Replicas:
+    """Whichever is asked does the next of ``faults``, or answers with the request's head."""
+
+    def __init__(self, faults: tuple[str, ...]) -> None:
+        self.faults = list(faults)
+        self.ports: list[int] = []
+        self.asked: list[int] = []
+        self.bodies: list[bytes] = []
+        self.connections: dict[asyncio.Task[Any], int] = {}
+        self.go_on = asyncio.Event()
+
+    def balancer(self, **options: Any) -> waypost.Balancer:
+        addresses = ",".join(f"127.0.0.1:{port}" for port in self.ports)
+        return waypost.Balancer(f"static:orders={addresses},billing={addresses}", **options)
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.connections[asyncio.current_task()] = port = writer.get_extra_info("sockname")[1]
+        with suppress(EOFError, OSError, asyncio.CancelledError):
+            while True:
+                head = (await reader.readuntil(b"\r\n\r\n")).lower()
+                length = re.search(rb"content-length: (\d+)", head)
+                is_chunked = b"chunked" in head
+                self.bodies.append(
+                    await (
+                        reader.readuntil(b"0\r\n\r\n")
+                        if is_chunked
+                        else reader.readexactly(int(length[1]) if length else 0)
+                    )
+                )
+                self.asked.append(port)
+                await self._answer(self.faults.pop(0) if self.faults else "", head, writer)
+        writer.transport.abort()
+        del self.connections[asyncio.current_task()]
+
+    async def _answer(self, fault: str, body: bytes, writer: asyncio.StreamWriter) -> None:
+        if fault == "closes":
+            raise EOFError
+        if fault == "streams":
+            writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n")
+            await self.go_on.wait()
+            writer.write(b"1\r\nb\r\n0\r\n\r\n")
+            return
+        await asyncio.sleep({"hangs": 60, "slow": 0.4}.get(fault, 0))
+        status = f"{fault} Told" if fault.isdigit() else "200 OK"
+        if "/" in fault:
+            status = f"302 Found\r\nLocation: {fault}\r\nSet-Cookie: seen=1; Path=/"
+        writer.write(f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n".encode())
+        if fault == "breaks off":
+            await asyncio.sleep(0.02)
+            raise EOFError
+        writer.write(body)
+
+
+@asynccontextmanager
+async def replicas(
+    *faults: str, count: int = 3, dead: int = 0, tls: ssl.SSLContext | None = None
+) -> AsyncIterator[Replicas]:
+    made = Replicas(faults)
+    sockets = [socket.socket() for _ in range(count + dead)]
+    for each in sockets:
+        each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        each.bind(("127.0.0.1", 0))
+        made.ports.append(each.getsockname()[1])
+    servers = [
+        await asyncio.start_server(made.serve, sock=each, ssl=tls) for each in sockets[:count]
+    ]
+    try:
+        yield made
+    finally:
+        for each in (*servers, *sockets):
+            each.close()
+        for task in made.connections:
+            task.cancel()
+        await until(lambda: not made.connections)
+
+
+def certified(name: str, folder: Path) -> tuple[Path, Path]:
+    """The file of an authority, and one with the key and the certificate of a server."""
+    authority, key = certificates.draw_key(), certificates.draw_key()
+    now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(1)
+    signed = certificates.door_certificate([name], key, authority, now - day, now + day)
+    ca, server = folder / "ca.pem", folder / "server.pem"
+    ca.write_bytes(certificates.registry_certificate(authority).public_bytes(Encoding.PEM))
+    server.write_bytes(certificates.key_pem(key) + signed.public_bytes(Encoding.PEM))
+    return ca, server

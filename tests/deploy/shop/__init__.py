@@ -1,0 +1,10 @@
+"""The application of docs/deploy.md.  It notes each POST, and fails while a file says so."""
+
+import os
+
+
+def status_for(body: bytes) -> int:
+    if body:
+        with open("posts", "ab") as posts:
+            posts.write(body + b"\n")
+    return 503 if os.path.exists(f"failing-{os.environ['PORT']}") else 200

@@ -1,0 +1,17 @@
+import asyncio
+import os
+
+from shop import status_for
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+
+async def answer(request: Request) -> Response:
+    status = status_for(await request.body())
+    await asyncio.sleep(0.01 if status == 200 else 0)
+    return Response(str(os.getpid()), status)
+
+
+app = Starlette(routes=[Route("/", answer, methods=["GET", "POST"])])

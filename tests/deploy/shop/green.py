@@ -1,0 +1,22 @@
+"""A Flask application that calls its own service, and refuses an event loop as Django does."""
+
+import requests
+from django.utils.asyncio import async_unsafe
+from flask import Flask
+
+import waypost
+
+app = waypost.wsgi.registered(Flask("shop"), "orders")
+session = requests.Session()
+session.mount("http://", waypost.requests.Adapter())
+
+
+@app.get("/")
+def outer() -> str:
+    return session.get("http://orders/inner").text
+
+
+@app.get("/inner")
+@async_unsafe
+def inner() -> str:
+    return "no loop"

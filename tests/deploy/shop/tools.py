@@ -1,0 +1,29 @@
+"""An MCP server of the official SDK."""
+
+import asyncio
+import os
+
+from mcp.server import MCPServer
+from mcp.types import ToolAnnotations
+from shop import status_for
+
+import waypost
+
+server = MCPServer("orders", log_level="WARNING")
+
+
+@server.tool(annotations=ToolAnnotations(read_only_hint=True))
+async def look() -> str:
+    await asyncio.sleep(0.2)
+    return os.environ["PORT"]
+
+
+@server.tool()
+async def buy(what: str) -> str:
+    status_for(what.encode())
+    return await look()
+
+
+described = {"name": "com.example/orders", "description": "Orders", "version": "1.0.0"}
+app = server.streamable_http_app(stateless_http="STATELESS" in os.environ)
+app = waypost.asgi.registered(app, "orders", mcp=described)

@@ -1,0 +1,59 @@
+"""Checks that are calls of MCP.  The SDKs' real servers are checked in ``tests/deploy``."""
+
+import pytest
+
+from waypost import Check, Invalid
+from waypost.client.check import complete_checks
+from waypost.client.descriptions import described
+from waypost.probes.http_probe import HttpAnswer, request_of
+
+
+def probe(*answers: str) -> tuple[str, list[bytes]]:
+    (check,) = complete_checks([Check(mcp="/mcp")], "10.0.0.1", 80)
+    requests = []
+    for answer in answers:
+        requests.append(request_of(check))
+        reader = HttpAnswer(check)
+        found = reader.feed(f"HTTP/1.1 {answer}".encode()) or reader.end()
+        check = found.elsewhere
+    assert check is None
+    return found.status, requests
+
+
+@pytest.mark.parametrize(
+    ("answers", "status"),
+    [
+        (['200\n\n{"result":{"supportedVersions":[]}}'], "passing"),
+        (['400\n\n{"error":{"code":-32022}}'], "passing"),
+        (["401\n\n"], "warning"),
+        (["503\n\n"], "critical"),
+        (["200\n\n<html>"] * 2, "critical"),
+    ],
+)
+def test_only_an_answer_of_the_protocol_passes(answers: list[str], status: str) -> None:
+    assert probe(*answers)[0] == status
+
+
+def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
+    greeting = '200\nMcp-Session-Id: s1\n\ndata: {"result":{"protocolVersion":"2025-11-25"}}\n\n'
+    status, (_, initialize, delete) = probe("400\n\n", greeting, "200\n\n")
+
+    assert status == "passing"
+    assert b'"method":"initialize"' in initialize
+    assert delete.startswith(b"DELETE /mcp")
+    assert b"mcp-session-id: s1" in delete
+
+
+@pytest.mark.parametrize(
+    ("wrong", "said"),
+    [
+        ({"name": "tools"}, "com.example/tools"),
+        ({"version": 1}, "version"),
+        ({"x": "x" * 30_000}, "at most 24576"),
+    ],
+)
+def test_a_wrong_description_is_refused_with_the_remedy(
+    wrong: dict[str, object], said: str
+) -> None:
+    with pytest.raises(Invalid, match=said):
+        described("mcp", {"name": "a/b", "description": "", "version": "1"} | wrong, tls=False)
