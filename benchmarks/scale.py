@@ -140,6 +140,7 @@ async def _fill_and_snapshot(directory: str) -> None:
     await snapshot
     took = time.perf_counter() - begun
     print(f"  snapshot               {took:8.1f} s   (with {changes} changes meanwhile)")
+    print(f"  memory, with no log    {(_rss() - before) / INSTANCES:8.0f} bytes an instance")
     print(f"  longest stall          {stalls.take_ms():8.1f} ms  (idle before: {idle_ms:.1f} ms)")
     print(
         f"  snapshot on disk       {_bytes(directory, 'snap') / INSTANCES:8.0f} bytes an instance"

@@ -11,7 +11,7 @@ are found at a cost that grows with their number and not with that of all.
 """
 
 from collections.abc import Iterator
-from typing import Any, TypeVar
+from typing import Any
 from zlib import crc32
 
 from msgspec import Struct, structs
@@ -24,7 +24,6 @@ from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceNa
 SHARDS = 256
 HELD_ROOM_MIN = 64
 _SHARED_MAX = 1_024
-_Value = TypeVar("_Value", str, int)
 
 
 class Session(Struct, frozen=True, gc=False):
@@ -46,24 +45,24 @@ class Session(Struct, frozen=True, gc=False):
     held_room: int
 
 
+class _SharedValues(dict[str | int, Any]):
+    """One object for a name or a number that many sessions have."""
+
+    def __missing__(self, value: str | int) -> Any:
+        return self.setdefault(value, value) if len(self) < _SHARED_MAX else value
+
+
 class SessionTable:
     """All open sessions by id, in shards."""
 
-    __slots__ = ("_by_node", "_count", "_shared", "captures", "shards")
+    __slots__ = ("_by_node", "_count", "captures", "shards", "shared")
 
     def __init__(self) -> None:
         self.shards: list[dict[SessionId, Session]] = [{} for _ in range(SHARDS)]
         self.captures: list[Capture[int, list[Session]]] = []
         self._by_node: dict[str, list[dict[SessionId, None]]] = {}
         self._count = 0
-        self._shared: dict[str | int, Any] = {}
-
-    def shared(self, value: _Value) -> _Value:
-        """One object for a name or a number that many sessions have."""
-        known: _Value | None = self._shared.get(value)
-        if known is None and len(self._shared) < _SHARED_MAX:
-            self._shared[value] = value
-        return value if known is None else known
+        self.shared = _SharedValues().__getitem__
 
     def __len__(self) -> int:
         return self._count

@@ -31,8 +31,8 @@ SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
 """No snapshot is due before the log has grown by this."""
 _REST_S: Final = 2.0
 """After a small snapshot, the next one waits this long, unless four times as much was written."""
-_TURN_S_MAX: Final = 0.03
-_TURN_BYTES_MAX: Final = 8 << 20
+_TURN_S_MAX: Final = 0.015
+_TURN_BYTES_MAX: Final = 4 << 20
 _LARGE_BYTES: Final = 32 << 20
 COMPACT_ENTRIES: Final = 1024
 COMPACT_BYTES: Final = 4 << 20

@@ -59,6 +59,7 @@ BODIES: dict[int, object] = {
     wire.CHECKS: "orders",
     wire.DRAIN: wire.Drain("orders", "o-1"),
     wire.VERIFY: wire.Verify("orders", "o-1"),
+    wire.LOAD: ("orders", "o-1"),
     wire.CLUSTER: wire.ClusterAsk("status"),
     wire.BACKUP: "default",
     wire.ACCESS: wire.AccessAsk("list"),

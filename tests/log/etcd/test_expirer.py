@@ -53,9 +53,9 @@ async def crash(who: Member) -> None:
 def test_the_sessions_of_a_lost_node_end_a_full_lease_later(settings: EtcdSettings) -> None:
     async def story() -> None:
         async with member(settings, "a") as a, member(settings, "b") as b:
+            a.node.stop_timer()  # or on a slow machine it ends the session itself
             await attach(a, "of-a", 1)
-            await a.state()
-            assert set(b.local()) <= {"o-1"}
+            await until(lambda: "o-1" in b.local() and "a" in b.node.engine.status.members)
             await crash(a)
             await until(lambda: "a" not in b.node.engine.status.members)
             assert set(b.local()) == {"o-1"}, "not before its lease is over"

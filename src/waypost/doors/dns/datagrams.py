@@ -25,6 +25,8 @@ log = logging.getLogger("waypost.dns")
 BATCH: Final = 64
 RECEIVE_BYTES: Final = 4 << 20
 Address = tuple[Any, ...]
+Source = list[tuple[int, int, bytes]]
+"""Ancillary data that says from which address a reply leaves; empty for the socket's own."""
 Send = Callable[[bytes], None]
 Reply = Callable[[bytes], bytes | Question | Alias | None]
 Elsewhere = Callable[[bytes, Question | Alias, Address, Send], None]
@@ -81,46 +83,44 @@ class Datagrams:
         self._socket.close()
 
     def on_readable(self) -> None:
-        """Answer the queries that have arrived."""
+        """Answer the queries that have arrived.
+
+        The replies leave together, so that a resolver with many of them is woken less often.
+        """
         read, reply_to = self._socket.recvfrom, self._reply
+        replies: list[tuple[Source, Address, bytes]] = []
+        source: Source = []
         for _ in range(BATCH):
             try:
                 if self._is_everywhere:
                     data, asked, _, sender = self._socket.recvmsg(QUERY_BYTES_MAX, _ROOM)
-                    send: Send = functools.partial(self._send_from, _source(asked), sender)
+                    source = _source(asked)
                 else:
                     data, sender = read(QUERY_BYTES_MAX)
-                    send = functools.partial(self._send, sender)
             except BlockingIOError:
-                return
+                break
             except OSError as error:  # an earlier reply bounced
                 log.debug("a datagram was not read: %s", error)
                 continue
             reply = reply_to(data)
             if isinstance(reply, bytes):
-                send(reply)
+                replies.append((source, sender, reply))
             elif reply is not None:
-                self._elsewhere(data, reply, sender, send)
+                self._elsewhere(data, reply, sender, functools.partial(self._send, source, sender))
             else:
                 self._counts.ignored += 1
+        for source, sender, answer in replies:
+            self._send(source, sender, answer)
 
-    def _send(self, sender: Address, reply: bytes) -> None:
+    def _send(self, source: Source, sender: Address, reply: bytes) -> None:
         if sender[0][:4] != _LOCAL and not (reply := self._allowed(sender, reply)):
             return
         self._count(reply)
         try:
-            self._socket.sendto(reply, sender)
-        except OSError as error:
-            log.debug("a reply to %s was not sent: %s", sender, error)
-
-    def _send_from(
-        self, source: list[tuple[int, int, bytes]], sender: Address, reply: bytes
-    ) -> None:
-        if sender[0][:4] != _LOCAL and not (reply := self._allowed(sender, reply)):
-            return
-        self._count(reply)
-        try:
-            self._socket.sendmsg([reply], source, 0, sender)
+            if source:
+                self._socket.sendmsg([reply], source, 0, sender)
+            else:
+                self._socket.sendto(reply, sender)
         except OSError as error:
             log.debug("a reply to %s was not sent: %s", sender, error)
 
@@ -132,7 +132,7 @@ class Datagrams:
         return allowed
 
 
-def _source(asked: list[tuple[int, int, bytes]]) -> list[tuple[int, int, bytes]]:
+def _source(asked: list[tuple[int, int, bytes]]) -> Source:
     """The address from which a reply has to leave: the one that was asked."""
     for level, kind, told in asked:
         if level == socket.IPPROTO_IP and kind == _IP_PKTINFO:
