@@ -179,3 +179,14 @@ async def test_flask_serves_and_calls_under_gevent_and_under_its_own_server(comm
         }
         async with asyncio.timeout(15):
             await there.stop(there.ports[0])
+
+
+@asynchronous
+async def test_requests_that_wait_for_a_busy_worker_are_answered_before_it_stops() -> None:
+    async with (
+        fleet(f"{COMMANDS['gunicorn']} --workers 1", 1) as there,
+        caller("aiohttp", waypost.Balancer(there.client)) as call,
+    ):
+        posts = [asyncio.ensure_future(call("POST", "http://orders/?takes=0.2")) for _ in range(9)]
+        await asyncio.wait(posts, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.gather(there.stop(there.ports[0]), *posts)

@@ -5,6 +5,7 @@ metrics, so each is sent a request that only the hook around the application ans
 """
 
 import os
+import select
 import socket
 import ssl
 import stat
@@ -44,7 +45,7 @@ class AddressSearch:
 
     def __call__(self) -> Listening | None:
         """Look once.  This blocks."""
-        names = _listening_sockets()
+        names = sorted(_listening_sockets().values(), key=str)  # all workers must find the same
         for found in map(Listening.at, names):
             if self._port is not None and found.port in (self._port, 0):
                 return found
@@ -58,8 +59,16 @@ class AddressSearch:
         return None
 
 
-def _listening_sockets() -> list[Any]:
-    names: list[Any] = []
+def has_unaccepted_connections() -> bool:
+    """A server that stops resets them, and their callers cannot know that nothing was done."""
+    waiting = select.poll()
+    for descriptor in _listening_sockets():
+        waiting.register(descriptor, select.POLLIN)
+    return bool(waiting.poll(0))
+
+
+def _listening_sockets() -> dict[int, Any]:
+    names: dict[int, Any] = {}
     for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
         with suppress(OSError):
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
@@ -69,10 +78,10 @@ def _listening_sockets() -> list[Any]:
                 borrowed = socket.socket(type=kind, fileno=descriptor)
                 try:
                     if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-                        names.append(borrowed.getsockname())
+                        names[descriptor] = borrowed.getsockname()
                 finally:
                     borrowed.detach()
-    return sorted(names, key=str)  # all workers must find the same one
+    return names
 
 
 def _is_ours(name: Any, is_tls: bool) -> bool:

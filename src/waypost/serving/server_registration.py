@@ -16,6 +16,7 @@ from contextlib import suppress
 from time import monotonic, sleep
 from typing import Any, Final
 
+from waypost.client import own_name
 from waypost.client.connect import connect
 from waypost.client.connect_options import ConnectOptions
 from waypost.client.registration import Registration
@@ -23,7 +24,7 @@ from waypost.client.registry import ZONE_VARIABLE, Registry, open_registry
 from waypost.errors import Invalid, WaypostError
 from waypost.model import LoadReport, validate_service
 from waypost.serving.load_meter import LoadMeter
-from waypost.serving.own_address import Listening
+from waypost.serving.own_address import Listening, has_unaccepted_connections
 from waypost.serving.workers import SharedInstance, SoleWorker, SupervisedWorker, join_workers
 
 log = logging.getLogger("waypost")
@@ -56,6 +57,7 @@ class ServerRegistration:
         if drain < 0 or linger < 0:
             raise Invalid("drain, linger: one is negative: give seconds, or 0", field="drain")
         self.details = details
+        own_name.served.append(self._service)
         self._meter, self._address = meter, registry
         self._drain_s, self._linger_s = drain, linger
         self._thread: threading.Thread | None = None
@@ -191,7 +193,10 @@ class ServerRegistration:
         if _comes_true(workers.become_registrar, longest_s) and workers.read() is not None:
             self._keep_registered(registry, found, workers)
             workers.note(None)
+            ends_s = monotonic() + self._drain_s + self._linger_s
             registry.client_loop.wait(self._drain(registry))
+            sleep(self._linger_s)  # for the calls that are on their way
+            _comes_true(lambda: not has_unaccepted_connections(), ends_s - monotonic())
         return False
 
     async def _drain(self, registry: Registry) -> None:
@@ -202,8 +207,6 @@ class ServerRegistration:
             await self._registration.drain(self._drain_s)
         except (TimeoutError, WaypostError) as error:
             log.warning("%s was not drained: %s", self.name, str(error) or "no registry answers")
-        else:
-            await asyncio.sleep(self._linger_s)  # for the calls that are on their way
 
 
 def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:

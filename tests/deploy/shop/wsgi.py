@@ -1,4 +1,5 @@
 import os
+import time
 
 from flask import Flask, request
 from shop import status_for
@@ -8,4 +9,5 @@ app = Flask("shop")
 
 @app.route("/", methods=["GET", "POST"])
 def answer() -> tuple[str, int]:
+    time.sleep(float(request.args.get("takes", 0)))
     return str(os.getpid()), status_for(request.get_data())

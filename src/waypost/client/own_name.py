@@ -1,0 +1,16 @@
+"""What this process calls itself as a consumer, for the graph of who calls whom."""
+
+import os
+import sys
+from pathlib import Path
+from typing import Final
+
+served: Final[list[str]] = []
+"""The services that hooks serve in this process."""
+
+
+def own_name() -> str:
+    program = Path(next(iter(sys.argv), "").lstrip("-") or "python")
+    name = program.parent.name if program.stem == "__main__" else program.stem
+    name = os.environ.get("WAYPOST_SERVICE") or next(iter(served), name)
+    return name.encode(errors="replace").decode()
