@@ -42,8 +42,9 @@ $(STAMP): $(VENV)/.package
 demo: $(VENV)/.package  ## See the whole thing work
 	$(BIN)/waypost demo
 
-demo-cluster: $(VENV)/.package  ## See three nodes survive
+demo-cluster: $(VENV)/.package  ## See three nodes survive; on a terminal, then in the console
 	$(BIN)/waypost demo cluster
+	@if [ -t 0 ] && [ -t 1 ]; then $(BIN)/waypost demo console; fi
 
 demo-doors: $(VENV)/.demo  ## See one service through every door, with real clients
 	$(BIN)/waypost demo doors
@@ -63,8 +64,8 @@ test-doors: $(STAMP)  ## The same, with one real client for each door: what CI h
 		-k "test_by_tls or dig_and_kdig or (test_story and grpcio) or (test_clients and py-consul)"
 
 test-deploy: WORKERS = 3
-test-deploy: $(STAMP)  ## The same, with the servers of docs/deploy.md: three restarts of each
-	$(PYTEST) $(LIGHT) tests/deploy
+test-deploy: $(STAMP)  ## The same, with the servers of docs/deploy.md, deploy/ and the console
+	$(PYTEST) $(LIGHT) tests/deploy tests/console
 
 prove: $(STAMP)  ## Look for rare faults for MINUTES=60
 	$(BIN)/python -m tests.prove --minutes $(MINUTES)

@@ -16,6 +16,7 @@ checks  10,000 health checks on one node: what they cost, and how soon a failure
 doors   what others speak to us: answers a second, and what thousands who wait take
 micro   the policies, the catalog and the log, each alone
 calls   the CPU of a call by name, beside the plain client, for each library
+console the history among 100,000 changes; what a page costs on 5,000 services (needs Chromium)
 
 ``--against COMMIT`` measures this build beside that one instead: see ``against``.
 ``python -m benchmarks.balancing`` simulates the tail latency of policies.
@@ -42,6 +43,7 @@ NAMES = (
     "checks",
     "micro",
     "calls",
+    "console",
 )
 
 

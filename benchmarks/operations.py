@@ -38,6 +38,8 @@ OVER_HTTP: dict[str, Any] = {
     f"POST {ONE}/health": {"health": "warning"},
     f"POST {ONE}/drain": {"deadline": 0},
     f"POST {ONE}/undrain": None,
+    f"POST {ONE}/weight": {"weight": 2},
+    "POST /api/v1/keys": {"key": "none", "value": None, "revision": 0},
     f"PUT {ONE}/checks/c": {"kind": "ttl", "ttl": 600},
     f"POST {ONE}/checks/c/report": {"status": "passing"},
     f"GET {ONE}/checks": None,
@@ -85,7 +87,9 @@ OVER_HTTP: dict[str, Any] = {
 }
 _READS = f"""
     /api/v1/services/ten /api/v1/services/ten?zone=a /api/v1/watch?service=ten&service=other
-    /api/v1/status /healthz /readyz /metrics /openapi.json / /prometheus/sd?service=ten
+    /api/v1/status /healthz /readyz /openapi.json / /prometheus/sd?service=ten /console/main.js
+    /api/v1/history?limit=2 /api/v1/past/ten /api/v1/agreement /api/v1/graph /api/v1/calls/ten
+    /api/v1/identities /api/v1/audit /api/v1/keys?prefix=none
     /eureka/apps/TEN /eureka/vips/ten /eureka/svips/ten
     {AGENT}/self {AGENT}/members {AGENT}/version {AGENT}/services?node=small
     {AGENT}/checks?node=small {AGENT}/health/service/name/ten?node=big
@@ -98,7 +102,7 @@ OVER_HTTP |= {f"GET {path}": None for path in _READS.split()}
 LONG_OVER_HTTP = (
     *("/api/v1/services", "/api/v1/watch", "/api/v1/snapshot", "/prometheus/sd"),
     *("/v1/catalog/services", "/v1/catalog/nodes", "/v1/health/state/any"),
-    *("/eureka/apps", "/eureka/apps/delta"),
+    *("/eureka/apps", "/eureka/apps/delta", "/api/v1/overview", "/metrics"),
 )
 """Their answers grow with the registry."""
 NATIVE: dict[str, tuple[int, object]] = {

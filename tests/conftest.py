@@ -16,6 +16,7 @@ from hypothesis import settings
 LANES = {
     "cli": "processes",
     "client/test_cluster.py": "processes",
+    "console": "clients",
     "contract": "processes",
     "deploy": "clients",
     "docs": "processes",

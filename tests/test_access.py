@@ -127,7 +127,10 @@ REQUESTS: dict[int, set[str]] = {
     # What these tell is filtered, is the connection's own, or is asked for command by command.
     **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},
     **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH)},
-    **{kind: {ANYTHING} for kind in (wire.UNWATCH, wire.SEEN, wire.PING, wire.PONG)},
+    **{
+        kind: {ANYTHING}
+        for kind in (wire.INSPECT, wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PING, wire.PONG)
+    },
 }
 """Of each request, which grants are enough to send it about the service ``orders``."""
 GRANTS = [

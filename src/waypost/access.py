@@ -258,12 +258,14 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.HELLO: _always,
     wire.UNWATCH: _always,
     wire.SEEN: _always,
+    wire.CHOICE: _always,
     wire.PING: _always,
     wire.PONG: _always,
     wire.STATUS: _always,
     wire.CERTIFICATE: _always,
     # These leave out what the identity may not see.
     wire.LIST: _always,
+    wire.INSPECT: _always,
     wire.RESOLVE: _may_see,
     wire.WATCH: _may_see,
     # Checks have addresses and output, in which there may be passwords.

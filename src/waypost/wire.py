@@ -52,6 +52,9 @@ AUDIT: Final = 20
 SIGHTINGS: Final = 21
 """The same for what this node alone has seen: log-ins, refusals and reads of keys."""
 LOAD: Final = 22
+INSPECT: Final = 23
+CHOICE: Final = 24
+"""Answers ``WHICH``, with the id of the watch."""
 
 # Either side.
 PING: Final = 16
@@ -79,6 +82,8 @@ ALLOWED: Final = 49
 PACE: Final = 50
 """Answers ``LOAD``: the milliseconds until the next report."""
 WEIGHTS: Final = 51
+WHICH: Final = 52
+"""Asks a watch to tell of its next pick."""
 
 REQUEST_BYTES_MAX: Final = 1 << 20
 """The largest frame that a node accepts from a client."""
@@ -241,6 +246,20 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     since: Revision = 0
     weights: bool = False
     """Whether to send ``WEIGHTS``, too."""
+    consumer: str = ""
+    """What the program is called, if it watches in order to call.  It is then sent ``WHICH``."""
+
+
+class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Ask what people want to know.  The answer is a ``PIECE`` of JSON."""
+
+    what: Literal["history", "at", "overview"]
+    service: ServiceName = ""
+    id: InstanceId = ""
+    time_ms: int = 0
+    """Unix time: since when for ``history``, and the moment for ``at``."""
+    before: Revision = 0
+    limit: int = 20
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -506,3 +525,4 @@ decode_access_state = msgspec.msgpack.Decoder(AccessState).decode
 decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_load = msgspec.msgpack.Decoder(LoadReport).decode
 decode_weights = msgspec.msgpack.Decoder(dict[InstanceId, float]).decode
+decode_inspect = msgspec.msgpack.Decoder(Inspect).decode

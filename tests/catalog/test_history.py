@@ -96,7 +96,7 @@ def test_a_question_about_a_quiet_service_opens_only_its_own_block() -> None:
     _opened.cache_clear()
 
     assert revisions(history.since("quiet", 0)) == [5]
-    assert (len(history.blocks), _opened.cache_info().misses) == (100, 1)
+    assert (len(history.blocks), _opened.cache_info().misses) == (250, 1)
 
 
 def test_large_instances_are_forgotten_sooner() -> None:

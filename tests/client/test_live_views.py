@@ -19,6 +19,7 @@ from tests.client.scripted import (
 
 from waypost import wire
 from waypost.client import live_views
+from waypost.client.own_name import own_name
 from waypost.client.registry import Registry
 from waypost.errors import Invalid, NoInstance
 from waypost.model import Change
@@ -50,7 +51,7 @@ def test_what_was_applied_is_confirmed_once_per_turn() -> None:
     async def test(registry: Registry, node: ScriptedNode) -> None:
         watch = registry.watch("orders")
         watch_id, asked = await begun(node)
-        assert asked == wire.Watch("orders", 0, weights=True)
+        assert asked == wire.Watch("orders", 0, weights=True, consumer=own_name())
 
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
         for revision in (5, 6, 7):

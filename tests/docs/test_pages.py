@@ -23,6 +23,7 @@ ELSEWHERE = {
 }
 """Pages whose code is run by tests of their own, and where."""
 PAGES = sorted(str(page.relative_to(ROOT)) for page in (ROOT / "docs").rglob("*.md"))
+PAGES.append("README.zh.md")
 NOT_RUN_MAX = 3
 
 

@@ -75,6 +75,25 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("list", "/api/v1/watch?service=orders&service=other"),
         Attempt("list", "/api/v1/watch"),
     ],
+    "POST {one}/weight": [Attempt("change", f"{ONE}/weight", {"weight": 0})],
+    "GET /api/v1/history": [
+        Attempt("list", "/api/v1/history"),
+        Attempt("see", "/api/v1/history?service=Orders"),
+    ],
+    "GET /api/v1/past/{service}": [Attempt("see", "/api/v1/past/orders?health=any")],
+    "GET /api/v1/calls/{service}": [Attempt("change", "/api/v1/calls/orders")],
+    "POST /api/v1/keys": [
+        Attempt("change", "/api/v1/keys", {"key": "orders/new", "value": "", "revision": 0})
+    ],
+    "GET /console/{file}": [Attempt("open", "/console/main.js")],
+    **{
+        f"GET /api/v1/{what}": [Attempt("list", f"/api/v1/{what}")]
+        for what in ("overview", "graph", "keys")
+    },
+    **{
+        f"GET /api/v1/{what}": [Attempt("change", f"/api/v1/{what}")]
+        for what in ("agreement", "identities", "audit")
+    },
     "GET /api/v1/snapshot": [Attempt("change", "/api/v1/snapshot")],
     **{
         f"GET {path}": [Attempt("open", path)]

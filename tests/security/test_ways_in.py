@@ -206,7 +206,9 @@ async def test_the_page_gets_what_its_user_may_see_and_nobody_else_gets_it(
     url, _mark, code = page.link.partition("#code=")
     try:
         async with httpx2.AsyncClient(base_url=url, verify=False) as browser:
-            assert "<script>" in (await browser.get("/")).text
+            assert "<script" in (await browser.get("/")).text
+            assert (await browser.get("/console/main.js")).status_code == 200
+            assert (await browser.post("/api/v1/keys")).status_code == 401
             key = {
                 KEY_HEADER: (await browser.get("/key", headers={KEY_HEADER: code})).json()["key"]
             }

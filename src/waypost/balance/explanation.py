@@ -29,6 +29,8 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
     compared: tuple[Candidate, ...]
     """Those that the policy drew, if it compares any."""
     candidates: tuple[Candidate, ...]
+    usual_ms: float = 0.0
+    """The response time that a slowness of 1 stands for."""
 
     def __str__(self) -> str:
         chosen = "none" if self.chosen is None else f"{self.chosen.id} at {self.chosen.address}"

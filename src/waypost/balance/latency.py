@@ -63,8 +63,8 @@ class Latency:
         "_endpoints",
         "_now_ns",
         "_origin_ns",
-        "_usual_ns",
         "heard_ns",
+        "usual_ns",
     )
 
     def __init__(self, clock: Callable[[], int]) -> None:
@@ -75,7 +75,7 @@ class Latency:
         """The time for fading: that of the clock, without long silences."""
         self._origin_ns = 0
         self._answers = 0
-        self._usual_ns = 0.0
+        self.usual_ns = 0.0
         """The usual response time; 0 before the first answer."""
 
     def replace(self, endpoints: tuple[Endpoint, ...]) -> None:
@@ -100,7 +100,7 @@ class Latency:
         assert elapsed_ns >= 0, "a call cannot finish before it starts"
         if ok is None:
             endpoint.waited_ns += elapsed_ns
-            if endpoint.waited_ns <= PATIENCE * self._usual_ns:
+            if endpoint.waited_ns <= PATIENCE * self.usual_ns:
                 return False
             endpoint.waited_ns = 0
         self._advance()
@@ -140,12 +140,12 @@ class Latency:
 
     def _ratio(self, elapsed_ns: int) -> float:
         """Compare an answer with the usual response time, and update that."""
-        usual_ns = self._usual_ns or max(elapsed_ns, 1)
+        usual_ns = self.usual_ns or max(elapsed_ns, 1)
         ratio = min(elapsed_ns / usual_ns, SLOWEST)
         # The very first answer is often slow, so the second one replaces it.
         step = max(1 / max(self._answers, 1), USUAL_STEP)
         self._answers += 1
-        self._usual_ns = max(usual_ns * (1 + (ratio - 1) * step), 1)
+        self.usual_ns = max(usual_ns * (1 + (ratio - 1) * step), 1)
         return ratio
 
     def _has_failed_before(self, endpoint: Endpoint, elapsed_ns: int) -> bool:

@@ -220,6 +220,7 @@ class Pool:
             None if chosen is None else candidate(chosen),
             tuple(drawn),
             tuple(known),
+            self._latency.usual_ns / 1e6,
         )
 
     def _peers(self) -> Sequence[Endpoint]:

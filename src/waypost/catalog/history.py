@@ -11,10 +11,12 @@ here.  The changes of one revision are in one block, so all of them are told or 
 """
 
 import struct
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Container, Iterable, Iterator
 from functools import lru_cache
-from itertools import takewhile
+from itertools import accumulate, takewhile
+from operator import attrgetter
 from typing import Final
 from zlib import crc32
 
@@ -27,8 +29,8 @@ from waypost.model import Change, ChangeKind, Revision, ServiceName
 CHANGES_MAX: Final = 100_000
 BYTES_MAX: Final = 48 << 20
 """Before compression.  Only large instances reach it."""
-_BLOCKS: Final = 200
-"""A block is closed when it has this share of either limit."""
+_BLOCKS: Final = 500
+"""A block is closed at this share of either limit.  A question opens small blocks sooner."""
 _ARRAY_32: Final = 0xDD
 _LIST_HEAD: Final = struct.Struct(">BI")
 """How a list begins in MessagePack."""
@@ -85,6 +87,9 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 _decode_entries: Final = msgspec.msgpack.Decoder(list[EntryChanges]).decode
+_split: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_split_entry: Final = msgspec.msgpack.Decoder(tuple[int, int, int, msgspec.Raw]).decode
+_decode_change: Final = msgspec.msgpack.Decoder(tuple[ServiceName, ChangeKind, Author, Row]).decode
 
 
 class History:
@@ -187,6 +192,18 @@ class History:
         later = (entry for entry in self.entries(before) if entry.at_ms >= at_ms)
         return (change for entry in later for change in entry.unpacked())
 
+    def backwards(self, service: ServiceName, before: Revision) -> Iterator[EntryChanges]:
+        """Go through the entries before a revision, the newest first, while the history may go on.
+
+        With a ``service``, those without a change of it may be left out, and so may other changes.
+        """
+        blocks, checksum = list(self.blocks), _checksums([service]) if service else b""
+        yield from (entry for entry in self.latest[::-1] if entry.revision < before)
+        for block in blocks[bisect_left(blocks, before, key=attrgetter("revision")) :: -1]:
+            if checksum in block.services:
+                entries = _naming(service, block) if service else _opened(block.entries)[::-1]
+                yield from (entry for entry in entries if entry.revision < before)
+
     def _blocks_after(self, revision: Revision) -> list[Block]:
         return [*takewhile(lambda block: block.revision > revision, reversed(self.blocks))][::-1]
 
@@ -200,6 +217,25 @@ def _entries(blocks: list[Block], latest: list[EntryChanges]) -> Iterator[EntryC
 @lru_cache(8)  # the watches of a lost node come back together, and ask for the same blocks
 def _opened(entries: bytes) -> list[EntryChanges]:
     return _decode_entries(zstandard.decompress(entries))
+
+
+def _naming(service: ServiceName, block: Block) -> Iterator[EntryChanges]:
+    """Decode only what has the name among its bytes, which takes a fifth of the time."""
+    name = msgspec.msgpack.encode(service)
+    for entry in _items_with(name, zstandard.decompress(block.entries)):
+        revision, at_ms, wall_ms, changes = _split_entry(entry)
+        found = list(map(_decode_change, _items_with(name, bytes(changes))))
+        yield EntryChanges(revision, at_ms, wall_ms, found[::-1])
+
+
+def _items_with(part: bytes, packed: bytes) -> Iterator[msgspec.Raw]:
+    """The items of a packed list that contain these bytes, the last first."""
+    items, end = _split(packed)[::-1], len(packed)
+    from_end = list(accumulate(map(len, items)))
+    while (at := packed.rfind(part, len(packed) - from_end[-1], end)) >= 0:
+        number = bisect_left(from_end, len(packed) - at)
+        yield items[number]
+        end = len(packed) - from_end[number]
 
 
 def _checksums(services: Iterable[ServiceName]) -> bytes:

@@ -27,6 +27,8 @@ COMMANDS: Final = {
     "services": "waypost.cli.services:services",
     "checks": "waypost.cli.services:checks",
     "watch": "waypost.cli.watch:watch",
+    "history": "waypost.cli.past_changes:history",
+    "top": "waypost.cli.top:top",
     "deregister": "waypost.cli.instance_state:deregister",
     "drain": "waypost.cli.instance_state:drain",
     "undrain": "waypost.cli.instance_state:undrain",

@@ -3,17 +3,18 @@
 import functools
 import re
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
 
 from waypost.cli.output import choose_json
-from waypost.errors import Unavailable, none_of
+from waypost.errors import Invalid, Unavailable, none_of
+from waypost.moments import SECONDS, read_moment
 
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
 _DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
-_SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -37,7 +38,15 @@ def duration(value: str | float) -> float:
     found = _DURATION.fullmatch(str(value))
     if found is None:
         raise click.BadParameter(f"{value!r} is not a duration: write 500ms, 2s, 1.5m, 24h or 30d")
-    return float(found[1]) * _SECONDS[found[2] or "s"]
+    return float(found[1]) * SECONDS[found[2] or "s"]
+
+
+def moment(text: str) -> int:
+    """Read a moment of local time, as Unix time in milliseconds."""
+    try:
+        return read_moment("", text, datetime.now())  # noqa: DTZ005
+    except Invalid as error:
+        raise click.BadParameter(error.message.removeprefix(": ")) from None
 
 
 def pair(value: str | tuple[str, str]) -> tuple[str, str]:

@@ -11,10 +11,10 @@ from waypost.balance.refusal import why_none
 from waypost.chance import draw
 from waypost.cli import output
 from waypost.cli.client_calls import asks
-from waypost.cli.options import Word, duration, pair
+from waypost.cli.options import Word, duration, moment, pair
 from waypost.cli.terminal import warn
 from waypost.errors import NoInstance, UnknownService
-from waypost.model import HEALTHS, resolvable
+from waypost.model import HEALTHS, Query, resolvable
 from waypost.views import instance_view
 
 
@@ -50,6 +50,9 @@ from waypost.views import instance_view
     help="'linearizable' sees every write that was acknowledged before.",
 )
 @click.option("--max-stale", type=duration, help="Fail rather than answer from older data.")
+@click.option(
+    "--at", "at_ms", type=moment, help="As it was then: 02:50, 2h, or a date with its time."
+)
 @asks("resolve {name!r}")
 async def resolve(
     registry: "waypost.Registry",
@@ -57,6 +60,7 @@ async def resolve(
     one: bool,
     policy: str | None,
     meta: tuple[tuple[str, str], ...],
+    at_ms: int | None,
     **conditions: Any,
 ) -> None:
     """Show the instances of a service that a consumer should use now.
@@ -69,6 +73,16 @@ async def resolve(
     """
     if policy is not None and not one:
         raise click.UsageError("--policy says how --one chooses: add --one")
+    if at_ms is not None:
+        from waypost.cli.past_changes import print_service_at
+
+        if at_ms > (time.time() + 1) * 1000:
+            raise click.UsageError("--at is in the future: give a moment that has passed")
+        if one:
+            raise click.UsageError("--one chooses among the present instances: leave out --at")
+        query = Query(conditions["health"], conditions["tags"], conditions["zone"], meta=dict(meta))
+        await print_service_at(registry, name, at_ms, query)
+        return
     answer = await registry.resolve(name, meta=dict(meta), **conditions)
     if answer.source in ("cache", "disk"):
         warn(f"no registry answers: this is what was last known, {answer.age:.0f} s ago")

@@ -19,14 +19,16 @@ import signal
 import socket
 import sys
 import traceback
+from pathlib import Path
 from typing import Any, Final
 
 import click
 
 from waypost.cli import exits
-from waypost.cli.options import Word, is_given, with_options
+from waypost.cli.options import Word, duration, is_given, with_options
 from waypost.cli.port_holder import bind_error, find_holder
 from waypost.cli.serve_access import lines_for_others, must_be_secured, read_join
+from waypost.cli.serve_config import configurable
 from waypost.cli.serve_log import log_to_stderr, write_now
 from waypost.cli.serve_options import (
     DOOR_OPTIONS,
@@ -71,6 +73,7 @@ def _address_text(text: str) -> str:
     return text
 
 
+@configurable
 @click.command()
 @click.option("--name", default="local", metavar="NODE", help="The name of this node.")
 @click.option(
@@ -141,6 +144,13 @@ def _address_text(text: str) -> str:
     metavar="H:P",
     help="Where the other nodes and the clients reach this one, if not where it listens.",
 )
+@click.option(
+    "--backup-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="Save verified backups here, and thin out the older ones.",
+)
+@click.option("--backup-every", type=duration, default="1h", show_default=True, help="How often.")
 @with_options(*DOOR_OPTIONS, *ETCD_OPTIONS)
 @click.option(
     "--accept-data-loss",
@@ -179,6 +189,7 @@ def serve(
     70 the disk failed or a bug was met, 71 the address cannot be listened on.
     """
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
+    del others["backup_dir"], others["backup_every"]  # see _back_up
     access = etcd_settings(is_member=bool(data_dir), **etcd)
     doors = door_arguments(**others)
     options = click.get_current_context().params
@@ -238,6 +249,12 @@ def _refuse_contradictions(options: dict[str, Any]) -> None:
     """Refuse options that exclude each other, or that need another one."""
     name, data_dir, members = options["name"], options["data_dir"], options["members"]
     is_of_cluster = members or options["seeds"]
+    if options["backup_every"] < 1 or (is_given("backup_every") and not options["backup_dir"]):
+        raise click.UsageError("--backup-every takes 1s or more, and needs a --backup-dir")
+    if options["backup_dir"] and not (data_dir or options["etcd"]):
+        raise click.UsageError(
+            "a registry in memory is empty at each start: add --data-dir to --backup-dir"
+        )
     if options["memory"] and data_dir:
         raise click.UsageError("--memory and --data-dir exclude each other: leave one out")
     if options["accept_data_loss"] and not data_dir and not options["etcd"]:
@@ -296,7 +313,11 @@ async def _run(standalone: Standalone, data_dir: str, *, is_insecure: bool) -> i
     if is_insecure and standalone.node.catalog.mode != "open":
         warn("--insecure is ignored: this registry is secured, and stays so")
     await _print_ready(standalone, data_dir)
+    backups = asyncio.create_task(_back_up(standalone))
+    _notify_systemd("READY=1")
     await stopping.wait()
+    _notify_systemd("STOPPING=1")
+    backups.cancel()
     try:
         async with asyncio.timeout(STOP_S_MAX):
             await standalone.stop()
@@ -304,6 +325,28 @@ async def _run(standalone: Standalone, data_dir: str, *, is_insecure: bool) -> i
         warn(f"not stopped within {STOP_S_MAX:g} s: ending at once")
         os._exit(1)
     return exits.OK
+
+
+async def _back_up(standalone: Standalone) -> None:
+    options = click.get_current_context().params
+    if options["backup_dir"] is not None:
+        from waypost.cluster.scheduled_backups import ScheduledBackups
+
+        await ScheduledBackups(
+            standalone.node, standalone.registry, options["backup_dir"], options["backup_every"]
+        ).run()
+
+
+def _notify_systemd(state: str) -> None:
+    """See sd_notify(3).  A name that begins with @ is in the abstract namespace."""
+    if name := os.environ.get("NOTIFY_SOCKET"):
+        with (
+            contextlib.suppress(OSError),
+            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender,
+        ):
+            sender.sendto(
+                state.encode(), socket.MSG_DONTWAIT, f"\0{name[1:]}" if name[0] == "@" else name
+            )
 
 
 def tune_gc() -> None:

@@ -10,10 +10,12 @@ import asyncio
 import contextlib
 import http.client
 import json
+import re
 import secrets
 import ssl
 import threading
 import webbrowser
+from collections.abc import Callable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Final, cast
 
@@ -29,6 +31,7 @@ from waypost.transport.allowed_addresses import is_loopback
 
 KEY_HEADER: Final = "X-Waypost-Key"
 _PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
+_FILES: Final = re.compile(r"/|/console/[a-z_]+\.(js|css)")
 _TIMEOUT_S: Final = 30.0
 """An event stream has a bookmark every ten seconds."""
 
@@ -77,12 +80,15 @@ class RegistryHttp:
     def get(self, path: str) -> http.client.HTTPResponse:
         """Send a request with the token; raises ``OSError`` or ``WaypostError``."""
         try:
-            return self._get(path)
+            return self.send(path)
         except OSError:
             self._node = asyncio.run(self._find_node())
-            return self._get(path)
+            return self.send(path)
 
-    def _get(self, path: str) -> http.client.HTTPResponse:
+    def send(
+        self, path: str, method: str = "GET", body: bytes | None = None
+    ) -> http.client.HTTPResponse:
+        """The same for any method, without a second try."""
         host, port, tls = self._node
         headers = {"Connection": "close"}
         if self._token and (tls is not None or is_loopback(host)):
@@ -90,12 +96,14 @@ class RegistryHttp:
         connection = http.client.HTTPConnection(host, port, timeout=_TIMEOUT_S)
         if tls is not None:
             connection = http.client.HTTPSConnection(host, port, timeout=_TIMEOUT_S, context=tls)
-        connection.request("GET", path, headers=headers)
+        connection.request(method, path, body, headers)
         return connection.getresponse()
 
 
 class PageServer(ThreadingHTTPServer):
     """Listens on loopback."""
+
+    request_queue_size = 64
 
     def __init__(self, port: int, registry: RegistryHttp) -> None:
         super().__init__(("127.0.0.1", port), _PageRequest)
@@ -105,6 +113,8 @@ class PageServer(ThreadingHTTPServer):
         self.link = f"http://{self.host}/#code={code}"
         self.key = secrets.token_urlsafe()
         self.key_by_code = {code: self.key}
+        self.actions: dict[str, Callable[[], object]] = {}
+        """What a POST to these paths does here: the demo lets the page kill its nodes."""
 
 
 class _PageRequest(BaseHTTPRequestHandler):
@@ -114,20 +124,33 @@ class _PageRequest(BaseHTTPRequestHandler):
             self._answer(403, detail=f"this is {page.host}")
         elif self.path == "/key" and (key := page.key_by_code.pop(shown, "")):
             self._answer(200, key=key)
-        elif self.path == "/" or secrets.compare_digest(shown.encode(), page.key.encode()):
-            self._pass_on(page.registry)  # the page itself is the same for every registry
-        else:
+        elif self.command == "GET" and _FILES.fullmatch(self.path):
+            self._pass_on(page)  # the page itself is the same for every registry
+        elif not secrets.compare_digest(shown.encode(), page.key.encode()):
             self._answer(401, detail="this link has been used: run 'waypost ui' again")
+        elif self.command == "POST" and self.path in page.actions:
+            page.actions[self.path]()
+            self._answer(200)
+        else:
+            self._pass_on(page)
 
-    def _pass_on(self, registry: RegistryHttp) -> None:
+    do_POST = do_PUT = do_DELETE = do_GET  # noqa: N815
+
+    def _pass_on(self, page: PageServer) -> None:
         try:
-            answer = registry.get(self.path)
+            if self.command == "GET":
+                answer = page.registry.get(self.path)
+            else:
+                body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
+                answer = page.registry.send(self.path, self.command, body)
         except (OSError, WaypostError) as error:
             self._answer(502, detail=f"the registry does not answer: {error}")
             return
         with answer, contextlib.suppress(OSError, http.client.HTTPException):
             self.send_response(answer.status)
             self.send_header("cache-control", "no-store")
+            if page.actions:
+                self.send_header("x-waypost-demo", "1")
             for name in _PASSED_BACK:
                 if value := answer.getheader(name):
                     self.send_header(name, value)
@@ -143,4 +166,4 @@ class _PageRequest(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(body).encode())
 
     def log_message(self, format: str, *args: object) -> None:
-        """Log nothing: the page asks every two seconds."""
+        """Log nothing: the page asks every second."""

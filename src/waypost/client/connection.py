@@ -45,7 +45,7 @@ TLS_PATIENCE: Final = 3
 """Handshakes queue when a node has failed.  A client that gives up too soon has to queue again."""
 TIMEOUT_STEPS: Final = 4
 _AGENT: Final = f"waypost-python/{__version__}"
-_EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS))
+_EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH))
 
 Told = Callable[[int, int, bytes], None]
 """Takes an event of a watch: its kind, the watch's id, and its body."""

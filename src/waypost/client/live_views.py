@@ -18,10 +18,14 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, Self
 
+from msgspec.structs import replace
+
 from waypost import wire
+from waypost.balance.explanation import Choice
 from waypost.client.channel import Channel
 from waypost.client.client_thread import ClientLoop, on_client_loop
 from waypost.client.connection import Connection, error_of
+from waypost.client.own_name import own_name
 from waypost.client.service_cache import CachedService, ServiceCache
 from waypost.client.view import Key, View, diff
 from waypost.errors import Unavailable, WaypostError
@@ -30,6 +34,7 @@ from waypost.model import Change, Record, Revision, ServiceName, Source
 log = logging.getLogger("waypost")
 
 PENDING_MAX: Final = 4096
+CANDIDATES_TOLD: Final = 30
 REWATCH_S: Final = 0.5
 REST: Final = 10
 REST_FROM_S: Final = 0.001
@@ -52,10 +57,13 @@ class LiveView:
         self.refreshes: list[Callable[[], None]] = []
         """Called after the view has changed: once per turn of the loop, or less often if slow."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
+        self.is_choice_wanted = False
+        """Whether somebody at the console wants to know of the next pick."""
         self.error: WaypostError | None = None
         """Why the registry refuses this watch for good."""
         self.watch_id = 0
         """On the current connection; 0 while it is not being watched there."""
+        self._asking_watch_id = 0
         self._views = views
         self._changed = asyncio.Event()
         self._due: asyncio.Handle | None = None
@@ -137,7 +145,7 @@ class LiveView:
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
-        watch = wire.Watch(self.service, since, weights=True)
+        watch = wire.Watch(self.service, since, weights=True, consumer=own_name())
         connection.say(wire.WATCH, self.watch_id, wire.encode(watch))
 
     def take(self, cluster: str, kind: int, body: bytes) -> None:
@@ -153,6 +161,9 @@ class LiveView:
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
                 told = self.view.apply(changes.revision, changes.changes)
+            case wire.WHICH:
+                self.is_choice_wanted, self._asking_watch_id = True, self.watch_id
+                return
             case wire.WEIGHTS:
                 self._weigh(wire.decode_weights(body))
                 return
@@ -165,6 +176,15 @@ class LiveView:
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse)
         self._tell(told)
+
+    def tell_choice(self, choice: Choice) -> None:
+        """Answer the registry's question, if the connection that has asked is still there."""
+        if self.watch_id == self._asking_watch_id and self._views.connection is not None:
+            some = sorted(choice.candidates, key=lambda each: not each.why)[:CANDIDATES_TOLD]
+            some = [replace(each, why=each.why[:200]) for each in some]
+            self._views.connection.say(
+                wire.CHOICE, self.watch_id, wire.encode(replace(choice, candidates=tuple(some)))
+            )
 
     def _weigh(self, weights: dict[str, float]) -> None:
         for weigh in self.on_weights:

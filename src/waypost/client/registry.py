@@ -404,6 +404,11 @@ class Registry:
         """Ask the node that this client is connected to how it is."""
         return wire.decode_status(await self._requests.ask(wire.STATUS))
 
+    @on_client_loop
+    async def inspect(self, ask: wire.Inspect) -> bytes:
+        """Ask for the history or an overview; the answer is JSON, as in ``docs/console.md``."""
+        return wire.decode_bytes(await self._requests.ask(wire.INSPECT, lambda: ask))
+
     # Life
 
     async def close(self, *, drain: float | None = None) -> None:

@@ -10,6 +10,8 @@ that; one that is free costs a tenth of a microsecond.
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from threading import RLock
 from types import TracebackType
 
@@ -19,6 +21,7 @@ from waypost.balance import Endpoint, Pool
 from waypost.catalog.queries import select
 from waypost.client.client_thread import ClientLoop, on_client_loop
 from waypost.client.live_views import LiveView
+from waypost.errors import Unavailable
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost")
@@ -110,6 +113,12 @@ class Service:
 
     def begin(self, endpoint: Endpoint) -> "StartedCall":
         """Count a call of it, which must be ended."""
+        if self._live_view.is_choice_wanted:
+            self._live_view.is_choice_wanted = False
+            with suppress(Unavailable):  # the client is closed
+                self.client_loop.soon(
+                    partial(self._live_view.tell_choice, self.pool.explain(endpoint))
+                )
         endpoint.in_flight += 1  # CPython 3.10 and later switch no threads within this statement
         return StartedCall(self, endpoint, self._clock_ns())
 

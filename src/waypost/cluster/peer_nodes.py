@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -17,6 +18,7 @@ from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, Waypo
 from waypost.log.member_engine import MemberEngine
 from waypost.model import LoadReport
 from waypost.pki.node_keys import proof_of
+from waypost.registry.insight.node_reports import REPORT, answer_peer
 from waypost.registry.node import Node
 from waypost.storage.snapshots import SnapshotStore
 from waypost.transport import peer_frames
@@ -37,7 +39,7 @@ from waypost.transport.peer_frames import (
     PeerHello,
 )
 from waypost.transport.peers import Peers
-from waypost.wire import ClusterAsk, ClusterState
+from waypost.wire import ClusterAsk, ClusterState, MemberView
 
 log = logging.getLogger("waypost.node")
 
@@ -80,6 +82,7 @@ class Cluster:
         self.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
         self.serve(LOAD, self._take_load)
+        self.serve(REPORT, partial(answer_peer, node))
         node.load_rounds.relay = self._relay_load
         node.writes.forwarding.send = self.peers.send
         node.peers = self
@@ -146,6 +149,9 @@ class Cluster:
         await self._node.barrier()  # watchers here are told of a revision once it is applied
         seen = await self._node.watches.all_seen(service, revision, deadline_ms / 1000)
         return peer_frames.encode(seen)
+
+    def members(self) -> list[MemberView]:
+        return self.membership.state().members
 
     def _relay_load(self, reports: list[LoadReport]) -> None:
         body = peer_frames.encode(reports)

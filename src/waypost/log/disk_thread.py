@@ -45,6 +45,8 @@ class DiskThread:
         self._has_space = True
         self._preparing: threading.Thread | None = None
         self.syncs = 0
+        self.on_synced: Callable[[float], None] = lambda _: None
+        """Takes the seconds of each sync, on the disk's thread."""
         self.seconds = 0.0
         self._stopped = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="waypost-disk", daemon=True)
@@ -122,7 +124,8 @@ class DiskThread:
             # expects every one of them to become durable.
             self._found_space(False)
             return False
-        self.seconds += time.perf_counter() - begun
+        self.on_synced(seconds := time.perf_counter() - begun)
+        self.seconds += seconds
         self.syncs += 1
         self._call(self._on_durable, durable, len(writes))
         self._prepare()

@@ -20,6 +20,7 @@ from waypost.log.driver import Driver
 from waypost.log.member_time import Alarm, MemberTime
 from waypost.log.state_snapshots import OwnSnapshots, Storage
 from waypost.registry.engine import EngineStatus, Sink
+from waypost.registry.insight.agreement import AgreementTrace
 from waypost.registry.log_errors import refusal, unapplied
 from waypost.registry.peer_interfaces import LogPeers
 
@@ -58,6 +59,7 @@ class MemberEngine:
         self._member = member
         self._me = me
         self._name = name
+        self.trace = AgreementTrace(me, name)
         self._storage = storage
         self._sink = sink
         self._on_fatal = on_fatal
@@ -84,6 +86,7 @@ class MemberEngine:
                 on_failed=self.fail,
                 on_space=self._on_space,
             )
+            self._disk.on_synced = self.trace.synced
         self._snapshots = OwnSnapshots(self._driver, sink, storage, self._disk, self._run)
 
     def attach(self, peers: LogPeers) -> None:
@@ -270,6 +273,7 @@ class MemberEngine:
     def peer_ended(self, nid: int) -> None:
         """The process of this node seems to have ended."""
         if not self._is_stopping:
+            self.trace.peer_ended(nid, self._driver.status)
             self._tell(self._member.peer_ended, nid)
 
     def snapshot_sent(self, nid: int, index: int, ok: bool) -> None:
@@ -317,9 +321,12 @@ class MemberEngine:
     def send(self, messages: tuple[tuple[int, PeerMessage], ...]) -> None:
         if self._peers is not None:
             self._peers.send(messages)
+            self.trace.sent(messages, self._driver.status)
 
     def write(self, write: Write) -> None:
         """Write to the disk; in memory the write counts as durable at once."""
+        if write.entries and self._driver.status.role == "leader":
+            self.trace.proposed(write.entries[-1].index, self._driver.status)
         if self._disk is None:
             self._member.persisted(self._time.now, write.seq)
         else:
@@ -350,6 +357,7 @@ class MemberEngine:
         """Log a change of the role, the leader or the epoch."""
         if self._external_logs is not None:
             self._external_logs.moved(status)
+        self.trace.moved(status)
         _log_role_change(self._driver.status, status, all_append=self._external is not None)
         self._fresh_ns, self._fresh_at_ns = status.fresh, self._time.clock()
 
@@ -364,6 +372,8 @@ class MemberEngine:
 
     def settled(self) -> None:
         """Let the node append its next batch, and set the timer."""
+        if self.trace.following is not None:
+            self.trace.progressed(self.trace.following, self._member.status)
         self._sink.settled()
         self._alarm.set(self._member.deadline)
         self._maybe_snapshot()

@@ -6,12 +6,38 @@ source are encoded anew for each answer.
 Invariant: a kept answer equals what ``select`` and the encoder would give for the present catalog.
 """
 
+from collections import Counter
 from collections.abc import Iterable
+
+import msgspec
 
 from waypost.catalog.queries import select
 from waypost.catalog.state import Catalog
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
 from waypost.wire import ServiceSummary, encode
+
+
+class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
+    """How many instances a service has, which may be none."""
+
+    service: str
+    instances: int
+    pickable: int
+    by_health: dict[str, int]
+    """``suspect`` counts as a health here."""
+
+
+class ServiceHealths(dict[str, ServiceHealth]):
+    """Counts the instances of a service when it is first asked for."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+
+    def __missing__(self, service: str) -> ServiceHealth:
+        records = list(self._catalog.records(service))
+        counts = Counter[str]("suspect" if each.suspect else each.health for each in records)
+        health = ServiceHealth(service, len(records), sum(map(is_pickable, records)), dict(counts))
+        return self.setdefault(service, health) if records else health
 
 
 class EncodedAnswers:
@@ -21,16 +47,19 @@ class EncodedAnswers:
         self._catalog = catalog
         self._native: dict[str, bytes] = {}
         self._summaries: dict[str, ServiceSummary] = {}
+        self.healths = ServiceHealths(catalog)
 
     def replace(self, catalog: Catalog) -> None:
         """Forget everything, because the catalog was replaced."""
         self._catalog = catalog
         self._native.clear()
         self._summaries.clear()
+        self.healths = ServiceHealths(catalog)
 
     def forget(self, services: Iterable[str]) -> None:
         """Forget the answers of services that changed."""
-        for service in services if self._native or self._summaries else ():
+        for service in services if self._native or self._summaries or self.healths else ():
+            self.healths.pop(service, None)
             self._native.pop(service, None)
             self._summaries.pop(service, None)
 

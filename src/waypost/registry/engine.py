@@ -14,7 +14,9 @@ from typing import Protocol
 import msgspec
 
 from waypost.catalog.state import Catalog
+from waypost.epochs.step import MemberStatus
 from waypost.errors import WaypostError
+from waypost.registry.insight.agreement import AgreementTrace
 
 
 class EngineStatus(msgspec.Struct, frozen=True, gc=False):
@@ -120,6 +122,12 @@ class Engine(OrderedLog, Protocol):
         ``FOREVER`` if this node always has everything, and 0 if it never had.
         """
         ...
+
+    @property
+    def member_status(self) -> MemberStatus: ...
+
+    @property
+    def trace(self) -> AgreementTrace: ...
 
     @property
     def syncs(self) -> tuple[int, float]:

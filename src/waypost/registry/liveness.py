@@ -67,6 +67,8 @@ class Liveness:
     def __init__(self, node: SessionOwner) -> None:
         self.sessions = OwnedSessions(node.name, self._propose)
         self._node = node
+        self.expired = 0
+        """How many sessions this node has ended."""
         owners = NodeSessions(self._owner_names, self._sessions_of, node.heard_ns)
         self._lost_nodes = LostNodes(node.name, owners, self._propose)
         self._was_cut_off = False
@@ -150,6 +152,7 @@ class Liveness:
         """A command that this node proposed has been applied."""
         if isinstance(command, Expire):
             self.sessions.expired(command.session, command.attachment)
+            self.expired += 1
 
     def failed(self, command: Command, error: WaypostError) -> None:
         """A command that this node proposed was not committed, or its outcome is unknown."""

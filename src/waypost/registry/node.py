@@ -31,8 +31,9 @@ from waypost.registry.admission import Admission, Kind
 from waypost.registry.audit_trail import AuditTrail
 from waypost.registry.awaited_writes import AwaitedWrites
 from waypost.registry.check_listeners import CheckEvents
-from waypost.registry.encoded_answers import EncodedAnswers
+from waypost.registry.encoded_answers import EncodedAnswers, ServiceHealths
 from waypost.registry.engine import Engine
+from waypost.registry.insight.consumers import Consumers
 from waypost.registry.key_waits import KeyWaits
 from waypost.registry.linearizable_reads import LinearizableReads
 from waypost.registry.liveness import Liveness
@@ -85,7 +86,7 @@ class Node:
         self.catalog = catalog
         self.replica = Replica(catalog)
         self.answers = EncodedAnswers(catalog)
-        self.watches, self.load_rounds = Watches(catalog), LoadRounds()
+        self.watches, self.load_rounds, self.consumers = Watches(catalog), LoadRounds(), Consumers()
         self.key_waits = KeyWaits()
         self.keys_bytes_max = KEYS_BYTES_MAX
         self.runs_scripts = False
@@ -204,6 +205,7 @@ class Node:
         self.commands_applied += sum(map(len, applied.outcomes))
         if applied.changed:
             self.answers.forget(applied.changed)
+            self.consumers.note_emptied(applied, self.catalog)
             self.watches.publish(applied.entry)
         self.check_events.applied(index, applied, self.catalog)
         self._liveness.applied(applied)
@@ -302,6 +304,15 @@ class Node:
         return texts if table.is_enforced else []
 
     # Freshness
+
+    @property
+    def leases_expired(self) -> int:
+        return self._liveness.expired
+
+    @property
+    def service_healths(self) -> ServiceHealths:
+        """Of all services, also for a caller who may see only some."""
+        return self.answers.healths
 
     @property
     def whole_catalog(self) -> Catalog:

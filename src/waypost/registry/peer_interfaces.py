@@ -9,7 +9,7 @@ from typing import Protocol
 
 from waypost.epochs.peer_messages import PeerMessage
 from waypost.transport.peer_frames import Admitted, Invited
-from waypost.wire import ClusterAsk, ClusterState
+from waypost.wire import ClusterAsk, ClusterState, MemberView
 
 
 class LogPeers(Protocol):
@@ -87,6 +87,10 @@ class PeerNodes(Protocol):
 
     def serve(self, verb: str, answer: Callable[[int, bytes], Awaitable[bytes]]) -> None:
         """Answer a verb that other nodes call."""
+        ...
+
+    def members(self) -> list[MemberView]:
+        """The members and learners, as this node knows them without asking."""
         ...
 
     def heard_ns(self, name: str) -> int:

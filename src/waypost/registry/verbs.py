@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterator
 from typing import Final, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost import wire
 from waypost.catalog.state import Catalog
@@ -43,10 +44,12 @@ from waypost.registry.callers import CALLER, DOOR, SOCKET, Caller, require, requ
 from waypost.registry.check_verbs import CheckVerbs
 from waypost.registry.identity_verbs import IdentityVerbs
 from waypost.registry.incarnations import validate_incarnation, with_new_incarnation
+from waypost.registry.insight.node_reports import missing_services
+from waypost.registry.insight.overview import Insight
 from waypost.registry.key_verbs import KeyVerbs
 from waypost.registry.limits import share_of
 from waypost.registry.log_errors import unwrap
-from waypost.registry.metrics import Metric, metrics_of
+from waypost.registry.metrics import Metric, metrics_of, metrics_of_services
 from waypost.registry.node import Node
 from waypost.registry.pieces import in_pieces
 from waypost.registry.pull_watch import FEEDS_MAX, Feed, FeedItem
@@ -111,6 +114,7 @@ class NodeRegistry:
         self.nodes_revision = checks.nodes_revision
         self.on_checks = checks.on_checks
         self.keys = KeyVerbs(node, self.write)
+        self.insight = Insight(node)
 
     def seen_by(self, caller: Caller) -> "NodeRegistry":
         """The same registry, in which a caller finds only what he may see."""
@@ -224,11 +228,20 @@ class NodeRegistry:
 
     async def merge_meta(self, service: str, instance_id: str, pairs: dict[str, str]) -> Revision:
         """Add pairs to an instance's metadata, or replace their values; other pairs stay."""
+        return await self._amend(
+            service, instance_id, lambda held: replace(held, meta=held.meta | pairs)
+        )
+
+    async def set_weight(self, service: str, instance_id: str, weight: float | None) -> Revision:
+        """Change an instance's weight, until its provider registers it again."""
+        return await self._amend(service, instance_id, lambda held: replace(held, weight=weight))
+
+    async def _amend(
+        self, service: str, instance_id: str, change: Callable[[Instance], Instance]
+    ) -> Revision:
         await self._node.barrier()
         record = self.record(service, instance_id)
-        held = record.instance
-        instance = msgspec.structs.replace(held, meta={**held.meta, **pairs})
-        instance = validate_instance(instance)
+        instance = validate_instance(change(record.instance))
         health, why = self.catalog.declared(record)
         done = await self.write([Register(instance, record.session, health, why)])
         unwrap(done.outcomes[0])
@@ -490,6 +503,11 @@ class NodeRegistry:
     def metrics(self) -> list[Metric]:
         """The metrics of the node and of its doors."""
         return [metric for count in self._metrics for metric in count()]
+
+    async def service_metrics(self) -> list[Metric]:
+        return metrics_of_services(
+            await self.insight.worst_first(set(missing_services(self._node)))
+        )
 
     def count_also(self, metrics: Callable[[], list[Metric]]) -> None:
         """Add the metrics of a door."""

@@ -120,7 +120,9 @@ def test_a_client_elsewhere_that_asks_too_often_is_told_to_come_by_tcp(is_everyw
                 assert len(reply) <= PAYLOAD_MAX
 
             assert DNSRecord.parse(reply).header.tc == 1
-            counted = {each.name: each.samples[0][1] for each in world.registry.metrics()}
+            counted = {
+                each.name: each.samples[0][1] for each in world.registry.metrics() if each.samples
+            }
             assert counted["waypost_dns_limited_total"] > 0
 
     run(story)

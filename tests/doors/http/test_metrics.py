@@ -1,5 +1,6 @@
 """Metrics are text that Prometheus reads."""
 
+import asyncio
 import math
 import re
 from typing import Final
@@ -62,7 +63,7 @@ def unescaped(text: str) -> str:
 def test_whatever_a_label_holds_is_read_back(value: str, number: float) -> None:
     metric = Metric("m", "gauge", "Help with \\ and\nlines.", [({"l": value}, number)])
 
-    family = parsed(exposition([metric], ()).decode())["m"]
+    family = parsed(asyncio.run(exposition([metric], ())).decode())["m"]
 
     assert family.samples == {("m", frozenset({("l", value)})): number}
     assert family.kind == "gauge"
@@ -70,7 +71,7 @@ def test_whatever_a_label_holds_is_read_back(value: str, number: float) -> None:
 
 
 def test_a_sample_without_labels_has_no_braces() -> None:
-    assert exposition([Metric("m", "counter", "H.", [({}, 3.0)])], ()) == (
+    assert asyncio.run(exposition([Metric("m", "counter", "H.", [({}, 3.0)])], ())) == (
         b"# HELP m H.\n# TYPE m counter\nm 3\n"
     )
 
@@ -80,7 +81,9 @@ def test_latencies_are_a_cumulative_histogram() -> None:
     for seconds in (0.0001, 0.0005, 0.02, 3.0, 99.0):
         metrics.observe("/r", "GET", 200, seconds)
 
-    family = parsed(exposition((), metrics.lines()).decode())["waypost_http_request_seconds"]
+    family = parsed(asyncio.run(exposition((), metrics.lines())).decode())[
+        "waypost_http_request_seconds"
+    ]
     buckets = {
         float(dict(labels)["le"]): value
         for (name, labels), value in family.samples.items()

@@ -33,6 +33,9 @@ SCHEMA = (
     schemathesis.openapi.from_dict(described())
     .exclude(path="/api/v1/watch")
     .exclude(path=CHECK, method="PUT")
+    # No schema says which texts are moments, or keys.
+    .exclude(path=["/api/v1/history", "/api/v1/past/{service}"])
+    .exclude(path="/api/v1/keys", method="POST")
 )
 SCHEMA.config.generation.update(modes=list(schemathesis.GenerationMode))
 

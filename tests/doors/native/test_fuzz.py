@@ -51,6 +51,8 @@ def conversation(draw: random.Random) -> list[bytes]:
         (wire.RESOLVE, wire.Resolve(service, consistency="linearizable", max_stale_ms=0)),
         (wire.WRITE, [SetHealth(service, instance.id, "critical", "because")]),
         (wire.LIST, None),
+        (wire.LOAD, (service, instance.id, 1, 0, 0.1)),
+        (wire.INSPECT, wire.Inspect(draw.choice(["history", "at", "overview"]), service)),
         (wire.STATUS, None),
         (wire.CERTIFICATE, None),
         (wire.CLUSTER, wire.ClusterAsk("status")),
@@ -245,6 +247,8 @@ def test_whatever_a_client_says_the_others_are_served(
 
 
 ANSWERS = {
+    wire.LOAD: {wire.PACE},
+    wire.INSPECT: {wire.PIECE},
     wire.HELLO: {wire.WELCOME},
     wire.WRITE: {wire.OUTCOMES},
     wire.ATTACH: {wire.OUTCOMES},
@@ -262,7 +266,7 @@ ANSWERS = {
     wire.CERTIFICATE: {wire.PIECE},
     wire.PING: {wire.PONG},
 }
-UNANSWERED = {wire.UNWATCH, wire.SEEN, wire.PONG}
+UNANSWERED = {wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PONG}
 
 bodies = st.binary(max_size=40) | st.recursive(
     st.none() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=10),

@@ -64,6 +64,9 @@ class Gate:
     def fresh_ns(self) -> int:
         return self._engine.fresh_ns
 
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._engine, name)
+
     @property
     def syncs(self) -> tuple[int, float]:
         return self._engine.syncs

@@ -45,7 +45,7 @@ class Registry:
         self._thread.submit(self.standalone.registry.register(instance, ttl_ms=0)).result()
 
     def metric(self, name: str) -> float:
-        found = {m.name: m.samples[0][1] for m in self.standalone.registry.metrics()}
+        found = {m.name: m.samples[0][1] for m in self.standalone.registry.metrics() if m.samples}
         return found[f"waypost_xds_{name}"]
 
     def stop(self) -> None:

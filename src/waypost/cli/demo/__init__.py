@@ -52,6 +52,14 @@ def cluster() -> int:
     return _play(tell_of_a_cluster)
 
 
+@demo.command("console")
+def console() -> int:
+    """Three nodes and a small shop, until Ctrl-C: kill the leader from the console, and look on."""
+    from waypost.cli.demo.playground import run_playground
+
+    return _play(run_playground)
+
+
 @demo.command("doors")
 def doors() -> int:
     """One service through every door: native, HTTP, DNS, Consul, Eureka, Prometheus and gRPC.

@@ -32,6 +32,7 @@ GAP_S_MAX: Final = 3.0
 """Longer without a leader is not what was promised, on however slow a machine."""
 NEXT: Final = """
 Next:
+  waypost demo console                                               kill the leader yourself
   waypost serve --name a --data-dir A --cluster a=H:P,b=H:P,c=H:P     the same on each machine
   waypost cluster status                                             who leads, and how far all are
   waypost cluster switch --engine paxos                              while it runs

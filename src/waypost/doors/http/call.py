@@ -21,7 +21,7 @@ class Call:
     It is checked as far as that needs no knowledge of the operation.
     """
 
-    __slots__ = ("check", "door", "id", "name", "query", "registry", "request", "service")
+    __slots__ = ("check", "door", "file", "id", "name", "query", "registry", "request", "service")
 
     def __init__(
         self, door: "JsonDoor", request: Request, parameters: Mapping[str, str], query: Parameters
@@ -34,6 +34,7 @@ class Call:
         """The service as the path writes it."""
         self.service = validate_service(self.name) if self.name else ""
         self.id = parameters.get("id", "")
+        self.file = parameters.get("file", "")
         self.check = parameters.get("check", "")
         for one in (self.id, self.check):
             if one:

@@ -6,7 +6,6 @@ registry, and tells the outcome.  Errors are raised, and become problem document
 
 import asyncio
 from collections.abc import Coroutine, Iterable
-from importlib import resources
 from typing import Any, Final
 
 import msgspec
@@ -53,7 +52,6 @@ from waypost.wire import Consistency, Resolve
 DIAL_BACK_S: Final = 0.25
 
 _encode = msgspec.json.Encoder().encode
-_PAGE: Final = resources.files("waypost.doors.http").joinpath("page.html").read_bytes()
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("resolvable", "any", *HEALTHS)
 CONSISTENCIES: Final[tuple[Consistency, ...]] = ("default", "linearizable")
 
@@ -70,12 +68,12 @@ async def register(call: Call, body: Registration) -> Response:
     )
     warnings = await _dial_back(call)
     answer = Registered(done.revision, done.incarnation, body.ttl, warnings)
-    return _json(answer, 201 if is_new else 200)
+    return json_answer(answer, 201 if is_new else 200)
 
 
 async def renew(call: Call, body: None) -> Response:  # noqa: ARG001
     """Keep an instance's lease."""
-    return _json(Done(await call.registry.renew(call.service, call.id, incarnation_of(call))))
+    return json_answer(Done(await call.registry.renew(call.service, call.id, incarnation_of(call))))
 
 
 async def set_health(call: Call, body: HealthReport) -> Response:
@@ -84,24 +82,28 @@ async def set_health(call: Call, body: HealthReport) -> Response:
     revision = await call.registry.set_health(
         call.service, call.id, body.health, body.why, body.incarnation
     )
-    return _json(Done(revision))
+    return json_answer(Done(revision))
 
 
 async def drain(call: Call, body: DrainOrder) -> Response:
     """Take an instance out of new picks, and wait until every watcher has seen it go."""
     check_incarnation(body.incarnation)
     drained = await call.registry.drain(call.service, call.id, body.deadline_ms, body.incarnation)
-    return _json(DrainReport(drained.revision, drained.watchers, drained.unseen))
+    return json_answer(DrainReport(drained.revision, drained.watchers, drained.unseen))
 
 
 async def undrain(call: Call, body: None) -> Response:  # noqa: ARG001
     """Let a drained instance be chosen again."""
-    return _json(Done(await call.registry.undrain(call.service, call.id, incarnation_of(call))))
+    return json_answer(
+        Done(await call.registry.undrain(call.service, call.id, incarnation_of(call)))
+    )
 
 
 async def deregister(call: Call, body: None) -> Response:  # noqa: ARG001
     """Remove an instance."""
-    return _json(Done(await call.registry.deregister(call.service, call.id, incarnation_of(call))))
+    return json_answer(
+        Done(await call.registry.deregister(call.service, call.id, incarnation_of(call)))
+    )
 
 
 async def batch(call: Call, body: Batch) -> Response:
@@ -112,7 +114,7 @@ async def batch(call: Call, body: Batch) -> Response:
     body.check()
     results = await asyncio.gather(*(_result(_perform(call, item)) for item in body.items))
     revision = max((r.revision for r in results if isinstance(r.revision, int)), default=0)
-    return _json(BatchReport(revision or call.registry.revision, list(results)))
+    return json_answer(BatchReport(revision or call.registry.revision, list(results)))
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
@@ -185,19 +187,13 @@ async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
         ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
         for s in listed.services
     ]
-    return _json(ServicesAnswer(listed.revision, listed.age_ms, listed.source, views))
+    return json_answer(ServicesAnswer(listed.revision, listed.age_ms, listed.source, views))
 
 
 async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
     """The instances of a service that meet every condition given."""
     query = call.query
-    conditions = Query(
-        health=query.choice("health", HEALTH_FILTERS, "resolvable"),
-        tags=tuple(query.all("tag")),
-        zone=query.one("zone"),
-        version=query.one("version"),
-        meta=query.pairs("meta."),
-    )
+    conditions = conditions_of(call, "resolvable")
     resolved = await call.registry.resolve(
         Resolve(
             call.service,
@@ -275,7 +271,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
 
 async def status(call: Call, body: None) -> Response:  # noqa: ARG001
     """How this node is."""
-    return _json(call.registry.status())
+    return json_answer(call.registry.status())
 
 
 async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
@@ -289,7 +285,7 @@ async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
 
 async def healthz(call: Call, body: None) -> Response:  # noqa: ARG001
     """Whether the process answers."""
-    return _json(Alive())
+    return json_answer(Alive())
 
 
 async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -297,7 +293,7 @@ async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
     is_ready, why = call.registry.is_ready()
     if not is_ready:
         raise NotReady(f"not ready: {why}")
-    return _json(Ready())
+    return json_answer(Ready())
 
 
 async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -306,8 +302,10 @@ async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
         "waypost_http_streams", "gauge", "Event streams open.", [({}, call.door.streams.open)]
     )
     own = (*call.door.metrics.lines(), *streams)
+    of_services = await call.registry.service_metrics()
     return Response(
-        exposition(call.registry.metrics(), own), headers={"content-type": CONTENT_TYPE}
+        await exposition([*call.registry.metrics(), *of_services], own),
+        headers={"content-type": CONTENT_TYPE},
     )
 
 
@@ -316,17 +314,19 @@ async def openapi(call: Call, body: None) -> Response:  # noqa: ARG001
     return Response(call.door.openapi, media_type="application/json")
 
 
-async def page(call: Call, body: None) -> Response:  # noqa: ARG001
-    """The services, live, for people."""
-    headers = {
-        "content-security-policy": "default-src 'none'; connect-src 'self'; img-src data:; "
-        "script-src 'unsafe-inline'; style-src 'unsafe-inline'; frame-ancestors 'none'",
-        "x-content-type-options": "nosniff",
-    }
-    return Response(_PAGE, headers=headers, media_type="text/html; charset=utf-8")
+def conditions_of(call: Call, health: HealthFilter) -> Query:
+    """What instances must meet; ``health`` is the default."""
+    query = call.query
+    return Query(
+        health=query.choice("health", HEALTH_FILTERS, health),
+        tags=tuple(query.all("tag")),
+        zone=query.one("zone"),
+        version=query.one("version"),
+        meta=query.pairs("meta."),
+    )
 
 
-def _json(answer: msgspec.Struct, status: int = 200) -> Response:
+def json_answer(answer: msgspec.Struct, status: int = 200) -> Response:
     return Response(_encode(answer), status, media_type="application/json")
 
 
@@ -339,13 +339,15 @@ async def put_check(call: Call, body: CheckBody) -> Response:
     (check,) = call.registry.checks_from(call.sender, (body.check(call.check),))
     known = call.registry.checks(call.service, call.id)
     status = "" if any(state.check.id == check.id for state in known) else body.status
-    return _json(Done(await call.registry.put_check(call.service, call.id, check, status=status)))
+    return json_answer(
+        Done(await call.registry.put_check(call.service, call.id, check, status=status))
+    )
 
 
 async def drop_check(call: Call, body: None) -> Response:  # noqa: ARG001
     """Take a check away."""
     _validate_incarnation(call)
-    return _json(Done(await call.registry.drop_check(call.service, call.id, call.check)))
+    return json_answer(Done(await call.registry.drop_check(call.service, call.id, call.check)))
 
 
 async def report_check(call: Call, body: CheckReport) -> Response:
@@ -354,7 +356,7 @@ async def report_check(call: Call, body: CheckReport) -> Response:
     revision = await call.registry.report_check(
         call.service, call.id, call.check, body.status, body.output
     )
-    return _json(Done(revision))
+    return json_answer(Done(revision))
 
 
 async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -362,7 +364,7 @@ async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
     call.registry.record(call.service, call.id)
     states = call.registry.checks(call.service, call.id)
     answer = ChecksAnswer(revision=call.registry.revision, checks=list(map(check_view, states)))
-    return _json(answer)
+    return json_answer(answer)
 
 
 async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -370,7 +372,7 @@ async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
     call.registry.record(call.service, call.id)
     for state in call.registry.checks(call.service, call.id):
         if state.check.id == call.check:
-            return _json(check_view(state))
+            return json_answer(check_view(state))
     raise UnknownCheck(
         f"{call.service}/{call.id} has no check {call.check!r}: it is gone, or was never put there"
     )

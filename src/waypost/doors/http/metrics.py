@@ -6,9 +6,11 @@ Format: https://prometheus.io/docs/instrumenting/exposition_formats/ ("Text-base
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Final
 
 from waypost.registry.metrics import Metric
+from waypost.registry.pieces import in_pieces
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
@@ -50,10 +52,10 @@ class HttpMetrics:
             yield _sample(f"{name}_count", {"route": route}, below)
 
 
-def exposition(metrics: Iterable[Metric], lines: Iterable[str]) -> bytes:
+async def exposition(metrics: Iterable[Metric], lines: Iterable[str]) -> bytes:
     """Write the node's metrics and the lines of a door's own."""
-    text = [line for m in metrics for line in family(m.name, m.kind, m.help, m.samples)]
-    return "".join(f"{line}\n" for line in (*text, *lines)).encode()
+    text = (line for m in metrics for line in family(m.name, m.kind, m.help, m.samples))
+    return "".join([f"{line}\n" async for line in in_pieces(chain(text, lines))]).encode()
 
 
 def family(
@@ -61,6 +63,11 @@ def family(
 ) -> Iterator[str]:
     """One family: what it is, and its samples."""
     yield from _head(name, kind, help_)
+    if kind == "histogram":
+        *buckets, (_, total) = samples
+        yield from (_sample(f"{name}_bucket", *bucket) for bucket in buckets)
+        yield from (_sample(f"{name}_sum", {}, total), _sample(f"{name}_count", {}, buckets[-1][1]))
+        return
     for labels, value in samples:
         yield _sample(name, labels, value)
 

@@ -22,8 +22,14 @@ _IN_PATH: Final = {
     "service": "A service: its name, or its namespace, a slash and its name.",
     "id": "An instance of it.",
     "check": "A check of that instance.",
+    "file": "A script or the style sheet of the console.",
 }
-_SCHEMAS: Final = {"service": SERVICE_SCHEMA, "id": ID_SCHEMA, "check": ID_SCHEMA}
+_SCHEMAS: Final = {
+    "service": SERVICE_SCHEMA,
+    "id": ID_SCHEMA,
+    "check": ID_SCHEMA,
+    "file": ID_SCHEMA,
+}
 
 
 class Parameter(msgspec.Struct, frozen=True):

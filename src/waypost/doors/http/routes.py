@@ -7,6 +7,7 @@ other does not.
 from typing import Final
 
 from waypost.catalog.instance_commands import INCARNATION_MAX
+from waypost.doors.http import console_handlers as console
 from waypost.doors.http import handlers
 from waypost.doors.http.backup import CONTENT_TYPE as SNAPSHOT_TYPE
 from waypost.doors.http.bodies import (
@@ -27,8 +28,11 @@ from waypost.doors.http.bodies import (
     ServiceAnswer,
     ServicesAnswer,
 )
+from waypost.doors.http.call import Handler
 from waypost.doors.http.metrics import CONTENT_TYPE
 from waypost.doors.http.openapi import Operation, Parameter
+from waypost.registry.insight.overview import Agreement, Graph, Overview, SampledCalls
+from waypost.registry.insight.past import PastChanges
 from waypost.wire import NodeStatus
 
 SERVICES_PATH: Final = "/api/v1/services"
@@ -41,6 +45,96 @@ _OF_LIFE: Final = Parameter(
     {"type": "integer", "minimum": 0, "maximum": INCARNATION_MAX},
 )
 
+_CONDITIONS: Final = (
+    Parameter("tag", "A tag that the instances have.", is_repeatable=True),
+    Parameter("zone", "The zone that they are in."),
+    Parameter("version", "The version that they run."),
+    Parameter("meta.*", "The value that they have under a key of their meta data."),
+)
+_HEALTH: Final = Parameter(
+    "health",
+    "The health that they have.",
+    {"type": "string", "enum": list(handlers.HEALTH_FILTERS)},
+)
+_LIMIT: Final = Parameter("limit", "About how many to list.", _REVISION)
+_MOMENT: Final = "2h for so long ago, or a time of ISO 8601, by default in UTC."
+
+
+def _read(
+    path: str, handler: Handler, summary: str, answer: object, *parameters: Parameter
+) -> Operation:
+    return Operation(
+        method="GET",
+        path=path,
+        handler=handler,
+        summary=summary,
+        parameters=parameters,
+        answers={200: answer},
+    )
+
+
+_OF_THE_CONSOLE: Final = (
+    _read("/", console.page, "The console, for people", "text/html; charset=utf-8"),
+    _read("/console/{file}", console.console_file, "A file of the console", "text/*"),
+    _read(
+        "/api/v1/overview",
+        console.overview,
+        "The members, and the worst services",
+        Overview,
+        Parameter("name", "A part of a service's name."),
+        _LIMIT,
+        _HEALTH,
+        *_CONDITIONS,
+    ),
+    _read(
+        "/api/v1/history",
+        console.history,
+        "The changes of instances, the newest first",
+        PastChanges,
+        Parameter("service", "Only of this service."),
+        Parameter("id", "Only of this instance."),
+        Parameter("since", _MOMENT),
+        Parameter("before", "Only before this revision.", _REVISION),
+        _LIMIT,
+    ),
+    _read(
+        "/api/v1/past/{service}",
+        console.service_at,
+        "The instances that a service had",
+        console.PastInstances,
+        Parameter("at", _MOMENT),
+        _HEALTH,
+        *_CONDITIONS,
+    ),
+    _read("/api/v1/agreement", console.agreement, "The latest elections and writes", Agreement),
+    _read("/api/v1/graph", console.graph, "Who watches whom", Graph),
+    _read("/api/v1/calls/{service}", console.calls, "How consumers have chosen", SampledCalls),
+    _read("/api/v1/identities", console.identities, "Who may do what", console.IdentitiesAnswer),
+    _read("/api/v1/audit", console.audit, "The end of the audit trail", console.AuditAnswer),
+    _read(
+        "/api/v1/keys",
+        console.list_keys,
+        "List keys",
+        console.KeysAnswer,
+        Parameter("prefix", "What they begin with."),
+    ),
+    Operation(
+        method="POST",
+        path="/api/v1/keys",
+        handler=console.change_key,
+        summary="Set or delete a key, unless it has changed",
+        body=console.KeyBody,
+        answers={200: Done},
+    ),
+    Operation(
+        method="POST",
+        path=f"{_INSTANCE}/weight",
+        handler=console.set_weight,
+        summary="Change the weight of an instance",
+        body=console.WeightBody,
+        answers={200: Done},
+    ),
+)
 OPERATIONS: Final = (
     Operation(
         method="GET",
@@ -60,10 +154,7 @@ OPERATIONS: Final = (
                 "What to resolve to: those that a consumer should use, all, or one health.",
                 {"type": "string", "enum": list(handlers.HEALTH_FILTERS), "default": "resolvable"},
             ),
-            Parameter("tag", "A tag that the instances have.", is_repeatable=True),
-            Parameter("zone", "The zone that they are in."),
-            Parameter("version", "The version that they run."),
-            Parameter("meta.*", "The value that they have under a key of their meta data."),
+            *_CONDITIONS,
             Parameter(
                 "consistency",
                 "How much the answer may lag: as this node has it, or not at all.",
@@ -234,11 +325,5 @@ OPERATIONS: Final = (
         summary="The description of this API",
         answers={200: "application/json"},
     ),
-    Operation(
-        method="GET",
-        path="/",
-        handler=handlers.page,
-        summary="The services, live, for people",
-        answers={200: "text/html; charset=utf-8"},
-    ),
+    *_OF_THE_CONSOLE,
 )

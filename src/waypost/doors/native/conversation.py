@@ -323,6 +323,11 @@ class Conversation:
                 self._drain(frame_id, wire.decode_drain(body))
             case wire.VERIFY:
                 self._verify(frame_id, wire.decode_verify(body))
+            case wire.CHOICE:
+                self._watches.told_choice(frame_id, body)
+            case wire.INSPECT:
+                inspect = wire.decode_inspect(body)
+                self._later(frame_id, wire.PIECE, lambda: self._inspect(inspect))
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
             case wire.CLUSTER:
@@ -348,6 +353,22 @@ class Conversation:
                     f"{wire.PROTOCOL_VERSION}: see docs/protocol.md",
                     field="kind",
                 )
+
+    async def _inspect(self, ask: wire.Inspect) -> bytes:
+        caller, ask = (
+            self._caller,
+            replace(ask, service=ask.service and validate_service(ask.service)),
+        )
+        seen = self._registry.seen_by(caller) if caller and caller.is_limited else self._registry
+        match ask.what:
+            case "history":
+                return msgspec.json.encode(await seen.insight.history(ask))
+            case "at":
+                return msgspec.json.encode(
+                    await seen.insight.service_at(validate_service(ask.service), ask.time_ms)
+                )
+            case "overview":
+                return msgspec.json.encode(await seen.insight.overview(seen.status(), ask.limit))
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
         service, rounds = validate_service(load.service), self._node.load_rounds

@@ -1,6 +1,7 @@
 """The watches of a native connection: what each is told, as frames with its id."""
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -11,6 +12,7 @@ from waypost.catalog.rows import Records, Row
 from waypost.errors import Invalid, Overloaded
 from waypost.model import validate_service
 from waypost.registry.callers import Caller
+from waypost.registry.insight.consumers import Consumer
 from waypost.registry.limits import Usage
 from waypost.registry.node import Node
 from waypost.registry.watches import ALL, Burst, Watcher
@@ -22,7 +24,7 @@ if TYPE_CHECKING:
 class NativeWatch:
     """The reader of a watch: a watch of ``node.watches`` on one side, its frames on the other."""
 
-    __slots__ = ("_connection", "_id", "_unsent", "watcher")
+    __slots__ = ("_connection", "_id", "_unsent", "consumer", "watcher")
 
     def __init__(self, connection: "NativeConnection", watch_id: int) -> None:
         self._connection = connection
@@ -30,6 +32,7 @@ class NativeWatch:
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
         """The revision of a snapshot that is under way, how many rows are left, and those."""
         self.watcher: Watcher
+        self.consumer: Consumer | None = None
 
     @property
     def is_slow(self) -> bool:
@@ -115,12 +118,30 @@ class NativeWatches:
         )
         if watch.weights:
             self._node.load_rounds.listen(service, native.send_weights)
+        if watch.consumer and service:
+            said = caller.identity.name if caller and caller.has_token else watch.consumer[:128]
+            ask = partial(self._connection.send, wire.WHICH, watch_id, b"")
+            native.consumer = Consumer(lambda: self._own_service() or said, ask)
+            self._node.consumers.add(service, native.consumer)
+
+    def _own_service(self) -> str:
+        """The first one that this client has registered."""
+        session_id = self._connection.conversation.session
+        session = self._node.catalog.sessions.find(session_id) if session_id else None
+        return session.held[0] if session is not None and session.held else ""
+
+    def told_choice(self, watch_id: int, body: bytes) -> None:
+        native = self._open.get(watch_id)
+        if native is not None and native.consumer is not None:
+            native.consumer.told(body)
 
     def end(self, watch_id: int) -> None:
         """Close one; one that is not open is closed already."""
         native = self._open.pop(watch_id, None)
         if native is not None:
             self._node.watches.end(native.watcher)
+            if native.consumer is not None:
+                self._node.consumers.remove(native.watcher.service, native.consumer)
             self._node.load_rounds.forget(native.watcher.service, native.send_weights)
             if self._usage is not None:
                 self._usage.give_back("watches")

@@ -1,0 +1,106 @@
+"""The history among 100,000 changes, and the console on 5,000 services with 100 changes a second.
+
+It needs Chromium.  What a page costs is measured with its requests alone, five pages at a time,
+because a browser beside the node would slow the node down.
+"""
+
+import asyncio
+import http.client
+import itertools
+import statistics
+import threading
+import time
+
+from tests.console.browser import chromium
+
+import waypost
+from benchmarks.servers import Ours, ours, processor_s
+
+SERVICES, SECONDS, PAGES = 5_000, 5, 5
+VIEWS = ("now", "now?tag=http", "service?service=s-1", "history", "graph", "agreement")
+OBSERVE = """new PerformanceObserver((tasks) => {
+    window.longest = Math.max(window.longest, ...tasks.getEntries().map((each) => each.duration));
+}).observe({ type: "longtask" }); window.longest = 0"""
+
+
+async def change(server: Ours, is_full: threading.Event, is_over: threading.Event) -> None:
+    async with waypost.connect(server.native, cache_dir=None, timeout=60) as registry:
+        held = await asyncio.gather(
+            *(
+                registry.register(f"s-{n}", port=server.native_address[1], tags=["http"]).start()
+                for n in range(SERVICES)
+            )
+        )
+        changes = (
+            held[n % SERVICES].set_health("warning" if n % 7 else "critical", f"change {n}")
+            for n in itertools.count()
+        )
+        for _ in range(1_000):
+            await asyncio.gather(*itertools.islice(changes, 100))
+        is_full.set()
+        due = time.monotonic()
+        while not is_over.is_set():
+            await next(changes)
+            await asyncio.sleep((due := due + 0.01) - time.monotonic())
+
+
+def main() -> None:
+    is_full, is_over = threading.Event(), threading.Event()
+    with ours() as server:
+        changing = threading.Thread(target=asyncio.run, args=[change(server, is_full, is_over)])
+        changing.start()
+        print("making 100,000 changes …", flush=True)
+        try:
+            assert is_full.wait(300)
+            measure(server)
+        finally:
+            is_over.set()
+            changing.join()
+
+
+def measure(server: Ours) -> None:
+    connection = http.client.HTTPConnection(server.http)
+
+    def get_ms(path: str) -> float:
+        began = time.perf_counter()
+        connection.request("GET", path)
+        answer = connection.getresponse()
+        assert answer.read()
+        assert answer.status == 200
+        return (time.perf_counter() - began) * 1000
+
+    def share(paths: list[str]) -> float:
+        before, began = processor_s(server.process.pid), time.monotonic()
+        for number, path in enumerate(paths, 1):
+            get_ms(path)
+            time.sleep(max(0, began + SECONDS * number / len(paths) - time.monotonic()))
+        return (processor_s(server.process.pid) - before) / (time.monotonic() - began)
+
+    for path in (
+        "history?service=s-{}&since=2h",
+        "history?service=none-{}",
+        "history",
+        "past/s-{}?at=10s",
+    ):
+        took = sorted(get_ms(f"/api/v1/{path.format(n * 47)}") for n in range(100))
+        print(f"{path:32} median {statistics.median(took):.1f} ms, p95 {took[94]:.1f} ms")
+    with chromium() as page:
+        asked: list[str] = []
+        page.add_init_script(OBSERVE)
+        page.on("request", lambda request: asked.append(request.url))
+        for view in VIEWS:
+            page.goto(f"http://{server.http}/#/{view}")
+            page.wait_for_selector("main section")
+            page.wait_for_timeout(500)
+            page.evaluate("longest = 0")
+            asked.clear()
+            page.wait_for_timeout(SECONDS * 1000)
+            longest = page.evaluate("longest")
+            page.goto("about:blank")
+            connection.close()
+            cost = share(asked * PAGES)
+            cost = (cost - share(["/healthz"] * 5)) / PAGES
+            print(
+                f"{view:32} {cost:.1%} of a core; longest task over 50 ms: {longest or 'none'}",
+                flush=True,
+            )

@@ -1,0 +1,65 @@
+"""Every option of ``waypost serve`` can also stand in ``waypost.toml``, or in ``WAYPOST_SERVE_*``.
+
+The command line comes first, then the environment, then the file.  The prefix is not ``WAYPOST_``,
+because Kubernetes sets ``WAYPOST_PORT`` for a service of that name.
+"""
+
+import os
+import tomllib
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from waypost.errors import did_you_mean
+
+FILE: Final = Path("waypost.toml")
+
+
+def configurable(command: click.Command) -> click.Command:
+    config = click.Option(
+        ["--config"],
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        is_eager=True,
+        expose_value=False,
+        callback=_read,
+        help="A TOML file with any of these options.  Each can also be a variable, as in "
+        f"WAYPOST_SERVE_DATA_DIR.  [default: {FILE}, if it is here]",
+    )
+    command.params.insert(0, config)
+    for option in command.params:
+        option.envvar = [
+            f"WAYPOST_SERVE_{name.upper().replace('-', '_')}" for name in _names(option)
+        ]
+    return command
+
+
+def _names(option: click.Parameter) -> list[str]:
+    return [name[2:] for name in option.opts if name.startswith("--")]
+
+
+def _read(context: click.Context, _: click.Parameter, path: Path | None) -> None:
+    if path is None:
+        if not os.access(FILE, os.R_OK):
+            return
+        path = FILE
+        if path.lstat().st_uid not in (0, os.geteuid()):  # it could open the registry to everybody
+            raise click.BadParameter(f"{path} here is another user's: name it if you mean it")
+    try:
+        given = tomllib.loads(path.read_text())
+    except (OSError, ValueError) as error:
+        raise click.BadParameter(f"{path}: {error}") from None
+    options = {name: option for option in context.command.params[1:] for name in _names(option)}
+    context.default_map = {}
+    for key, value in given.items():
+        option = options.get(key.replace("_", "-"))
+        if option is None:
+            raise click.BadParameter(f"{path}: {key!r} is no option{did_you_mean(key, options)}")
+        context.default_map[str(option.name)] = [_text(value)] if option.multiple else _text(value)
+
+
+def _text(value: Any) -> str:
+    """A value as it would stand on the command line."""
+    if hasattr(value, "items"):
+        return ",".join(f"{key}={each}" for key, each in value.items())
+    return ",".join(map(str, value)) if hasattr(value, "append") else str(value)

@@ -1,0 +1,65 @@
+// Who may do what, and what they have done.  Tokens are made on the command line, never in a browser.
+
+import { get } from "./api.js";
+import { h } from "./dom.js";
+import { card, table, time } from "./parts.js";
+import { t } from "./words.js";
+
+export const title = () => t("Tokens and audit", "令牌与审计");
+export const EVERY_MS = 60000;
+
+export async function show(_, { status }) {
+  const [{ identities }, { lines }] = await Promise.all([get("identities"), get("audit")]);
+  const identity = (each) => [
+    each.name,
+    each.may,
+    each.tokens,
+    each.ends_in_ms < 0 ? t("never", "永不") : time(Date.now() + each.ends_in_ms),
+    each.instances,
+  ];
+  const deed = ({ what, ...fields }) =>
+    h(
+      "div",
+      h("strong", what),
+      h("small", JSON.stringify(fields).slice(1, -1).replaceAll('"', "").replaceAll(",", ", ")),
+    );
+  const line = (each) => [
+    time(Date.parse(each.time)),
+    [each.by, h("small", `${each.address} ${each.door}`)],
+    [each.did.slice(0, 3).map(deed), each.did.length > 3 && `+ ${each.did.length - 3}`],
+  ];
+  return [
+    h("h1", title()),
+    status.mode !== "enforced" &&
+      h(
+        "p.verdict",
+        t(
+          'Whoever reaches this registry needs no token. "waypost secure" changes that.',
+          "访问此注册中心目前不需要令牌，可用 waypost secure 开启保护。",
+        ),
+      ),
+    card(
+      t("Identities", "身份"),
+      table(
+        [
+          t("Name", "名称"),
+          t("May", "权限"),
+          t("Tokens", "令牌数"),
+          t("Ends", "到期"),
+          t("Instances", "实例数"),
+        ],
+        identities.map(identity),
+        t("There is none.", "还没有身份。"),
+      ),
+      h("small", t("To change them: ", "修改请用："), "waypost allow · waypost rotate · waypost revoke"),
+    ),
+    card(
+      t("The latest writes with a token", "最近凭令牌进行的写入"),
+      table(
+        [t("When", "时间"), t("Who", "操作者"), t("What", "操作")],
+        lines.map(line),
+        t("This node has noted none in the last day.", "最近一天内此节点没有记录。"),
+      ),
+    ),
+  ];
+}

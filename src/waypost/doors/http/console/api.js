@@ -1,0 +1,49 @@
+// Requests to the node, and the page's own address.  Every path is relative, for the sake of proxies.
+
+export const session = { isDemo: false };
+
+/** Behind "waypost ui" the link has a code that works once, for a key that this tab keeps. */
+export async function signIn() {
+  if (!location.hash.startsWith("#code=")) return;
+  const code = location.hash.slice("#code=".length);
+  history.replaceState(null, "", location.pathname);
+  const response = await fetch("key", { headers: { "X-Waypost-Key": code } });
+  if (response.ok) sessionStorage.waypostKey = (await response.json()).key;
+}
+
+export async function send(method, path, body, timeoutMs = 15000) {
+  const response = await fetch(path, {
+    method,
+    body: body && JSON.stringify(body),
+    headers: { "X-Waypost-Key": sessionStorage.waypostKey ?? "open" },
+    signal: AbortSignal.timeout(timeoutMs),
+  });
+  session.isDemo ||= response.headers.has("x-waypost-demo");
+  if (response.ok) return response.json();
+  const problem = await response.json().catch(() => ({}));
+  throw Object.assign(new Error(problem.detail ?? response.statusText), { status: response.status });
+}
+
+function query(parameters) {
+  const given = Object.entries(parameters).filter(([, value]) => value || value === 0);
+  return given.length ? `?${new URLSearchParams(given)}` : "";
+}
+
+export const get = (path, parameters = {}, timeoutMs = 15000) =>
+  send("GET", `api/v1/${path}${query(parameters)}`, null, timeoutMs);
+export const inPath = (service) => service.split("/").map(encodeURIComponent).join("/");
+export const link = (view, parameters = {}) => `#/${view}${query(parameters)}`;
+
+/** All that the page shows follows from its address, so a link survives a reload. */
+export function place() {
+  const [view, parameters] = location.hash.slice(2).split("?");
+  return { view: view || "now", ...Object.fromEntries(new URLSearchParams(parameters)) };
+}
+
+export function amendPlace(changes) {
+  const { view, ...parameters } = { ...place(), ...changes };
+  history.replaceState(null, "", link(view, parameters));
+  refresh();
+}
+
+export const refresh = () => dispatchEvent(new Event("refresh"));

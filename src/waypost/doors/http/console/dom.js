@@ -1,0 +1,52 @@
+// Makes elements, and updates the page in place, so that focus and typing survive each refresh.
+// Whatever providers wrote becomes text here, and is never read as markup.
+
+const OF_SVG = new Set(["svg", "g", "path", "rect", "circle", "text", "marker", "title", "svg:a"]);
+const EVENTS = ["onclick", "oninput", "onsubmit"];
+const nodes = (children) => children.flat(Infinity).filter((each) => each || each === 0);
+
+/** h("p.soft", { title: "attributes may be left out" }, ...children) */
+export function h(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const element = OF_SVG.has(tag)
+    ? document.createElementNS("http://www.w3.org/2000/svg", tag.replace("svg:", ""))
+    : document.createElement(tag);
+  if (classes.length) element.setAttribute("class", classes.join(" "));
+  const attributes = children[0]?.constructor === Object ? children.shift() : {};
+  for (const [name, value] of Object.entries(attributes)) {
+    if (EVENTS.includes(name)) element[name] = value;
+    else if (value !== false && value != null) set(element, name, value);
+  }
+  element.append(...nodes(children));
+  return element;
+}
+
+function set(element, name, value) {
+  // The content security policy allows a style only by this property.
+  if (name === "style") element.style.cssText = value;
+  else element.setAttribute(name, value);
+}
+
+export function update(parent, ...children) {
+  const wanted = nodes(children).map((each) => (each instanceof Node ? each : new Text(each)));
+  wanted.forEach((node, at) => {
+    const present = parent.childNodes[at];
+    if (!present) parent.append(node);
+    else if (present.nodeName !== node.nodeName) present.replaceWith(node);
+    else if (!(node instanceof Text)) makeAlike(present, node);
+    else if (present.data !== node.data) present.data = node.data;
+  });
+  while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
+}
+
+function makeAlike(present, node) {
+  for (const name of present.getAttributeNames()) {
+    if (!node.hasAttribute(name)) present.removeAttribute(name);
+  }
+  for (const { name, value } of node.attributes) {
+    if (present.getAttribute(name) !== value) set(present, name, value);
+  }
+  for (const name of EVENTS) present[name] = node[name];
+  if (node.type === "range") present.value = node.getAttribute("value");
+  update(present, [...node.childNodes]);
+}

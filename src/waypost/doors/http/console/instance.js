@@ -1,0 +1,130 @@
+// One instance, and what an operator can do to it.
+
+import { get, inPath, place, send } from "./api.js";
+import { h } from "./dom.js";
+import { pageOfChanges } from "./history.js";
+import { addressOf, badge, button, card, confirm, serviceLink, stateOf, table } from "./parts.js";
+import { t } from "./words.js";
+
+const MAINTENANCE = "maintenance";
+
+export const title = () => place().id;
+
+export async function show({ service, id, before }) {
+  const [found, changes] = await Promise.all([
+    get(`past/${inPath(service)}`, { health: "any" }),
+    pageOfChanges({ service, id, before }),
+  ]);
+  const instance = found.instances.find((each) => each.id === id);
+  const heading = h("h1", serviceLink(service), ` / ${id}`);
+  const history = card(t("History", "历史"), changes);
+  if (!instance)
+    return [heading, h("p.verdict", t("It is not registered now.", "该实例当前未注册。")), history];
+  const path = `services/${inPath(service)}/instances/${encodeURIComponent(id)}`;
+  const { checks } = await get(`${path}/checks`);
+  const checkTable = table(
+    [t("Check", "检查项"), t("Its last words", "最近一次结果")],
+    checks.map((each) => [
+      [h("div", each.name || each.id), badge(each.status)],
+      h("pre", each.output || each.notes),
+    ]),
+    t("It has none: its health is what its provider says.", "没有健康检查：健康状态由提供者自行上报。"),
+  );
+  return [
+    heading,
+    h("p", badge(stateOf(instance)), instance.why),
+    h("div.row", actions(instance, checks, `api/v1/${path}`)),
+    h(
+      "div.columns",
+      h(
+        "div.stack",
+        card(t("Health checks", "健康检查"), checkTable),
+        card(t("Details", "详情"), details(instance)),
+      ),
+      history,
+    ),
+  ];
+}
+
+function details(instance) {
+  const pairs = (object) => Object.entries(object).map(([key, value]) => h("div", `${key} = ${value}`));
+  const lines = [
+    [t("Address", "地址"), addressOf(instance)],
+    [t("Weight", "权重"), String(instance.weight ?? "")],
+    [t("Zone", "可用区"), instance.zone],
+    [t("Version", "版本"), instance.version],
+    [t("Node", "所在机器"), instance.node],
+    [t("Tags", "标签"), instance.tags.join(", ")],
+    [t("Ports", "其他端口"), pairs(instance.ports)],
+    [t("Meta", "元数据"), pairs(instance.meta)],
+  ];
+  return h(
+    "dl",
+    lines.map(([name, value]) => [h("dt", name), h("dd", value.length ? value : "–")]),
+  );
+}
+
+function actions({ id, incarnation, health, weight }, checks, path) {
+  const action = (verb, effect, act, fields = () => []) =>
+    button(verb, () => confirm(verb, id, effect, act, ...fields()));
+  const life = `?incarnation=${incarnation}`; // not a newer process that has taken the id meanwhile
+  const check = `${path}/checks/${MAINTENANCE}${life}`;
+  const comesBack = t(
+    "Consumers will send it calls again, if it is healthy.",
+    "只要实例健康，消费者就会重新向它发起调用。",
+  );
+  async function drain() {
+    const { watchers, unseen } = await send("POST", `${path}/drain`, { incarnation, deadline: 5 });
+    const seen = watchers - unseen;
+    return t(
+      `Drained. ${seen} of ${watchers} watchers have confirmed.`,
+      `已摘流，${watchers} 个订阅者中 ${seen} 个已确认。`,
+    );
+  }
+  return [
+    health === "draining"
+      ? action(t("Undrain", "恢复流量"), comesBack, () => send("POST", `${path}/undrain${life}`))
+      : action(
+          t("Drain", "摘流"),
+          t(
+            "It will get no new calls. Calls under way finish, and you can undo this.",
+            "它将不再接收新调用，进行中的调用不受影响。此操作可以撤销。",
+          ),
+          drain,
+        ),
+    action(
+      t("Set weight", "设置权重"),
+      t(
+        "The weighted policy follows it, and 0 stops all calls. It holds until the provider registers again. In a secured registry, this needs an admin.",
+        "加权策略按权重分配调用，0 表示不接收调用。提供者重新注册后会被覆盖。开启鉴权后需要管理员权限。",
+      ),
+      (form) => send("POST", `${path}/weight`, { weight: form.weight ? Number(form.weight) : null }),
+      () => [
+        h(
+          "label",
+          t("Weight", "权重"),
+          h("input", { name: "weight", type: "number", min: 0, step: "any", value: weight }),
+        ),
+      ],
+    ),
+    checks.some((each) => each.id === MAINTENANCE)
+      ? action(t("End maintenance", "结束维护"), comesBack, () => send("DELETE", check))
+      : action(
+          t("Begin maintenance", "进入维护"),
+          t(
+            "It gets a failing check, and so no calls, until you end this or its checks are registered anew.",
+            "实例会多出一项不通过的检查，因而不再接收调用，直到你结束维护或检查被重新注册。",
+          ),
+          ({ notes }) => send("PUT", check, { kind: "manual", status: "critical", notes }),
+          () => [h("label", t("Reason", "原因"), h("input", { name: "notes" }))],
+        ),
+    action(
+      t("Deregister", "注销"),
+      t(
+        "It will be removed at once. Its process goes on, and only that can register it again.",
+        "实例将立即被移除。它的进程不会停止，也只有该进程才能重新注册。",
+      ),
+      () => send("DELETE", path + life),
+    ),
+  ];
+}

@@ -1,0 +1,63 @@
+// Keys, and who has locked them.
+
+import { get, send } from "./api.js";
+import { h } from "./dom.js";
+import { button, confirm, field, table } from "./parts.js";
+import { t } from "./words.js";
+
+export const title = () => t("Keys", "键值与锁");
+export const EVERY_MS = 5000;
+
+export async function show({ prefix }) {
+  const { keys, has_more } = await get("keys", { prefix });
+  const row = (each) => [
+    each.key,
+    each.value === null
+      ? h("small", `${each.bytes} ${t("bytes", "字节")}`)
+      : h("pre", each.value.length > 200 ? `${each.value.slice(0, 200)}…` : each.value),
+    each.locked_by,
+    h(
+      "div.row",
+      each.value !== null && button(t("Edit", "编辑"), () => edit(each)),
+      button(t("Delete", "删除"), () => remove(each)),
+    ),
+  ];
+  return [
+    h("h1", title()),
+    h(
+      "section",
+      h(
+        "div.row",
+        field("prefix", t("Prefix", "前缀")),
+        button(t("New key", "新建键"), () => edit({ key: prefix, revision: 0 })),
+      ),
+      table(
+        [t("Key", "键"), t("Value", "值"), t("Locked by session", "持锁会话"), t("Actions", "操作")],
+        keys.map(row),
+        t("There is no key that you may read.", "没有你有权读取的键。"),
+      ),
+      has_more && h("p.soft", t("There are more: give a longer prefix.", "还有更多，请输入更长的前缀。")),
+    ),
+  ];
+}
+
+function edit({ key, value, revision }) {
+  confirm(
+    t("Save", "保存"),
+    revision ? key : t("a new key", "新键"),
+    t(
+      "Whoever watches it gets the value at once. If somebody has changed it meanwhile, nothing is saved.",
+      "订阅者会立即收到新值。如果期间已有人改动此键，则不会保存。",
+    ),
+    (form) => send("POST", "api/v1/keys", { key, ...form, revision }),
+    !revision && h("label", t("Key", "键"), h("input", { name: "key", value: key, required: true })),
+    h("label", t("Value", "值"), h("textarea", { name: "value", rows: 6 }, value)),
+  );
+}
+
+function remove({ key, revision }) {
+  const effect = t("Its value, and any lock on it, will be gone for good.", "它的值和锁都将被永久删除。");
+  confirm(t("Delete", "删除"), key, effect, () =>
+    send("POST", "api/v1/keys", { key, value: null, revision }),
+  );
+}

@@ -1,0 +1,123 @@
+// The frame of the console.  A view is a module with `title()`, and `show(place, overview)`, which
+// asks the node and returns elements.  The page asks every second, so its cost does not grow with
+// the number of changes.
+
+import * as access from "./access.js";
+import * as agreement from "./agreement.js";
+import { get, link, place, refresh, signIn } from "./api.js";
+import { h, update } from "./dom.js";
+import * as graph from "./graph.js";
+import * as history from "./history.js";
+import * as instance from "./instance.js";
+import * as keys from "./keys.js";
+import * as now from "./now.js";
+import { button } from "./parts.js";
+import * as service from "./service.js";
+import * as why from "./why.js";
+import { t, timeText } from "./words.js";
+
+const LISTED = { now, history, graph, agreement, why, keys, access };
+const VIEWS = new Map(Object.entries({ ...LISTED, service, instance }));
+const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
+const root = document.documentElement;
+let overview = null;
+let silence = null;
+let turn = 0;
+let timer = 0;
+
+/** Returns the headline and the explanation of the red banner, if anything is wrong. */
+function trouble() {
+  if (silence) {
+    const since = overview ? timeText(overview.status.wall_ms) : "–";
+    return [
+      silence.status < 500 ? silence.message : t("This node does not answer", "此节点没有响应"),
+      t(`What you see is from ${since}. The page keeps trying.`, `以下内容停留在 ${since}，页面会持续重试。`),
+    ];
+  }
+  const { status, members, quorum } = overview;
+  const up = members.filter((each) => each.votes && each.role !== "away").length;
+  const refused = t("Writes are refused", "写入被拒绝");
+  if (members.length && up < quorum) {
+    const away = members
+      .filter((each) => each.role === "away")
+      .map((each) => each.name)
+      .join(", ");
+    return [
+      refused,
+      t(
+        `There is no majority: ${status.node} hears ${up} of ${status.members.length} members, and a write needs ${quorum}. ` +
+          `Bring back ${away}. Meanwhile services go on calling the instances that they know.`,
+        `多数派已丢失：${status.members.length} 个成员中只有 ${up} 个在线，而写入需要 ${quorum} 个。` +
+          `请恢复 ${away}。在此期间，各服务仍会调用已知的实例。`,
+      ),
+    ];
+  }
+  return status.trouble ? [refused, status.trouble] : [];
+}
+
+function drawFrame() {
+  const isDark = localStorage.waypostTheme
+    ? localStorage.waypostTheme === "dark"
+    : matchMedia("(prefers-color-scheme: dark)").matches;
+  const remember = (name, value) => () => {
+    localStorage[name] = value;
+    refresh();
+  };
+  const entry = ([name, view]) =>
+    h("a", { href: link(name), "aria-current": name === place().view && "page" }, view.title());
+  const [headline, explanation] = trouble();
+  root.dataset.theme = isDark ? "dark" : "light";
+  root.lang = t("en", "zh-CN");
+  document.title = `${headline ?? (VIEWS.get(place().view) ?? now).title()} · Waypost`;
+  update(alarm, headline && h("strong", headline), explanation);
+  update(
+    header,
+    h("strong", "Waypost"),
+    h("nav", Object.entries(LISTED).map(entry)),
+    h("small", overview && `${t("seen from", "当前节点")} ${overview.status.node}`),
+    button(t("中文", "English"), remember("waypostLanguage", t("zh", "en"))),
+    button(
+      isDark ? t("Light", "浅色") : t("Dark", "深色"),
+      remember("waypostTheme", isDark ? "light" : "dark"),
+    ),
+  );
+}
+
+/** It has a loop of its own, so that a slow view cannot hold back the alarm. */
+async function watchCluster() {
+  try {
+    [overview, silence] = [await get("overview", { limit: 0 }, 2000), null];
+  } catch (error) {
+    silence = error;
+  }
+  drawFrame();
+  setTimeout(watchCluster, 700);
+}
+
+async function drawView() {
+  const [own, view] = [++turn, VIEWS.get(place().view) ?? now];
+  clearTimeout(timer);
+  drawFrame();
+  if (!silence && !document.hidden) {
+    try {
+      const content = await view.show(place(), overview);
+      if (own === turn) update(main, content);
+    } catch (error) {
+      const isRefusal = error.status && error.status !== 502;
+      if (own === turn && (isRefusal || !main.querySelector("h1")))
+        update(main, h("h1", view.title()), h("p.bad", error.message));
+    }
+  }
+  if (own === turn) timer = setTimeout(drawView, view.EVERY_MS ?? 1000);
+}
+
+await signIn();
+await watchCluster();
+addEventListener("refresh", drawView);
+addEventListener("visibilitychange", drawView);
+addEventListener("hashchange", () => {
+  main.replaceChildren();
+  main.focus({ preventScroll: true });
+  drawView();
+});
+drawView();

@@ -1,0 +1,126 @@
+// What is wrong now, the worst first.
+
+import { get, link, session } from "./api.js";
+import { h } from "./dom.js";
+import { changeTable } from "./history.js";
+import { badge, card, conditions, field, filters, serviceLink, table, tile, toneOf } from "./parts.js";
+import { t } from "./words.js";
+
+export const title = () => t("Now", "概览");
+
+export async function show(place) {
+  const [now, past] = await Promise.all([
+    get("overview", { name: place.name, limit: 40, ...conditions(place) }),
+    get("history", { since: "15m", limit: 8 }).catch(() => ({ changes: [] })),
+  ]);
+  const more = now.matching - now.services.length;
+  const none = now.status.services
+    ? t("No service matches.", "没有符合条件的服务。")
+    : t("Nothing is registered yet. Try: ", "还没有服务注册。试试：") + "waypost register web --port 8000";
+  const services = card(
+    t("Services, the worst first", "服务（问题最严重的在前）"),
+    h("div.row", field("name", t("Name", "名称")), filters()),
+    table(
+      [t("Service", "服务"), t("Usable", "可用实例"), t("Health", "健康状态")],
+      now.services.map(serviceRow),
+      none,
+    ),
+    more > 0 &&
+      h(
+        "p.soft",
+        t(`${more} more are no worse. Filter to find one.`, `另有 ${more} 个服务，可通过筛选查找。`),
+      ),
+  );
+  const members = table(
+    [t("Member", "成员"), t("Role", "角色"), t("Writes behind", "落后条目数")],
+    now.members.map((each) => [each.name, [badge(each.role), h("small", each.trouble)], each.lag ?? "?"]),
+    now.status.members.join(", "),
+  );
+  return [
+    h("h1", title()),
+    session.isDemo && welcome(),
+    h(
+      "div.stack",
+      (now.status.warnings ?? []).map((each) => h("p.verdict.warn", each)),
+      tiles(now),
+    ),
+    h(
+      "div.columns",
+      services,
+      h(
+        "div.stack",
+        card(t("The registry's members", "注册中心成员"), members),
+        card(t("Latest changes", "最近的变更"), changeTable(past.changes.slice(0, 8))),
+      ),
+    ),
+  ];
+}
+
+function welcome() {
+  return h(
+    "p.verdict",
+    t(
+      "This demo is a real registry on three nodes: a list of where the running copies (instances) of a small shop's services are. ",
+      "这个演示是一个真实的三节点注册中心，记录着一家小商店各个服务的运行副本（实例）在哪里。",
+    ),
+    h("a", { href: link("agreement") }, t("Kill its leader", "终止它的领导者")),
+    t(", or see ", "，或者看看"),
+    h(
+      "a",
+      { href: link("why", { service: "orders" }) },
+      t("why a call went where it went", "一次调用为何选中某个实例"),
+    ),
+    t(".", "。"),
+  );
+}
+
+function tiles({ status, members, quorum, down, degraded, matching }) {
+  const all = status.members.length;
+  const up = members.filter((each) => each.votes && each.role !== "away").length;
+  const takesWrites = status.writable && (!members.length || up >= quorum);
+  return h(
+    "div.tiles",
+    tile(
+      t("Services down", "不可用的服务"),
+      down,
+      t(`of ${matching} have no usable instance`, `共 ${matching} 个服务`),
+      down ? "bad" : "good",
+    ),
+    tile(
+      t("Degraded", "部分可用的服务"),
+      degraded,
+      t("have some unusable instances", "有实例不可用"),
+      degraded ? "warn" : "good",
+    ),
+    tile(
+      t("Writes", "写入"),
+      takesWrites ? t("accepted", "正常") : t("refused", "被拒绝"),
+      `${status.engine} · ${t("leader", "领导者")} ${status.leader || "–"}`,
+      takesWrites ? "good" : "bad",
+    ),
+    members.length > 0 &&
+      tile(
+        t("Members up", "在线成员"),
+        `${up} / ${all}`,
+        quorum > 0 && t(`a write needs a majority (quorum) of ${quorum}`, `写入需要 ${quorum} 个（多数派）`),
+        up < quorum ? "bad" : up < all ? "warn" : "good",
+      ),
+  );
+}
+
+function serviceRow(service) {
+  const counts = Object.entries(service.by_health).sort();
+  return [
+    serviceLink(service.service),
+    [
+      h(`strong.${toneOf(service)}`, `${service.pickable} / ${service.instances}`),
+      h(
+        "div.bar",
+        counts.map(([state, count]) => h(`span.${state}`, { style: `flex: ${count}` })),
+      ),
+    ],
+    service.instances
+      ? counts.map(([state, count]) => badge(state, count))
+      : t("its last instance is gone", "已没有任何实例"),
+  ];
+}

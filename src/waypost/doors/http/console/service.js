@@ -1,0 +1,65 @@
+// One service: its instances now or at some moment, and its history.
+
+import { get, inPath, link, place } from "./api.js";
+import { h } from "./dom.js";
+import { pageOfChanges } from "./history.js";
+import { addressOf, badge, card, conditions, field, filters, instanceLink, stateOf, table } from "./parts.js";
+import { t } from "./words.js";
+
+const WORST_FIRST = ["critical", "suspect", "warning", "starting", "draining", "passing"];
+const SHOWN_MAX = 100;
+
+export const title = () => place().service;
+
+export async function show({ service, at, before, ...others }) {
+  const asked = { at: at && new Date(at).toJSON(), ...conditions(others) };
+  const [found, changes] = await Promise.all([
+    get(`past/${inPath(service)}`, asked).catch((error) => ({ instances: [], error })),
+    pageOfChanges({ service, before }),
+  ]);
+  const rank = (each) => WORST_FIRST.indexOf(stateOf(each));
+  const rows = found.instances
+    .sort((a, b) => rank(a) - rank(b))
+    .slice(0, SHOWN_MAX)
+    .map((each) => [
+      instanceLink(each),
+      found.uncertain.includes(each.id)
+        ? t("no longer known", "已无记录")
+        : [badge(stateOf(each)), h("small", each.why)],
+      addressOf(each),
+      each.weight,
+      each.zone,
+      each.version,
+      each.tags.join(", "),
+    ]);
+  const headings = [
+    t("Instance", "实例"),
+    t("Health", "健康状态"),
+    t("Address", "地址"),
+    t("Weight", "权重"),
+    t("Zone", "可用区"),
+    t("Version", "版本"),
+    t("Tags", "标签"),
+  ];
+  return [
+    h("h1", service),
+    h(
+      "div.row",
+      h("a", { href: link("graph", { service }) }, t("Who calls it?", "谁在调用它？")),
+      h("a", { href: link("why", { service }) }, t("Why did a call go there?", "调用为何选中该实例？")),
+    ),
+    card(
+      `${t("Instances", "实例")} (${found.instances.length})`,
+      h("div.row", filters()),
+      field("at", t("As it was at (empty for now)", "回看某一时刻（留空为当前）"), {
+        type: "datetime-local",
+        step: 1,
+        style: "max-width: 18em",
+      }),
+      table(headings, rows, found.error?.message ?? t("No instance matches.", "没有符合条件的实例。")),
+      found.instances.length > SHOWN_MAX &&
+        h("p.soft", t(`These are the worst ${SHOWN_MAX}.`, `仅显示状态最差的 ${SHOWN_MAX} 个。`)),
+    ),
+    card(t("History", "历史"), changes),
+  ];
+}

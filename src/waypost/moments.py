@@ -1,0 +1,36 @@
+"""Reads a moment as people write it: ``2h`` ago, ``02:50``, or a date with its time."""
+
+import re
+from datetime import datetime, time, timedelta
+from typing import Final
+
+from waypost.errors import Invalid
+
+SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
+_AGO: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]+)?)(ms|s|m|h|d)")
+_OF_DAY: Final = re.compile(r"[0-9]{1,2}:.*")
+
+
+def read_moment(field: str, text: str, now: datetime) -> int:
+    """Return Unix time in milliseconds.  Without a zone, the text is in that of ``now``.
+
+    A time of day is the latest such moment, so ``23:50`` after midnight is yesterday's.
+    """
+    try:
+        if found := _AGO.fullmatch(text):
+            return max(0, round((now.timestamp() - float(found[1]) * SECONDS[found[2]]) * 1000))
+        if _OF_DAY.fullmatch(text):
+            of_day = time.fromisoformat(text if text[1] != ":" else f"0{text}")
+            moment = datetime.combine(
+                now.date() + timedelta(1), of_day, of_day.tzinfo or now.tzinfo
+            )
+            while moment.timestamp() > now.timestamp():
+                moment -= timedelta(1)
+        else:
+            moment = datetime.fromisoformat(text)
+        return max(0, round(moment.replace(tzinfo=moment.tzinfo or now.tzinfo).timestamp() * 1000))
+    except (ValueError, OverflowError):
+        raise Invalid(
+            f"{field}: {text[:80]!r} is not a moment: write 2h, 02:50 or 2026-12-24T02:50",
+            field=field,
+        ) from None

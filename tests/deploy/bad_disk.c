@@ -1,0 +1,23 @@
+/* Loaded into a node: its disk is slow, stuck or full while a file $BAD_DISK/PID.FAULT exists. */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+static int is(const char *fault) {
+    char path[4096];
+    snprintf(path, sizeof path, "%s/%d.%s", getenv("BAD_DISK"), getpid(), fault);
+    return access(path, F_OK) == 0;
+}
+
+int fdatasync(int file) {
+    if (is("slow")) usleep(70000);
+    while (is("stuck")) usleep(10000);
+    return syscall(SYS_fdatasync, file);
+}
+
+int posix_fallocate64(int file, off64_t at, off64_t size) {
+    return is("full") ? ENOSPC : syscall(SYS_fallocate, file, 0, at, size) ? errno : 0;
+}

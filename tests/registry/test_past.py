@@ -1,0 +1,87 @@
+"""The history as people ask for it."""
+
+import asyncio
+from datetime import UTC, datetime
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from waypost.catalog.history import History
+from waypost.catalog.state import Catalog
+from waypost.commands import Deregister, LogBatch, Register
+from waypost.errors import Invalid, TooOld
+from waypost.model import Instance
+from waypost.moments import read_moment
+from waypost.registry.insight.past import changes_of, service_at
+from waypost.wire import Inspect
+
+NAMES = st.sampled_from("ab")  # ids, too, so that a service's name stands in the rows of others
+COMMANDS = st.builds(Deregister, NAMES, NAMES) | st.builds(
+    Register, st.builds(Instance, NAMES, NAMES, st.just("h"), st.integers(1, 3))
+)
+LOGS = st.lists(st.lists(COMMANDS, min_size=1, max_size=4), min_size=8, max_size=30)
+
+
+@given(LOGS, st.sampled_from([6, 2_500]))
+def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(log: list, kept: int) -> None:
+    catalog, states = Catalog(History(changes_max=kept)), {}
+    for index, commands in enumerate(log, 1):
+        catalog.apply(index, LogBatch(index, [commands], [], index))
+        states[index] = {each.instance.id: each for each in catalog.records("a")}
+    for index, state in states.items():
+        try:
+            past = asyncio.run(service_at(catalog, "a", index))
+        except TooOld:
+            assert index < next(catalog.history.entries()).revision
+            continue
+        told = {each.instance.id: each for each in past.records}
+        assert told.keys() == state.keys()
+        assert all(told[name] == state[name] for name in told.keys() - past.uncertain)
+        assert catalog.history.floor or not past.uncertain
+
+
+@given(LOGS, st.sampled_from(["", "a"]), st.integers(1, 5), st.integers(0, 9))
+def test_the_pages_have_each_change_since_then_once(
+    log: list, name: str, limit: int, since: int
+) -> None:
+    catalog, made, told = Catalog(History(changes_max=2_500)), [], []
+    for index, commands in enumerate(log, 1):
+        made += catalog.apply(index, LogBatch(index, [commands], [], index)).entry.unpacked(
+            name or None
+        )
+    before = len(log) + 1
+    while before:
+        page = asyncio.run(
+            changes_of(
+                catalog.history, Inspect("history", name, "", since, before, limit), bool, bool
+            )
+        )
+        told += [(each.revision, each.kind, each.instance.id) for each in page.changes]
+        before = page.before
+
+    assert told[::-1] == [
+        (each.revision, each.kind, each.record.instance.id)
+        for each in made
+        if each.revision >= since
+    ]
+
+
+@pytest.mark.parametrize(
+    ("text", "meant"),
+    [
+        ("2h", "24T01:00"),
+        ("2:50", "24T02:50"),
+        ("23:50", "23T23:50"),
+        ("2026-12-24T10:50+08:00", "24T02:50"),
+    ],
+)
+def test_a_moment_is_read_as_at_three_in_the_morning(text: str, meant: str) -> None:
+    now = datetime(2026, 12, 24, 3, tzinfo=UTC)
+
+    assert (
+        read_moment("at", text, now)
+        == datetime.fromisoformat(f"2026-12-{meant}Z").timestamp() * 1000
+    )
+    with pytest.raises(Invalid, match="write 2h"):
+        read_moment("at", f"{text}?", now)
