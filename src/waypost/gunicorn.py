@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from waypost.client.client_thread import gevent_patches
+from waypost.client.client_thread import has_green_threads
 from waypost.client.desired_state import HOST_TO_FIND
 from waypost.client.registration import made_up_id
 from waypost.errors import Invalid
@@ -32,7 +32,7 @@ def registered(name: str, **details: Any) -> Callable[[Any], None]:
     registered_by_master.add(name)
 
     def when_ready(server: Any) -> None:
-        if gevent_patches() is not None:  # greenlets survive a fork, so workers would register
+        if has_green_threads():  # greenlets survive a fork, so workers would register
             raise Invalid(
                 "when_ready: gevent has patched gunicorn's master: leave that to its workers, "
                 "without --preload, or use 'waypost register -- gunicorn ...' instead of this hook",

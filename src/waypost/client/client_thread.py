@@ -12,13 +12,14 @@ still open when the process ends are closed then.
 import asyncio
 import atexit
 import os
+import selectors
 import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
 
 from waypost.errors import Unavailable
 
@@ -130,10 +131,30 @@ def on_client_loop(
     return run
 
 
-def gevent_patches() -> Any:
-    """The module ``gevent.monkey`` if it has turned threads into greenlets, and else None."""
+def has_green_threads() -> bool:
+    """Whether gevent has turned threads into greenlets."""
     monkey = sys.modules.get("gevent.monkey")
-    return monkey if monkey is not None and monkey.is_module_patched("threading") else None
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def _selector_for_greenlets() -> selectors.BaseSelector:
+    """Hide the event loop while it waits, which is when other greenlets run.
+
+    Otherwise it would seem to run in every request, which Django refuses.
+    """
+    selector: Any = selectors.DefaultSelector()
+    select, set_running = selector.select, asyncio._set_running_loop  # pyright: ignore[reportPrivateUsage]
+
+    def select_unseen(timeout: float | None) -> Any:
+        loop = asyncio.get_running_loop()
+        set_running(None)
+        try:
+            return select(timeout)
+        finally:
+            set_running(loop)
+
+    selector.select = select_unseen
+    return cast("selectors.BaseSelector", selector)
 
 
 class ClientThread(ClientLoop):
@@ -141,16 +162,13 @@ class ClientThread(ClientLoop):
 
     def __init__(self) -> None:
         # Not uvloop, whatever the policy: a loop that was forked away must be safe to abandon.
-        super().__init__(asyncio.SelectorEventLoop())
+        selector = _selector_for_greenlets() if has_green_threads() else None
+        super().__init__(asyncio.SelectorEventLoop(selector))
         self.clients: set[Registry] = set()
         self.count = 0
         """The number of clients that are open or being opened."""
         self.thread = threading.Thread(target=self._serve, name="waypost client", daemon=True)
-        if (monkey := gevent_patches()) is None:
-            self.thread.start()
-        else:
-            # As a greenlet, the loop would seem to run in every request, which Django refuses.
-            monkey.get_original("_thread", "start_new_thread")(self._serve, ())
+        self.thread.start()
 
     def stop(self) -> None:
         """End the thread once it has finished its work."""
@@ -200,8 +218,7 @@ class _Threads:
             return
         with suppress(Unavailable):  # it has just ended
             wait([thread.submit(client.close()) for client in list(thread.clients)], STOP_S)
-        if thread.thread.is_alive():
-            thread.thread.join(LAST_WORDS_S)
+        thread.thread.join(LAST_WORDS_S)
 
     def leave_behind(self) -> None:
         """Start without any, in a forked child."""
