@@ -80,16 +80,15 @@ function remember(events) {
     (a, b) => (Math.abs(a.time_ms - b.time_ms) < 300 && rank(a) - rank(b)) || a.time_ms - b.time_ms,
   );
   for (const each of all.slice(0, -1200)) known.delete(each.id);
-  // A vote makes a member give up its leader, which needs no step of its own.
-  const hasVoted = ({ node, round, time_ms }) =>
+  // A moment without a leader in the course of an election needs no step of its own.
+  const isInElection = ({ node, time_ms }) =>
     all.some(
       (each) =>
-        each.kind === "votes" &&
+        ["votes", "leads", "follows"].includes(each.kind) &&
         each.node === node &&
-        each.round === round &&
-        Math.abs(each.time_ms - time_ms) < 300,
+        Math.abs(each.time_ms - time_ms) < 500,
     );
-  return all.filter((each) => each.kind !== "waits" || !hasVoted(each));
+  return all.filter((each) => each.kind !== "waits" || !isInElection(each));
 }
 
 function sentence({ kind, node, other, round, index, committed_ms }, { term, quorum }) {
@@ -133,7 +132,7 @@ function summary(members, { quorum }) {
     );
   if (!leader) return t("An election is under way.", "正在选举。");
   return t(
-    `${leader} leads, and sends each write to the others. Writes stop if it loses ${spare + 1} more of them.`,
+    `${leader} leads, and sends each write to the others. Writes stop if it loses ${spare + 1} of those that are up.`,
     `${leader} 是领导者，它把每次写入发给其他成员。再有 ${spare + 1} 个成员故障，写入就会停止。`,
   );
 }
@@ -271,7 +270,7 @@ async function writeCard(write, { members, quorum, durable }) {
   const rule = h(
     "p.soft",
     t(
-      `A write, such as a registration, counts ("is committed") once it is on the disks of ${quorum} of the ${members.length} members. Only then is the program that asked for it told so. A shorter bar is a faster member.`,
+      `A write, such as a registration, counts ("is committed") once it is on the disks of ${quorum} of the ${members.length} members. Only then is the program that asked for it told so. All members write at the same time, and a shorter bar is a faster one.`,
       `一次写入（比如注册）落到 ${members.length} 个成员中 ${quorum} 个的磁盘上才算生效（即“已提交”），这时才会答复请求方。横条越短，该成员越快。`,
     ),
   );

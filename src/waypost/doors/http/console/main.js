@@ -74,7 +74,7 @@ function drawFrame() {
     header,
     h("strong", "Waypost"),
     h("nav", Object.entries(LISTED).map(entry)),
-    h("small", overview && `${t("seen from", "当前节点")} ${overview.status.node}`),
+    h("small", overview && `${t("shown by member:", "当前节点")} ${overview.status.node}`),
     button(t("中文", "English"), remember("waypostLanguage", t("zh", "en"))),
     button(
       isDark ? t("Light", "浅色") : t("Dark", "深色"),

@@ -60,10 +60,14 @@ function welcome() {
   return h(
     "p.verdict",
     t(
-      "This demo is a real registry on three nodes: a list of where the running copies (instances) of a small shop's services are. ",
-      "这个演示是一个真实的三节点注册中心，记录着一家小商店各个服务的运行副本（实例）在哪里。",
+      "This demo is a real registry on three nodes: a list of where the running copies (instances) of a small shop's services are. One of them, stock-3, fails now and then on purpose. ",
+      "这个演示是一个真实的三节点注册中心，记录着一家小商店各个服务的运行副本（实例）在哪里。其中 stock-3 会故意时好时坏。",
     ),
-    h("a", { href: link("agreement") }, t("Kill its leader", "终止它的领导者")),
+    h(
+      "a",
+      { href: link("agreement") },
+      t("See what happens when its leader is killed", "看看领导者被终止后会怎样"),
+    ),
     t(", or see ", "，或者看看"),
     h(
       "a",
@@ -89,7 +93,7 @@ function tiles({ status, members, quorum, down, degraded, matching }) {
     tile(
       t("Degraded", "部分可用的服务"),
       degraded,
-      t("have some unusable instances", "有实例不可用"),
+      t("with some unusable instances", "有实例不可用"),
       degraded ? "warn" : "good",
     ),
     tile(

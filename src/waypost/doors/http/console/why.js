@@ -11,8 +11,11 @@ let held = null; // a call stays until the reader asks for another
 export const title = () => t("Why there", "为何选它");
 
 export async function show(place) {
-  const watched = [...new Set((await get("graph")).dependencies.map((each) => each.service))].sort();
-  const service = place.service ?? watched[0];
+  const graph = await get("graph");
+  const sizes = new Map(graph.services.map((each) => [each.service, each.instances]));
+  const watched = [...new Set(graph.dependencies.map((each) => each.service))].sort();
+  const service =
+    place.service ?? held?.service ?? watched.toSorted((a, b) => sizes.get(b) - sizes.get(a))[0];
   const { calls } = service ? await get(`calls/${inPath(service)}`) : { calls: [] };
   if (held?.service !== service) {
     const call = calls.find((each) => each.choice.chosen);
@@ -74,7 +77,7 @@ function explanation({ consumer, service, time_ms, choice: made }) {
       : t("usual × ", "正常 × ") + (each.share * each.load_weight).toFixed(2),
   ];
   const drawn = (each) =>
-    tile(each.id, expected(each), [
+    tile(each.id + t(" is expected to take", " 预计耗时"), expected(each), [
       fate(each),
       t(`${each.in_flight} calls under way`, `${each.in_flight} 个调用进行中`),
     ]);
@@ -142,7 +145,7 @@ function reason({ policy, chosen, compared }, expected) {
     );
   }
   const alike = t(
-    "Estimates are rough, so they count as alike unless one is twice the other. ",
+    "Expected times are rough, so they count as alike unless one is twice the other. ",
     "估值并不精确，相差不到一倍即视为相当。",
   );
   const decided =
