@@ -15,6 +15,8 @@ SLOW_START_NS: Final = 10_000_000_000
 _SLOW_START_STEPS: Final = 10
 _OVERPROVISIONING: Final = 1.4
 """A zone keeps all of its calls for as long as 1 / 1.4 of its instances are usable."""
+_TICKETS_MAX: Final = 16_384
+"""In a longer lottery, a draw misses the processor's caches more often."""
 NEVER: Final = 1 << 63
 
 
@@ -70,7 +72,8 @@ def lottery(endpoints: Sequence[Endpoint], weights: list[float], offset: float) 
 
     ``offset`` is random, from 0 to 1, and decides which way the counts are rounded.
     """
-    scale = max(256, 4 * len(endpoints)) / sum(weights)
+    count = max(256, min(4 * len(endpoints), _TICKETS_MAX), len(endpoints))
+    scale = count / sum(weights)
     tickets: list[Endpoint] = []
     for endpoint, weight in zip(endpoints, weights, strict=True):
         offset += weight * scale
