@@ -38,13 +38,13 @@ from waypost.commands import (
 )
 from waypost.errors import Denied
 from waypost.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
-from waypost.model import Instance, ServiceName
+from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName
 
 _OWNED_SESSION: Final = "by:"
 _LEASE: Final = "lease:"
 _LOCK_SESSION: Final = "holder:"
 _SEAL_DIGITS: Final = 12
-_ALIASES: Final = ("eureka.vipAddress", "eureka.secureVipAddress")
+_ALIASES: Final = ("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY)
 """Metadata with further names, with commas between them, under which an instance is found."""
 
 
@@ -84,7 +84,7 @@ def subject_of(command: Command) -> tuple[str, str] | None:
     """All that ``may`` looks at in a usual registration, so that its answer can be kept."""
     if type(command) is Register:
         instance = command.instance
-        if _ALIASES[0] not in instance.meta and _ALIASES[1] not in instance.meta:
+        if instance.meta.keys().isdisjoint(_ALIASES):
             return instance.service, command.session
     return None
 

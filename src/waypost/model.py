@@ -49,6 +49,11 @@ META_PAIRS_MAX = 64
 META_VALUE_CHARS_MAX = 512
 NOTES_KEY = "consul"
 """Key in ``meta`` for what a door keeps and no field here holds.  The limits do not apply to it."""
+NACOS_NAME_KEY = "nacos.service"
+"""Key in ``meta`` for a service's name in Nacos.  With it, only the total size is limited."""
+NACOS_ALIAS_KEY = "nacos.alias"
+"""Key in ``meta`` for another service, under whose name Nacos' clients find the instance."""
+NACOS_META_CHARS_MAX = META_PAIRS_MAX * META_VALUE_CHARS_MAX
 WEIGHT_MAX = 65_535
 WHY_CHARS_MAX = 512
 TTL_MS_MIN = 500
@@ -367,6 +372,9 @@ def _validate_text(field: str, text: str) -> None:
 
 
 def _validate_meta(meta: Mapping[str, str]) -> None:
+    if NACOS_NAME_KEY in meta:
+        _validate_nacos_meta(meta)
+        return
     if len(meta) > META_PAIRS_MAX and (count := len(meta) - (NOTES_KEY in meta)) > META_PAIRS_MAX:
         raise Invalid(
             f"meta: {count} pairs given, at most {META_PAIRS_MAX}: a registry is not a store; "
@@ -382,6 +390,20 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
                 f"{META_VALUE_CHARS_MAX}",
                 field="meta",
             )
+
+
+def _validate_nacos_meta(meta: Mapping[str, str]) -> None:
+    size = 0
+    for key, value in meta.items():
+        if key not in _valid_keys:
+            _validate_meta_key(key)
+        size += len(key) + len(value)
+    if size > NACOS_META_CHARS_MAX:
+        raise Invalid(
+            f"meta: {size} characters in all, at most {NACOS_META_CHARS_MAX}: keep the rest "
+            "elsewhere and register its address",
+            field="meta",
+        )
 
 
 def _validate_meta_key(key: str) -> None:

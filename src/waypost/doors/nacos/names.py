@@ -1,0 +1,114 @@
+"""Translates between the names of services in Nacos and in Waypost.
+
+Nacos knows a service by namespace, group and name, and tells capitals apart.  In the default group,
+a name that DNS can express has a *plain* form: ``orders``, or ``dev/orders`` in a namespace.  Every
+name also has a *hashed* form, such as ``providers-hello-3f9a2c71``.  That is used if there is no
+plain one, or if another Nacos name has taken it first.
+
+An instance carries its Nacos name in its metadata, so no table of names is kept anywhere.
+"""
+
+import functools
+import re
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from waypost.errors import Invalid
+from waypost.model import NACOS_ALIAS_KEY, NACOS_NAME_KEY, Instance, ServiceName, validate_service
+
+PUBLIC: Final = "public"
+DEFAULT_GROUP: Final = "DEFAULT_GROUP"
+NAMESPACE_KEY: Final = "nacos.namespace"
+GROUP_KEY: Final = "nacos.group"
+NAME_KEYS: Final = frozenset((NAMESPACE_KEY, GROUP_KEY, NACOS_NAME_KEY, NACOS_ALIAS_KEY))
+
+_DIGEST_CHARS: Final = 8
+_STEM_CHARS: Final = 63 - 1 - _DIGEST_CHARS
+_LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
+_DNS_NAME: Final = re.compile(r"(?=.{,200}$)[^\W_][\w-]{,62}(?:\.[\w-]{1,63})*", re.ASCII)
+
+
+class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
+    """A service as Nacos' clients name it; ``read_name`` makes one."""
+
+    namespace: str
+    group: str
+    name: str
+    digest: str
+    plain: ServiceName
+    """Empty if it has no plain form."""
+    hashed: ServiceName
+    services: tuple[ServiceName, ...]
+    """All services in which its instances may be, those from other doors included."""
+
+    @property
+    def grouped(self) -> str:
+        return f"{self.group}@@{self.name}"
+
+    def meta_in(self, service: ServiceName) -> dict[str, str]:
+        """The metadata by which an instance in one of its services says that it has this name."""
+        meta = {NACOS_NAME_KEY: self.name}
+        if service != self.plain or self.namespace != PUBLIC:
+            meta |= {NAMESPACE_KEY: self.namespace, GROUP_KEY: self.group}
+        if self.plain and service != self.plain:
+            meta[NACOS_ALIAS_KEY] = self.plain
+        return meta
+
+    def includes(self, instance: Instance) -> bool:
+        """Whether an instance in one of its services is found by this name."""
+        meta = instance.meta
+        if self.plain and self.plain not in (instance.service, meta.get(NACOS_ALIAS_KEY)):
+            return False  # or a grant for "orders-*" would be enough to answer for "orders"
+        return NACOS_NAME_KEY not in meta or name_of(instance) == self
+
+
+@functools.lru_cache(16_384)
+def read_name(namespace: str | None, group: str | None, name: str | None) -> NacosName:
+    """Read what a client sent, where ``name`` may be ``GROUP@@name``; raises ``Invalid``."""
+    if name and "@@" in name:
+        group, _, name = name.partition("@@")
+    namespace = read_part("namespace", namespace or PUBLIC, 64)
+    group = read_part("groupName", group or DEFAULT_GROUP, 128)
+    name = read_part("serviceName", name, 512)
+    digest = sha256(f"{namespace}\n{group}\n{name}".encode()).hexdigest()[:_DIGEST_CHARS]
+    stem = "-".join(re.findall("[a-z0-9]+", name.lower()))[:_STEM_CHARS].rstrip("-") or "nacos"
+    prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
+    hashed = f"{prefix if _LABEL.fullmatch(namespace) else ''}{stem}-{digest}"
+    if group != DEFAULT_GROUP:
+        return NacosName(namespace, group, name, digest, "", hashed, (hashed,))
+    literal = validate_service(prefix + name)
+    if prefix:
+        is_plain = bool(_LABEL.fullmatch(namespace) and _LABEL.fullmatch(name))
+    else:
+        is_plain = bool(_DNS_NAME.fullmatch(name))
+    plain = literal if is_plain else ""
+    return NacosName(namespace, group, name, digest, plain, hashed, (literal, hashed))
+
+
+def name_of(instance: Instance) -> NacosName | None:
+    """The name under which Nacos' clients find an instance; None if they cannot express it."""
+    meta = instance.meta
+    try:
+        if NACOS_NAME_KEY in meta:
+            found = read_name(meta.get(NAMESPACE_KEY), meta.get(GROUP_KEY), meta[NACOS_NAME_KEY])
+        else:
+            namespace, _, name = instance.shown_service.partition("/")
+            if not name or namespace == PUBLIC or not _LABEL.fullmatch(namespace):
+                namespace, name = PUBLIC, instance.shown_service
+            found = read_name(namespace, DEFAULT_GROUP, name)
+    except Invalid:
+        return None
+    return found if instance.service in found.services else None
+
+
+def read_part(field: str, text: str | None, chars_max: int) -> str:
+    """Return one part of a name, or raise ``Invalid``."""
+    if not text or len(text) > chars_max or "@@" in text or not text.isprintable():
+        raise Invalid(
+            f"{field}: {(text or '')[:80]!r} is not a name: give 1 to {chars_max} printable "
+            "characters, without '@@'",
+            field=field,
+        )
+    return text

@@ -1,0 +1,49 @@
+"""Names and hosts, there and back."""
+
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from waypost.doors.nacos.hosts import Host, host_of, instance_of
+from waypost.doors.nacos.names import name_of, read_name
+from waypost.errors import Invalid
+from waypost.model import Instance, Record, dotted_name
+
+PARTS = st.text("aB1-_.:/订", min_size=1, max_size=64)
+NAMES = st.builds(read_name, st.none() | PARTS, st.none() | PARTS, PARTS)
+HOST = Host("::1", 80)
+
+
+@given(NAMES)
+def test_every_name_becomes_one_that_dns_can_express_and_comes_back_as_it_was(name):
+    for service in filter(None, (name.plain, name.hashed)):
+        instance = instance_of(name, HOST, service)
+        assert instance.service == service
+        assert re.fullmatch(r"([a-z0-9_-]{1,63}\.)+", dotted_name(service) + ".")
+        assert name_of(instance) == name
+        assert name.includes(instance)
+
+
+@given(PARTS)
+def test_a_service_from_another_door_is_found_under_the_name_that_is_listed(written):
+    instance = Instance(read_name("", "", written).services[0], "one", "::1", 80)
+    assert name_of(instance).includes(instance)
+
+
+def test_hashed_names_never_change_since_users_write_them_down():
+    assert read_name("", "", "providers:Hello::").hashed == "providers-hello-d2bcfb9e"
+
+
+@pytest.mark.parametrize("metadata", [{"k": "v" * 1023}, {str(n): "v" for n in range(280)}])
+def test_all_metadata_that_nacos_takes_is_kept_as_it_is(metadata):
+    name = read_name("", "", "orders")
+    instance = instance_of(name, Host("::1", 80, metadata=metadata), name.plain)
+    assert instance.meta.items() >= metadata.items()
+    assert host_of(name, Record(instance, "passing", 0, "", False, "", 1)).metadata == metadata
+
+
+def test_metadata_has_a_limit_all_the_same():
+    with pytest.raises(Invalid, match="at most 32768"):
+        instance_of(read_name("", "", "a"), Host("::1", 80, metadata={"k": "v" * 40_000}), "a")
