@@ -54,6 +54,12 @@ NACOS_NAME_KEY = "nacos.service"
 NACOS_ALIAS_KEY = "nacos.alias"
 """Key in ``meta`` for another service, under whose name Nacos' clients find the instance."""
 NACOS_META_CHARS_MAX = META_PAIRS_MAX * META_VALUE_CHARS_MAX
+SITE_KEY = "waypost-site"
+"""Key in ``meta`` with which a node marks the instances of another site."""
+AS_OF_KEY = "waypost-site-as-of"
+"""While the link to that site is down: when it was last heard, in milliseconds of Unix time."""
+AT_SITE = "\0"
+"""Joins a service and a site where a protocol names them apart.  No service has it in its name."""
 WEIGHT_MAX = 65_535
 WHY_CHARS_MAX = 512
 TTL_MS_MIN = 500
@@ -123,7 +129,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: SessionId
     """The session that keeps it registered; empty if only a deregistration removes it."""
     revision: Revision
-    """The revision of its latest change."""
+    """The revision of its latest change, in the log of its own site."""
+
+    @property
+    def site(self) -> str:
+        """The site where it is registered; empty if that is the one that was asked."""
+        return self.instance.meta.get(SITE_KEY, "")
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -9,7 +9,7 @@ import importlib
 import logging
 import threading
 import time
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Mapping
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -35,6 +35,7 @@ from waypost.transport.dialer import Dialer
 from waypost.transport.port import NativePort
 
 if TYPE_CHECKING:
+    from waypost.cluster.site_link import SiteLinks
     from waypost.doors.dns.server import DnsServer
     from waypost.doors.dns.settings import DnsSettings
     from waypost.doors.web.doors import AnyDoor
@@ -70,6 +71,7 @@ class Standalone:
         dns_port: int | None = None,
         dns: "DnsSettings | None" = None,
         datacenter: str = "dc1",
+        sites: Mapping[str, str] | None = None,
         keys_bytes_max: int = KEYS_BYTES_MAX,
         xds_port: int | None = None,
         https_port: int | None = None,
@@ -88,11 +90,12 @@ class Standalone:
     ) -> None:
         """Where ``https_port`` and ``xds_tls_port`` are None, a node that other machines reach and
         that has a certificate opens them by itself.  ``tls_files`` are the user's own certificate
-        and its key."""
+        and its key.  ``sites`` has the connection strings of other sites, by their names."""
         self._config, self._host = config, host
         self._native_port, self._http_port = native_port, http_port
         self._dns_port, self._dns_tls_port, self._dns_settings = dns_port, dns_tls_port, dns
-        self._datacenter = datacenter
+        self._datacenter, self._sites = datacenter, sites
+        self._links: SiteLinks | None = None
         self._keys_bytes_max = keys_bytes_max
         self._xds_port = xds_port
         self.https_port = https_port
@@ -124,6 +127,24 @@ class Standalone:
         If the node has no cluster yet, this returns once it has joined or founded one.
         """
         self._import_doors()
+        if self._sites:
+            from waypost.cluster.site_link import SiteLinks
+
+            self._links = SiteLinks(self._sites)
+        try:
+            if self._links is not None:
+                await self._links.open()
+            await self._start()
+        except BaseException:
+            await self._close_links()
+            raise
+
+    async def _close_links(self) -> None:
+        links, self._links = self._links, None
+        if links is not None:
+            await links.close()
+
+    async def _start(self) -> None:
         config = self._config
         keys = await open_keys(config)
         if self._tls_files is not None:
@@ -156,6 +177,8 @@ class Standalone:
             self.node.address = config.address
         own_host = "" if is_loopback(self._host) else config.address.rpartition(":")[0].strip("[]")
         dialer = Dialer(AllowedAddresses(self._check_allow, own_host=own_host))
+        if self._links is not None:
+            self._links.serve_at(self.node, self._datacenter.lower())
         self.registry = NodeRegistry(self.node, dialer)
         scripts = Scripts() if self._check_scripts else None
         probes = Probes(dialer, scripts)
@@ -377,6 +400,7 @@ class Standalone:
         if self.native is not None:
             await self.native.stop()
             self.native = None
+        await self._close_links()
         await self._checks.stop()
         await self.node.stop()
 

@@ -1,11 +1,11 @@
 """The JSON form of an instance, over HTTP and on the command line.
 
-Fields have names instead of positions, and every field is always present.
+Fields have names instead of positions, and every field but ``site`` is always present.
 """
 
 import msgspec
 
-from waypost.model import Health, InstanceId, Record, Revision
+from waypost.model import SITE_KEY, Health, InstanceId, Record, Revision
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):
@@ -30,6 +30,8 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
     suspect: bool
     session: str
     revision: Revision
+    site: str | msgspec.UnsetType = msgspec.UNSET
+    """Only for an instance of another site."""
 
 
 def instance_view(record: Record) -> InstanceView:
@@ -54,4 +56,5 @@ def instance_view(record: Record) -> InstanceView:
         suspect=record.suspect,
         session=record.session,
         revision=record.revision,
+        site=instance.meta.get(SITE_KEY, msgspec.UNSET),
     )

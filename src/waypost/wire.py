@@ -248,18 +248,24 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether to send ``WEIGHTS``, too."""
     consumer: str = ""
     """What the program is called, if it watches in order to call.  It is then sent ``WHICH``."""
+    partial: bool = False
+    """Whether a watch of all services leaves out those that it may not see, instead of failing."""
+    holds_other_sites: bool = False
+    """Whether the client holds instances of other sites, of which ``since`` says nothing."""
 
 
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ask what people want to know.  The answer is a ``PIECE`` of JSON."""
 
-    what: Literal["history", "at", "overview"]
+    what: Literal["history", "at", "overview", "services"]
     service: ServiceName = ""
     id: InstanceId = ""
     time_ms: int = 0
     """Unix time: since when for ``history``, and the moment for ``at``."""
     before: Revision = 0
     limit: int = 20
+    site: str = ""
+    """Whose ``services``."""
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -313,6 +319,22 @@ class Verified(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The address of the client's connection, as the node sees it."""
 
 
+class SiteStatus(msgspec.Struct, frozen=True, gc=False):
+    """Another site, as one node knows it."""
+
+    site: str
+    address: str
+    up: bool
+    """Whether the link works.  If not, ``trouble`` says why, and the last known state is served."""
+    revision: Revision
+    """In that site's own log."""
+    age_ms: int | None
+    """How old the copy may be; None if the site has not been reached since this node started."""
+    services: int
+    instances: int
+    trouble: str
+
+
 class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The state of a node: the answer to ``STATUS``, and the body of ``/api/v1/status``."""
 
@@ -353,6 +375,9 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """What clients without a token may do in an enforced registry."""
     build: str = ""
     """``compiled`` if the node uses the compiled part, and ``python`` if it does not."""
+    site: str = ""
+    """The name of this site, if it watches others."""
+    sites: list[SiteStatus] = []
 
 
 ClusterVerb = Literal["status", "add", "remove", "replace", "transfer", "switch"]
@@ -484,6 +509,11 @@ class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message: str
     field: str = ""
     retry_after: float = 0.0
+
+
+def resolved_head(revision: Revision, age_ms: int, source: Source) -> bytes:
+    """The first fields of an encoded ``Resolved``."""
+    return b"\x95" + encode(revision) + encode(age_ms) + encode(source)
 
 
 def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:

@@ -1,6 +1,7 @@
 """The console in a real browser."""
 
 import re
+from contextlib import ExitStack
 from pathlib import Path
 
 import httpx2
@@ -9,6 +10,9 @@ from playwright.sync_api import Page, expect
 import waypost
 from tests.console.browser import VIEWS, chromium, demo, faults_of
 from tests.processes.cluster import ClusterProcesses
+from waypost.cluster.bootstrap import NodeConfig
+from waypost.model import Instance
+from waypost.standalone import StandaloneThread
 from waypost.testing.temporary import TemporaryRegistry
 
 
@@ -46,6 +50,28 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
         expect(main).to_contain_text(re.compile(r"is gone.*votes for . in term.*has the 2 votes"))
         page.get_by_role("button", name="Replay the last election").click()
         expect(main).to_contain_text("Next step")
+
+
+def test_another_site_is_shown_with_its_services_and_with_what_spills_over() -> None:
+    with ExitStack() as stack, chromium() as page:
+        b = StandaloneThread(NodeConfig(), native_port=0, http_port=0).start()
+        stack.callback(b.stop)
+        instance = Instance("orders", "far", "127.0.0.2", 80)
+        b.submit(b.standalone.registry.register(instance, ttl_ms=0)).result()
+        sites = {"b": b.standalone.native_address}
+        a = StandaloneThread(NodeConfig(), native_port=0, http_port=0, sites=sites).start()
+        stack.callback(a.stop)
+        url, main = f"http://{a.standalone.http_address}/", page.locator("main")
+
+        page.goto(f"{url}#/service?service=orders")
+        expect(main).to_contain_text("Calls go to other sites (1)")
+        page.goto(url)
+        page.get_by_role("link", name="b", exact=True).click()
+        page.get_by_role("link", name="orders").click()
+        b.stop()
+
+        expect(main).to_contain_text(re.compile(r"down.*127\.0\.0\.2:80"))
+        assert faults_of(page) == []
 
 
 def press(page: Page, name: str) -> None:

@@ -237,7 +237,12 @@ class Pool:
 
     def _endpoint_of(self, record: Record) -> Endpoint:
         endpoint = self._known.get(record.instance.id)
-        if endpoint is None or endpoint.instance.incarnation != record.instance.incarnation:
+        if endpoint is None:
+            return Endpoint(record)
+        known = endpoint.record
+        if known is not record and (
+            known.instance.incarnation != record.instance.incarnation or known.site != record.site
+        ):
             return Endpoint(record)
         endpoint.record = record
         return endpoint

@@ -230,6 +230,10 @@ class Catalog:
         """Whether a service may be told to whoever reads this; the empty name stands for all."""
         return True
 
+    def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
+        """The services of which a caller must be allowed to resolve one, to read this name."""
+        return (name,)
+
     def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
         """Whether it has the addresses and the output of a service's checks; "" stands for all."""
         return True

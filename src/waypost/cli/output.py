@@ -14,7 +14,7 @@ import msgspec
 
 from waypost.cli.terminal import visible, visible_json
 from waypost.health_checks import CheckStatus
-from waypost.model import HEALTHS, Health, Record
+from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, Record
 from waypost.views import instance_view
 
 if TYPE_CHECKING:
@@ -24,7 +24,18 @@ if TYPE_CHECKING:
 _STYLES: Final[dict[Health | CheckStatus, str]] = dict(
     zip(HEALTHS, ("cyan", "green", "yellow", "red", "magenta"), strict=True)
 )
-_COLUMNS: Final = ("ID", "ADDRESS", "HEALTH", "WEIGHT", "ZONE", "VERSION", "TAGS", "META", "WHY")
+_COLUMNS: Final = (
+    "ID",
+    "ADDRESS",
+    "HEALTH",
+    "SITE",
+    "WEIGHT",
+    "ZONE",
+    "VERSION",
+    "TAGS",
+    "META",
+    "WHY",
+)
 _ALWAYS_SHOWN: Final = 3
 _WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
 """The headings of what people copy into other commands: it is never broken into several lines."""
@@ -174,11 +185,14 @@ def _instance_row(record: Record) -> "list[str | Text]":
         view.id,
         address_text(view.host, view.port),
         health_text(record),
+        record.site,
         "" if view.weight is None else f"{view.weight:g}",
         view.zone,
         view.version,
         " ".join(view.tags),
-        " ".join(f"{key}={value}" for key, value in view.meta.items()),
+        " ".join(
+            f"{key}={value}" for key, value in view.meta.items() if key not in (SITE_KEY, AS_OF_KEY)
+        ),
         view.why,
     ]
 

@@ -14,7 +14,7 @@ from waypost.cli.client_calls import asks
 from waypost.cli.options import Word, duration, moment, pair
 from waypost.cli.terminal import warn
 from waypost.errors import NoInstance, UnknownService
-from waypost.model import HEALTHS, Query, resolvable
+from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 from waypost.views import instance_view
 
 
@@ -66,6 +66,7 @@ async def resolve(
     """Show the instances of a service that a consumer should use now.
 
     While no registry answers, the last known answer is shown, with a warning on stderr.
+    NAME.SITE asks for the instances at one site.
 
     \b
     Exit codes: 0 found, 1 unknown name, 2 known but none to be used,
@@ -87,6 +88,10 @@ async def resolve(
     if answer.source in ("cache", "disk"):
         warn(f"no registry answers: this is what was last known, {answer.age:.0f} s ago")
     records = answer.records
+    if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):
+        warn(
+            f"no link to site {', '.join(cut_off)}: this is what was last known, {answer.age:.0f} s ago"
+        )
     if one and records:
         pool = Pool(policy or DEFAULT_POLICY, random=draw, clock=time.monotonic_ns, service=name)
         pool.replace(records)

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from waypost.client.connection_string import parse_connection_string
 from waypost.doors.dns.settings import DOMAINS, TTL_S_MAX, DnsSettings
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.log.etcd.etcd_settings import EtcdSettings
@@ -162,7 +163,15 @@ DOOR_OPTIONS: Final = (
         default="dc1",
         show_default=True,
         metavar="NAME",
-        help="What Consul's clients and DNS names call this registry's datacenter.",
+        help="The name of this site, which Consul's clients call a datacenter.",
+    ),
+    click.option(
+        "--site",
+        "sites",
+        multiple=True,
+        metavar="NAME=HOST:PORT",
+        help="Watch another site, and use its instances when none here is healthy; repeatable. For "
+        "a secured site, NAME=@FILE with the line that 'waypost allow' printed there.",
     ),
     click.option(
         "--domain",
@@ -300,6 +309,7 @@ def door_arguments(
     dns_ttl: dict[str, int],
     dns_forward: tuple[tuple[str, int], ...],
     datacenter: str,
+    sites: tuple[str, ...],
     domain: str,
     keys_max: int,
     without: set[str],
@@ -315,11 +325,40 @@ def door_arguments(
         "dns_port": None if "dns" in without else dns_port,
         "dns": DnsSettings(dns_ttl.pop("", 0), dns_ttl, dns_forward, domains, datacenter),
         "datacenter": datacenter,
+        "sites": _sites(sites, datacenter),
         "keys_bytes_max": keys_max << 20,
         "without": without,
         "tls_files": (tls_cert, tls_key) if tls_cert else None,
         **others,
     }
+
+
+def _sites(given: tuple[str, ...], own_name: str) -> dict[str, str]:
+    """Read ``b=HOST,HOST,c=@FILE``, as which a table in the configuration file arrives, too."""
+    sites: dict[str, str] = {}
+    for text in (each for option in given if option for each in re.split(r",(?=[\w-]+=)", option)):
+        name, _, address = text.partition("=")
+        try:
+            if "@" in name or ("@" in address[1:] and not address.startswith("@")):
+                raise ValueError(
+                    "'ps' would show the token: put the line into a file, and give NAME=@FILE"
+                )
+            if not address:
+                raise ValueError("give NAME=HOST:PORT or NAME=@FILE, as in b=10.2.0.1:8300")
+            name = _label(name).lower()
+            if name == own_name.lower():
+                raise ValueError(
+                    f"{name!r} is this site: rename one of them, this one with --datacenter"
+                )
+            if name in sites:
+                raise ValueError(f"{name!r} is given twice: separate its nodes by commas")
+            if name in ("service", "node", "addr", "dc", "ns"):
+                raise ValueError(f"{name!r} has a meaning in DNS names: choose another name")
+            parse_connection_string(address)
+        except (ValueError, Invalid, click.BadParameter) as error:
+            raise click.BadParameter(str(error), param_hint="--site") from None
+        sites[name] = address
+    return sites
 
 
 def etcd_settings(

@@ -10,15 +10,17 @@ from waypost.cli import exits, output
 from waypost.cli.client_calls import asks
 from waypost.cli.terminal import say
 from waypost.client.connection_string import without_token
+from waypost.wire import SiteStatus
 
 OUTPUT_CHARS: Final = 160
 
 
 @click.command()
+@click.option("--site", default="", metavar="NAME", help="Those of another site.")
 @asks("list the services")
-async def services(registry: "waypost.Registry") -> None:
+async def services(registry: "waypost.Registry", site: str) -> None:
     """List every service that has an instance."""
-    listed = await registry.services()
+    listed = await registry.services(site)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
     if not output.is_for_people():
@@ -111,19 +113,32 @@ async def status(registry: "waypost.Registry") -> int:
     """
     node = await registry.status()
     shown = msgspec.structs.asdict(node)
+    if not node.sites:
+        del shown["site"], shown["sites"]
     if output.is_for_people():
         del shown["trouble"], shown["warnings"], shown["wall_ms"], shown["has_users_certificate"]
         shown |= {
             "without_token": ", ".join(node.without_token),
             "https_port": node.https_port or "",
         }
+        shown.pop("sites", None)
         rows = [(key.replace("_", " "), _text(value)) for key, value in shown.items()]
+        rows += [(f"site {each.site}", _site_text(each)) for each in node.sites]
         output.print_table(("", without_token(click.get_current_context().params["server"])), rows)
         for text in (node.trouble, *node.warnings):
             output.print_trouble(text)
     else:
         output.print_json(shown)
     return exits.OK if node.writable else exits.NOT_AS_WANTED
+
+
+def _site_text(site: SiteStatus) -> str:
+    if site.age_ms is None:
+        return f"never reached at {site.address}"
+    return (
+        f"{'up' if site.up else 'DOWN'}, {site.instances} instances, revision {site.revision}, "
+        f"{site.age_ms / 1000:.1f} s old"
+    )
 
 
 def _text(value: object) -> str:

@@ -93,6 +93,11 @@ class Channel:
         """Whether the registry has several addresses."""
         return self._failover.has_choice
 
+    @property
+    def why_unreachable(self) -> str:
+        """Why each address has failed; empty until all of them have."""
+        return self._failover.whys() if self._failover.has_tried_all else ""
+
     async def connected(self, *, patient: bool = True, insist: bool = False) -> Connection:
         """Wait for a connection.
 

@@ -29,7 +29,7 @@ from waypost.client.own_name import own_name
 from waypost.client.service_cache import CachedService, ServiceCache
 from waypost.client.view import Key, View, diff
 from waypost.errors import Unavailable, WaypostError
-from waypost.model import Change, Record, Revision, ServiceName, Source
+from waypost.model import AS_OF_KEY, Change, Record, Revision, ServiceName, Source
 
 log = logging.getLogger("waypost")
 
@@ -85,7 +85,14 @@ class LiveView:
     @property
     def age_s(self) -> float:
         """Seconds since it was last known to be current."""
-        return max(0.0, time.time() - self.current_at_ms() / 1000)
+        return max(0.0, time.time() - self.as_of_s)
+
+    @property
+    def as_of_s(self) -> float:
+        """Unix time at which all of it was current, including that of a site that is cut off."""
+        records = list(self.view.records.values())
+        marks = (record.instance.meta.get(AS_OF_KEY, "")[:16] for record in records)
+        return min([self.current_at_ms(), *map(int, filter(str.isdecimal, marks))]) / 1000
 
     def current_at_ms(self) -> int:
         """Unix time, in milliseconds, at which the view was last known to be current."""
@@ -145,7 +152,10 @@ class LiveView:
         self.watch_id = connection.next_id()
         self._views.by_id[self.watch_id] = self
         since = self.view.resume_at(connection.welcome.cluster)
-        watch = wire.Watch(self.service, since, weights=True, consumer=own_name())
+        is_spilled = any(record.site for record in self.view.records.values())
+        watch = wire.Watch(
+            self.service, since, weights=True, consumer=own_name(), holds_other_sites=is_spilled
+        )
         connection.say(wire.WATCH, self.watch_id, wire.encode(watch))
 
     def take(self, cluster: str, kind: int, body: bytes) -> None:

@@ -326,11 +326,17 @@ class Registry:
         return Answer(tuple(resolved.records), resolved.revision, age_s, resolved.source)
 
     @on_client_loop
-    async def services(self) -> ServiceList:
-        """List every service that has an instance."""
-        body = await self._requests.ask(wire.LIST, lambda: self._channel.seen)
-        listed = wire.decode_services(body)
-        self._channel.saw(listed.revision)
+    async def services(self, site: str = "") -> ServiceList:
+        """List every service that has an instance here, or at another ``site``."""
+        if site:
+            body = await self._requests.ask(
+                wire.INSPECT, lambda: wire.Inspect("services", site=site)
+            )
+            listed = msgspec.json.decode(wire.decode_bytes(body), type=wire.Services)
+        else:
+            body = await self._requests.ask(wire.LIST, lambda: self._channel.seen)
+            listed = wire.decode_services(body)
+            self._channel.saw(listed.revision)
         return ServiceList(
             tuple(listed.services), listed.revision, listed.age_ms / 1000, listed.source
         )

@@ -162,7 +162,7 @@ class Service:
     @property
     def as_of(self) -> float:
         """Unix time, in seconds, at which it was last known to be current."""
-        return self._live_view.current_at_ms() / 1000
+        return self._live_view.as_of_s
 
     @property
     def age(self) -> float:

@@ -16,7 +16,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from waypost import __version__, compiled
 from waypost.catalog.sessions import Session
@@ -45,7 +45,10 @@ from waypost.registry.visitors import Visitors
 from waypost.registry.watches import Watches
 from waypost.registry.write_queue import WriteQueue
 from waypost.transport.files import Files
-from waypost.wire import NodeStatus, encode
+from waypost.wire import NodeStatus, resolved_head
+
+if TYPE_CHECKING:
+    from waypost.registry.sites.all_sites import Sites
 
 log = logging.getLogger("waypost.node")
 
@@ -112,6 +115,7 @@ class Node:
         self.check_events = CheckEvents()
         self.peers: PeerNodes | None = None
         """The other nodes of the cluster; None if no node can join this one."""
+        self.sites: Sites | None = None
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
         self.connections = 0
@@ -205,6 +209,8 @@ class Node:
         self.commands_applied += sum(map(len, applied.outcomes))
         if applied.changed:
             self.answers.forget(applied.changed)
+            if self.sites is not None:
+                self.sites.changed(self.sites.own_name, applied.changed)
             self.consumers.note_emptied(applied, self.catalog)
             self.watches.publish(applied.entry)
         self.check_events.applied(index, applied, self.catalog)
@@ -250,7 +256,10 @@ class Node:
 
     def restored(self, catalog: Catalog) -> None:
         """Go on from a snapshot of another node, and bring every watcher up to it."""
-        self.catalog = catalog
+        before, self.catalog = self.catalog, catalog
+        if self.sites is not None:
+            names = {*before.services.by_name, *catalog.services.by_name}
+            self.sites.changed(self.sites.own_name, names)
         self.replica.catalog = catalog
         self.answers.replace(catalog)
         self.watches.replace(catalog)
@@ -392,7 +401,7 @@ class Node:
         now_ms = self.age_ms
         if revision != self.catalog.revision or age_ms != now_ms:
             revision = self.catalog.revision
-            head = b"\x95" + encode(revision) + encode(now_ms) + encode(self.source)
+            head = resolved_head(revision, now_ms, self.source)
             self._head = (revision, now_ms, head)
         return head
 
@@ -559,6 +568,8 @@ class Node:
             has_users_certificate=self.has_users_certificate,
             without_token=self._without_token(),
             build=compiled.BUILD,
+            site=self.sites.own_name if self.sites else "",
+            sites=[site.status() for site in self.sites.others.values()] if self.sites else [],
         )
 
     @property

@@ -30,6 +30,7 @@ from waypost.commands import (
 from waypost.consensus.core import KIND_BATCH, NO_BALLOT, Snap
 from waypost.errors import (
     Denied,
+    Invalid,
     Rejected,
     Superseded,
     Unavailable,
@@ -89,6 +90,9 @@ class NodeRegistry:
 
     def __init__(self, node: Node, dialer: Dialer | None = None) -> None:
         self.files = node.files
+        self.sites = node.sites
+        """None if this node watches no other site."""
+        self._caller: Caller | None = None
         self.visitors = node.visitors
         self._dialer = dialer or Dialer()
         self._reachability = Reachability(self._dialer)
@@ -96,12 +100,15 @@ class NodeRegistry:
         self.require_majority = node.require_majority
         """Raise ``CutOff`` if this node cannot confirm anything for the whole cluster."""
         self._metrics: list[Callable[[], list[Metric]]] = [lambda: metrics_of(node)]
+        if node.sites is not None:
+            self._metrics.append(node.sites.metrics)
         self.identities = IdentityVerbs(node, self.write)
         self._ask(node)
 
     def _ask(self, node: Node) -> None:
         """Let all verbs ask this node."""
         self._node = node
+        self._of_sites: dict[str | frozenset[str], NodeRegistry] = {}
         checks = CheckVerbs(node, self.write, self._dialer.allowed)
         self.checks_from = checks.checks_from
         self.put_check = checks.put_check
@@ -119,12 +126,37 @@ class NodeRegistry:
     def seen_by(self, caller: Caller) -> "NodeRegistry":
         """The same registry, in which a caller finds only what he may see."""
         seen = copy.copy(self)
+        seen._caller = caller
         seen._ask(cast("Node", VisibleNode(self._node, caller)))
         return seen
 
     def seen_without_token(self, name: str) -> "NodeRegistry":
         """The registry as an identity may see it that nothing proves."""
         return self.seen_by(Caller(self._node, b"", name))
+
+    def across_sites(self, always: frozenset[str] = frozenset()) -> "NodeRegistry":
+        """The same registry for reading, in which names spill over and ``orders.b`` is understood.
+
+        The instances of the sites in ``always`` are included even if there are healthy ones here.
+        """
+        if self.sites is None:
+            return self
+        return self._of_sites.get(always) or self._reading(always, self.sites.merged(always))
+
+    def at_site(self, name: str) -> "NodeRegistry":
+        """The same registry for reading, with the services of one site alone; "" is this one."""
+        if not name:
+            return self
+        if self.sites is None:
+            raise Invalid("site: this node knows no sites: start it with --site", field="site")
+        name = name.lower()
+        return self._of_sites.get(name) or self._reading(name, self.sites.node_of(name))
+
+    def _reading(self, key: str | frozenset[str], stand_in: object) -> "NodeRegistry":
+        other = copy.copy(self)
+        other._ask(cast("Node", stand_in))
+        self._of_sites[key] = other if self._caller is None else other.seen_by(self._caller)
+        return self._of_sites[key]
 
     # Writes
 
@@ -291,6 +323,19 @@ class NodeRegistry:
         known, records = self._node.answers.select(request.service, request.query)
         node = self._node
         return Resolved(node.revision, node.age_ms, node.source, known, records)
+
+    async def resolve_across_sites(self, request: Resolve) -> Resolved:
+        """The same with spill-over.  The age is that of the oldest site in the answer."""
+        if self.sites is None:
+            return await self.resolve(request)
+        across = self.across_sites()
+        await self.make_fresh(request)
+        if request.consistency == "linearizable" and across.catalog.shows(request.service):
+            await self.sites.catch_up(request.service)
+        node = across._node
+        known, records = node.answers.select(request.service, request.query)
+        age_ms = self.sites.age_ms(request.service, request.max_stale_ms)
+        return Resolved(node.revision, age_ms, node.source, known, records)
 
     def barrier(self) -> "asyncio.Future[None]":
         """Wait until a read of this node is linearizable."""

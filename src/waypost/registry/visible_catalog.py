@@ -9,6 +9,7 @@ Revisions are those of the whole catalog: they tell that something changed, and 
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 
 from msgspec import structs
 
@@ -43,6 +44,7 @@ class VisibleCatalog(Catalog):
     def __init__(self, whole: Catalog, identity: Identity) -> None:
         self._whole = whole
         self._identity = identity
+        self._may_resolve = partial(may_ask, identity, wire.RESOLVE)
         self._shows_all = may_ask(identity, wire.WATCH)
         self.revision, self.now_ms, self.serial = whole.revision, whole.now_ms, whole.serial
         self.services = _VisibleServices(whole.services)
@@ -57,7 +59,7 @@ class VisibleCatalog(Catalog):
     def shows(self, name: ServiceName) -> bool:
         # Every client is told the nodes of the registry anyway.
         is_shown = self._shows_all or name == OWN_SERVICE
-        return is_shown or may_ask(self._identity, wire.RESOLVE, name)
+        return is_shown or any(map(self._may_resolve, self._whole.granted_as(name)))
 
     def shows_checks(self, name: ServiceName) -> bool:
         return may_ask(self._identity, wire.CHECKS, name)

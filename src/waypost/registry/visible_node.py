@@ -3,7 +3,7 @@
 What he may write is decided where it is written, by ``callers``.
 """
 
-from typing import Any
+from typing import Any, cast
 
 from waypost.catalog.rows import Records
 from waypost.catalog.state import Catalog
@@ -11,6 +11,7 @@ from waypost.model import Query, Record
 from waypost.registry.callers import Caller
 from waypost.registry.encoded_answers import EncodedAnswers
 from waypost.registry.node import Node
+from waypost.registry.sites.merged_watches import MergedWatches
 from waypost.registry.visible_catalog import VisibleCatalog
 from waypost.registry.watches import ALL, Burst, Reader, Watcher, Watches
 from waypost.wire import ServiceSummary
@@ -24,6 +25,7 @@ class VisibleNode:
         self._caller = caller
         self._catalog = VisibleCatalog(node.catalog, caller.identity)
         self._seen: tuple[Catalog, int] = (node.catalog, node.catalog.revision)
+        self._identity = caller.identity
         self.answers = _VisibleAnswers(self)
         self.watches = _VisibleWatches(self)
 
@@ -38,7 +40,8 @@ class VisibleNode:
     def catalog(self) -> VisibleCatalog:
         """What he may see of this node's state."""
         whole = self._node.catalog
-        if self._seen != (whole, whole.revision):
+        if self._seen != (whole, whole.revision) or self._identity is not self._caller.identity:
+            self._identity = self._caller.identity
             self._catalog = VisibleCatalog(whole, self._caller.identity)
             self._seen = whole, whole.revision
         return self._catalog
@@ -74,11 +77,13 @@ class _VisibleWatches:
         return getattr(self._node.whole.watches, name)
 
     def begin(self, service: str, reader: Reader, since: int, **options: Any) -> Watcher:
-        watches: Watches = self._node.whole.watches
+        watches = cast("Watches | MergedWatches", self._node.whole.watches)
         if service != ALL:
             self._node.catalog.require(service)
         elif not self._node.catalog.shows(ALL):
             reader = _ReaderOfSome(reader, self._node)
+        if isinstance(watches, MergedWatches):
+            options["shows"] = lambda name: self._node.catalog.shows(name)  # noqa: PLW0108
         return watches.begin(service, reader, since, **options)
 
 

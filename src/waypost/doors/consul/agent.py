@@ -182,7 +182,7 @@ async def self_(call: Call) -> WholeAnswer:
     }
     consul = {
         "bootstrap": "false",
-        "known_datacenters": "1",
+        "known_datacenters": str(1 + len(door.sites)),
         "leader": str(call.registry.source == "leader").lower(),
         "leader_addr": leader,
         "server": str(agent.is_server).lower(),

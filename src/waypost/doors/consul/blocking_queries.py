@@ -37,6 +37,8 @@ from waypost.registry.pieces import in_pieces
 from waypost.registry.verbs import NodeRegistry
 from waypost.registry.watches import Burst
 
+TIMED: Final = 1 << 50
+"""An index from here on is no revision: see ``spill_over``.  JavaScript counts up to 2**53."""
 AHEAD_S: Final = 2.0
 JITTER: Final = 16
 """A wait is extended by up to this fraction of it, so that clients do not return all at once."""
@@ -89,7 +91,7 @@ class Waits:
         Raises ``TooStale`` where the answer might be older than what the client knows.  The answer
         is to be made before anything else is awaited.
         """
-        is_of_this_life = await self._registry.has_reached(since, wait_s)
+        is_of_this_life = _is_timed(topic, since) or await self._registry.has_reached(since, wait_s)
         if not is_of_this_life:
             wait_s = min(wait_s, AHEAD_S)
         if since > 0 and not self._is_over(topic, since):
@@ -97,7 +99,8 @@ class Waits:
         return max(topic.index(), since if is_of_this_life else 1, 1)
 
     def _is_over(self, topic: Topic, since: Revision) -> bool:
-        return self.is_closing or (self._registry.revision >= since and topic.has_changed(since))
+        has_reached = self._registry.revision >= since or _is_timed(topic, since)
+        return self.is_closing or (has_reached and topic.has_changed(since))
 
     async def _wait(self, topic: Topic, since: Revision, wait_s: float, receive: Receive) -> None:
         loop = asyncio.get_running_loop()
@@ -129,6 +132,10 @@ class Waits:
             timer.cancel()
             gone.cancel()
             self._wakes.discard(wake)
+
+
+def _is_timed(topic: Topic, since: Revision) -> bool:
+    return since >= TIMED and topic.index() >= TIMED
 
 
 def remaining(wait_s: float) -> Callable[[], float]:
@@ -196,7 +203,7 @@ class ServiceTopic:
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` at its changes, as a watch: a drain waits for these queries, too."""
-        stop = self._registry.listen(self._name, _WakingReader(wake))
+        stop = self._registry.listen(self._name, WakingReader(wake))
         unwatch = self._services.watch_checks(self._name, wake)
 
         def end() -> None:
@@ -232,7 +239,7 @@ class Constant:
 CONSTANT: Final = Constant()
 
 
-class _WakingReader:
+class WakingReader:
     """A reader of a watch that only wakes a query."""
 
     __slots__ = ("_wake",)

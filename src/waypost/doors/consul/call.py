@@ -32,6 +32,7 @@ from waypost.health_checks import NodeName
 from waypost.model import PLAIN_QUERY, Revision
 from waypost.registry.check_verbs import validate_check_command
 from waypost.registry.log_errors import unwrap
+from waypost.registry.own_service import OWN_SERVICE
 from waypost.registry.verbs import NodeRegistry
 from waypost.transport.allowed_addresses import is_loopback
 from waypost.wire import Resolve
@@ -53,7 +54,7 @@ encode_json: Final = msgspec.json.Encoder().encode
 class Call:
     """One request, as its handler sees it."""
 
-    __slots__ = ("_request", "caller", "door", "query", "registry", "rest")
+    __slots__ = ("_age_ms", "_request", "caller", "door", "query", "registry", "rest")
 
     def __init__(
         self,
@@ -71,6 +72,8 @@ class Call:
         self.caller = caller
         """The address of the client."""
         self._request = request
+        self._age_ms = 0
+        """Of what the answer has from other sites."""
 
     @property
     def scripts_on(self) -> NodeName:
@@ -107,6 +110,23 @@ class Call:
         if since and query.consistency != "default":  # the wait took time: make it fresh again
             await self._make_fresh()
         return max(index, topic.index())
+
+    async def read_service(self, name: str) -> tuple[Revision, str, list["ConsulDoor"]]:
+        """The same for a name.  Also returns its service, and the doors of its sites."""
+        door, sites, query = self.door, self.registry.sites, self.query
+        if sites is None or query.datacenter or name == OWN_SERVICE:
+            return await self.read(door.topic(name)), name, [door]
+        topic = door.topic_across_sites(name, query.index)
+        if query.consistency == "consistent":
+            await sites.catch_up(name)
+        index = await self.read(topic)
+        self._age_ms = sites.age_ms(
+            name, query.max_stale_ms if query.consistency == "stale" else -1
+        )
+        found = sites.find(name)
+        doors = [door] if found.includes_here else []
+        doors += [door.sites[site.name] for site in found.sites]
+        return index, found.service, doors if found.instances else []
 
     async def read_digests(self, table: DigestTable) -> Revision:
         """The same for a table that takes a while to bring up to date."""
@@ -195,7 +215,7 @@ class Call:
 
     def headers(self, index: Revision) -> Headers:
         """What a read says of itself."""
-        return read_headers(self.registry, index, self.query)
+        return read_headers(self.registry, index, self.query, self._age_ms)
 
     def plain(self, value: Any, status: int = 200, headers: Iterable[Header] = ()) -> WholeAnswer:
         """Answer with a value that has no index: of the agent, of the node, or of a write."""
@@ -206,10 +226,10 @@ class Call:
 
 
 def read_headers(
-    registry: NodeRegistry, index: Revision, query: ConsulQuery | None = None
+    registry: NodeRegistry, index: Revision, query: ConsulQuery | None = None, age_ms: int = 0
 ) -> Headers:
     """The headers of a read: its index, how old it may be, and how consistent."""
-    age_ms = registry.age_ms
+    age_ms = age_ms or registry.age_ms
     is_leader = registry.source == "leader" and age_ms <= LEADER_AGE_MS_MAX
     effective = b"leader" if is_leader else b"stale"
     headers: Headers = []

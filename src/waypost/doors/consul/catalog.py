@@ -41,7 +41,7 @@ _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 
 async def datacenters(call: Call) -> WholeAnswer:
-    return call.plain([call.door.datacenter])
+    return call.plain([call.door.datacenter, *call.door.sites])
 
 
 async def services(call: Call) -> Answer:
@@ -75,8 +75,9 @@ async def service(call: Call) -> WholeAnswer:
         raise ConsulError(400, "Missing service name")
     name = service_of(call.rest)
     test = call.filter(FLAT_FIELDS)
-    index = await call.read(call.door.topic(name))
-    return call.reply(chosen_flat(call.query, call.view().catalog_entries(name), test), index)
+    index, name, doors = await call.read_service(name)
+    entries = [each for door in doors for each in door.view().catalog_entries(name)]
+    return call.reply(chosen_flat(call.query, entries, test), index)
 
 
 async def nodes(call: Call) -> Answer:

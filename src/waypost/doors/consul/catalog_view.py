@@ -153,13 +153,15 @@ class CatalogView:
     Services and checks of one moment; ``nodes`` has the nodes.
     """
 
-    __slots__ = ("_catalog", "_servers", "_usable", "nodes")
+    __slots__ = ("_catalog", "_servers", "_usable", "has_last_resort", "nodes")
 
     def __init__(self, catalog: Catalog, servers: list[tuple[str, str]], datacenter: str) -> None:
         self._catalog = catalog
         self._servers = servers
         self.nodes = NodesView(catalog, servers, datacenter)
         self._usable: dict[ServiceName, set[InstanceId]] = {}
+        self.has_last_resort = True
+        """Whether suspects pass when nothing better is left."""
 
     # Which
 
@@ -319,7 +321,7 @@ class CatalogView:
         declared, why = self._catalog.declared(record)
         status = declared if declared in ("passing", "warning") else "critical"
         is_doubted = record.suspect or instance.weight == 0
-        if is_doubted and not self._is_usable(instance):
+        if is_doubted and not (self.has_last_resort and self._is_usable(instance)):
             status = "critical"
             why = record.why or ("its weight is 0" if instance.weight == 0 else "probably gone")
         if status == "passing":

@@ -28,6 +28,7 @@ from waypost.doors.consul.catalog_view import CatalogView, only_passing, service
 from waypost.doors.consul.errors import ConsulError, MethodNotAllowed, error_answer
 from waypost.doors.consul.query import ConsulQuery
 from waypost.doors.consul.routes import ROUTES, redirected
+from waypost.doors.consul.spill_over import SpillTopic
 from waypost.doors.consul.unsupported import why_absent
 from waypost.doors.web.cache import Cache
 from waypost.doors.web.door import Answer, HttpDoor, WholeAnswer
@@ -80,11 +81,23 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         self.by_trouble = InstanceIndex(registry, _trouble_of)
         """Finds, under True, the instances of which a check may not pass."""
         self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        others = registry.sites.others if registry.sites else {}
+        self._is_elsewhere = datacenter in others
+        self.sites: dict[str, ConsulDoor] = {
+            name: ConsulDoor(registry.at_site(name), address, name)
+            for name in (() if self._is_elsewhere else others)
+        }
+        """A door for each other datacenter."""
+        self.timed_indexes: dict[ServiceName, tuple[object, Revision]] = {}
+        """Of the services that have spilled over: the latest state that was told, and its index."""
 
     def seen_by(self, registry: NodeRegistry) -> "ConsulDoor":
         """Share what says that something changed, and what is kept of services; not of lists."""
         seen = copy.copy(self)
         seen.registry = registry
+        seen.sites = {
+            name: door.seen_by(registry.at_site(name)) for name, door in self.sites.items()
+        }
         seen._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
         return seen
 
@@ -98,6 +111,10 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         ):
             return None
         registry, name = self.registry, path[len(_OF_SERVICES) :]
+        if registry.sites and (
+            name in self.timed_indexes or not registry.sites.find(name).is_plain
+        ):
+            return None
         if registry.catalog.service(name) is None:
             return None
         body = self.entries(name, is_passing=is_passing)
@@ -106,7 +123,8 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
 
     def close(self) -> None:
         """Answer every blocking query now."""
-        self.waits.close()
+        for door in (self, *self.sites.values()):
+            door.waits.close()
 
     def path_of(self, scope: Scope) -> str:
         """The path without ``/v1/``."""
@@ -130,7 +148,23 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         client = scope.get("client")
         caller = client[0] if client else ""
         rest = parameters.get("rest", "")
-        return await route.handler(Call(self, rest, query, caller, request))
+        door = self._door_for(route, query.datacenter.lower()) if self.sites else self
+        return await route.handler(Call(door, rest, query, caller, request))
+
+    def _door_for(self, route: Route[Handler], datacenter: str) -> "ConsulDoor":
+        """Only services are read from another site.  Consul's agent ignores the datacenter."""
+        is_ours = route.path.startswith(("agent/", "status/", "catalog/datacenters"))
+        if is_ours or datacenter not in self.sites:
+            return self
+        if route.method != "GET" or not route.path.startswith(("catalog/", "health/")):
+            raise ConsulError(
+                500,
+                f"No path to datacenter: this node has only a read-only copy of the services of "
+                f"{datacenter}: send this request to a node there",
+            )
+        assert self.registry.sites is not None
+        self.registry.sites.others[datacenter].require_fresh()
+        return self.sites[datacenter]
 
     def other_method(self, method: str, allowed: Iterable[str]) -> Answer:
         """Answer OPTIONS with the methods of a path, and refuse any other method."""
@@ -151,6 +185,8 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
 
     def servers(self) -> list[tuple[str, str]]:
         """The nodes of this registry and their native addresses, by name."""
+        if self._is_elsewhere:
+            return []
         return self.registry.servers() or [(self.registry.name, self.address)]
 
     def view(self) -> CatalogView:
@@ -213,6 +249,11 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
             return CONSTANT
         self.registry.catalog.service(service)
         return self._services.topic(service)
+
+    def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
+        """The same for a name that may stand for instances of other sites."""
+        self.registry.across_sites().catalog.service(name)
+        return SpillTopic(self, name, self._services.topic(name), since)
 
 
 def _host_without_node(record: Record) -> list[str]:

@@ -1,7 +1,7 @@
 """``/v1/health``: services with their nodes and checks, and checks by node, service and state."""
 
 from itertools import chain
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from waypost.doors.consul.call import JSON, Call, encode_json
 from waypost.doors.consul.catalog_view import CatalogView, check, only_passing
@@ -18,6 +18,9 @@ from waypost.doors.consul.names import service_of
 from waypost.doors.web.door import Answer, WholeAnswer
 from waypost.registry.pieces import in_pieces, json_array, sorted_in_pieces
 
+if TYPE_CHECKING:
+    from waypost.doors.consul.door import ConsulDoor
+
 _STATES: Final = ("any", "passing", "warning", "critical")
 
 
@@ -26,11 +29,12 @@ async def service(call: Call) -> WholeAnswer:
     name = _name(call)
     test = call.filter(ENTRY_FIELDS)
     is_passing = call.query.is_set("passing")
-    index = await call.read(call.door.topic(name))
-    if test is None and not call.query.is_narrowed:
-        body = call.door.entries(name, is_passing=is_passing)
+    index, name, doors = await call.read_service(name)
+    if test is None and not call.query.is_narrowed and len(doors) == 1:
+        body = doors[0].entries(name, is_passing=is_passing)
         return WholeAnswer.of(body, 200, JSON, call.headers(index))
-    entries = chosen_entries(call.query, call.view().health_entries(name), test)
+    entries = [each for view in _views(doors) for each in view.health_entries(name)]
+    entries = chosen_entries(call.query, entries, test)
     if is_passing:
         entries = only_passing(entries)
     return call.reply(entries, index)
@@ -54,8 +58,8 @@ async def checks(call: Call) -> WholeAnswer:
     """The checks of a service's instances."""
     name = _name(call)
     test = call.filter(CHECK_FIELDS)
-    index = await call.read(call.door.topic(name))
-    found = _checks_of(call.view(), name)
+    index, name, doors = await call.read_service(name)
+    found = [each for view in _views(doors) for each in _checks_of(view, name)]
     return call.reply(_chosen(call, found, test), index)
 
 
@@ -101,6 +105,14 @@ def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list
         nodes = call.view().nodes
         checks = [each for each in checks if nodes.has_meta(each["Node"], meta)]
     return checks if test is None else [each for each in checks if test(each)]
+
+
+def _views(doors: list["ConsulDoor"]) -> list[CatalogView]:
+    """A service has spilled over because nothing here is to be used, not even a suspect."""
+    views = [door.view() for door in doors]
+    for door, view in zip(doors, views, strict=True):
+        view.has_last_resort = len(doors) == 1 or not door.sites
+    return views
 
 
 def _checks_of(view: CatalogView, name: str) -> list[dict[str, Any]]:

@@ -30,6 +30,7 @@ class CatalogView:
 
     def _look_at(self, registry: NodeRegistry) -> None:
         self._registry = registry
+        self._across = registry.across_sites()
         self._by_address = InstanceIndex(registry, _address_of)
         self._servers: tuple[int, dict[str, str]] = (0, {})
         """A number that falls with each change of the registry's own nodes, and these nodes."""
@@ -37,7 +38,7 @@ class CatalogView:
 
     @property
     def revision(self) -> int:
-        return self._registry.revision
+        return self._across.catalog.revision
 
     @property
     def age_ms(self) -> int:
@@ -53,18 +54,18 @@ class CatalogView:
         """The instances of a service, by id; None if it has none."""
         if self.hides(name):
             return None
-        found = self._registry.catalog.service(name)
+        found = self._across.catalog.service(name)
         return own_records(self._members()) if found is None and name == OWN_SERVICE else found
 
     def hides(self, name: str) -> bool:
         """Whether nothing may be told of a service."""
-        return not self._registry.catalog.shows(name)
+        return not self._across.catalog.shows(name)
 
     def service_revision(self, name: str) -> int | None:
         """The revision of its latest change; None if it has no instance."""
         if self.hides(name):
             return None
-        found = self._registry.catalog.service_revision(name)
+        found = self._across.catalog.service_revision(name)
         if found is None and name == OWN_SERVICE:
             members = self._members()
             if members != self._servers[1]:

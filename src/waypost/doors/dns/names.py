@@ -11,7 +11,7 @@
 
 ``orders.team-a`` may be ``team-a/orders`` or the tag ``orders`` of ``team-a``: both are candidates,
 and the first of them that is registered is meant, the longest service name before the others.
-There is one datacenter, ``dc1`` unless it is named otherwise.
+A datacenter is a site: with one in the name, a service is looked up there and nowhere else.
 
 Knows no registry.  The names are those of Consul's DNS interface.
 """
@@ -19,7 +19,7 @@ Knows no registry.  The names are those of Consul's DNS interface.
 import functools
 import ipaddress
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -27,7 +27,8 @@ import msgspec
 from waypost.doors.dns.message import LABEL_BYTES_MAX, NAME_BYTES_MAX, Labels, write_name
 from waypost.doors.dns.settings import DATACENTER, DOMAINS
 from waypost.errors import Invalid
-from waypost.model import validate_service
+from waypost.model import AT_SITE, validate_service
+from waypost.registry.own_service import OWN_SERVICE
 
 _CACHED = 65_536
 _KINDS: Final = (b"service", b"node", b"addr")
@@ -117,9 +118,16 @@ Meaning = (
 class Names:
     """The names of one registry: below these domains, in this datacenter."""
 
-    __slots__ = ("_datacenter", "_domains")
+    __slots__ = ("_datacenter", "_domains", "_sites")
 
-    def __init__(self, domains: Sequence[str] = DOMAINS, datacenter: str = DATACENTER) -> None:
+    def __init__(
+        self,
+        domains: Sequence[str] = DOMAINS,
+        datacenter: str = DATACENTER,
+        sites: Iterable[str] = (),
+    ) -> None:
+        """``sites`` are the other datacenters."""
+        self._sites = {site.encode() for site in sites}
         self._domains: list[Labels] = [tuple(each.lower().encode().split(b".")) for each in domains]
         self._datacenter = datacenter.lower().encode()
 
@@ -136,7 +144,27 @@ class Names:
     def meaning_of(self, labels: Labels) -> Meaning:
         """Tell what a name, in lower case, asks for."""
         size = self.below(labels)
-        return _ours(labels[:-size], self._datacenter) if size else _reverse(labels)
+        if not size:
+            return _reverse(labels)
+        parts = labels[:-size]
+        for site in (*self._sites, self._datacenter) if self._sites else ():
+            if parts[-1:] == (site,) or parts[-2:] == (site, b"dc"):
+                return self._at_site(_ours(parts, site), site)
+        return _ours(parts, self._datacenter)
+
+    def _at_site(self, meaning: Meaning, site: bytes) -> Meaning:
+        is_here = site == self._datacenter
+        if isinstance(meaning, OfNode) and not is_here:
+            return Nothing()  # only services are copied
+        if not isinstance(meaning, OfService):
+            return meaning
+        candidates = (
+            each
+            if is_here and each.service == OWN_SERVICE
+            else Candidate(each.service + AT_SITE + site.decode(), each.tag)
+            for each in meaning.candidates
+        )
+        return OfService(tuple(candidates))
 
     def written(self, labels: Labels, kind: bytes) -> bytes:
         """Write a name of ours in full, in the first domain; empty if DNS cannot write it."""

@@ -59,7 +59,7 @@ class DnsServer:
         self._registry = registry
         self._counts = DnsMetrics()
         self._known = CatalogView(registry, address)
-        self._zone = Zone(self._known, settings, draw)
+        self._zone = Zone(self._known, settings, draw, registry.sites)
         self._forwarder = Forwarder(settings.forward) if settings.forward else None
         self._replies = Replies(
             self._known,

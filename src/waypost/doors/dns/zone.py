@@ -12,7 +12,7 @@ Knows no socket, and nothing of limits, order and what was asked before.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
@@ -56,6 +56,9 @@ from waypost.doors.dns.names import (
 )
 from waypost.doors.dns.settings import DnsSettings
 from waypost.model import Record, dotted_name, resolvable
+
+if TYPE_CHECKING:
+    from waypost.registry.sites.all_sites import Sites
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 PRIORITY: Final = 1
@@ -149,12 +152,19 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
 class Zone:
     """The domains of a registry."""
 
-    def __init__(self, known: ZoneData, settings: DnsSettings, draw: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        known: ZoneData,
+        settings: DnsSettings,
+        draw: Callable[[], float],
+        sites: "Sites | None" = None,
+    ) -> None:
         """``draw`` gives numbers from 0 up to but not including 1."""
         self._known = known
         self._draw = draw
         self._settings = settings
-        self.names = Names(settings.domains, settings.datacenter)
+        self.names = Names(settings.domains, settings.datacenter, sites.others if sites else ())
+        self._sites = sites
         self.own_address: bytes | None = None
         """Where this server is reached, if that is one address."""
 
@@ -166,9 +176,16 @@ class Zone:
         if question.rr_class not in (message.IN, message.CLASS_ANY):
             return ZoneAnswer(REFUSED, is_ours=False)
         answer = self._answer(question, meaning)
-        if answer is None or not answer.is_negative or self.may_deny:
+        if answer is None or not answer.is_negative:
+            return answer
+        if self.may_deny and not self._names_unheard_site(answer.services):
             return answer
         return ZoneAnswer(SERVFAIL, is_ours=False)
+
+    def _names_unheard_site(self, names: tuple[str, ...]) -> bool:
+        if self._sites is None:
+            return False
+        return any(not site.cluster for name in names for site in self._sites.find(name).sites)
 
     @property
     def may_deny(self) -> bool:
@@ -210,7 +227,9 @@ class Zone:
             return self._none(question, NXDOMAIN, services=names)
         records = self._some_of(_usable(registered.values(), candidate.tag))
         if records:
-            answer = self._found(question, records, self._settings.ttl_of(candidate.service))
+            answer = self._found(
+                question, records, self._settings.ttl_of(records[0].instance.service)
+            )
         else:
             answer = self._none(question, NXDOMAIN)
         return msgspec.structs.replace(answer, services=names, considered=len(registered))

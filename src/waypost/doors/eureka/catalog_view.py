@@ -173,30 +173,45 @@ class _SharedAnswer:
 class CatalogView:
     """The catalog as clients of this door see it."""
 
-    def __init__(self, registry: NodeRegistry, whole: "CatalogView | None" = None) -> None:
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        whole: "CatalogView | None" = None,
+        regions: frozenset[str] = frozenset(),
+    ) -> None:
         """``whole`` is the view of everything, if ``registry`` shows only a part."""
-        self._by_id: InstanceIndex[str] = whole._by_id if whole else InstanceIndex(registry, _id_of)
-        self._by_address: InstanceIndex[str] = (
-            whole._by_address if whole else InstanceIndex(registry, _addresses_of)
+        sites = [registry, *map(registry.at_site, registry.sites.others if registry.sites else ())]
+        self._by_id: list[InstanceIndex[str]] = (
+            whole._by_id if whole else [InstanceIndex(each, _id_of) for each in sites]
         )
-        self._registry = registry
+        self._by_address: list[InstanceIndex[str]] = (
+            whole._by_address if whole else [InstanceIndex(each, _addresses_of) for each in sites]
+        )
+        self._registry = registry.across_sites(regions)
+        self._with_regions: dict[frozenset[str], CatalogView] = {regions: self}
         self._shown: dict[ServiceName, ApplicationView] = {}
         self._kept: dict[tuple[What, Form, bool], _SharedAnswer] = {}
 
+    def with_regions(self, regions: frozenset[str]) -> "CatalogView":
+        """The same with all instances of these other sites."""
+        if regions not in self._with_regions:
+            self._with_regions[regions] = CatalogView(self._registry, self, regions)
+        return self._with_regions[regions]
+
     async def told(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Every application, or the delta: the same to all who ask at one revision."""
-        asked_at = self._registry.revision
+        asked_at = self._registry.catalog.revision
         kept = self._kept.setdefault((what, form, gzip), _SharedAnswer())
         async with kept.lock:  # those who waited here get what was made meanwhile
             if kept.revision < asked_at:
-                revision = self._registry.revision
+                revision = self._registry.catalog.revision
                 body = await (self._all(form) if what == "all" else self._delta(form))
                 kept.body = await pack(body) if gzip else body
                 kept.revision = revision
             return kept.body
 
     async def _all(self, form: Form) -> list[bytes]:
-        revision, counts, parts = self._registry.revision, Counter[Status](), list[bytes]()
+        revision, counts, parts = self._registry.catalog.revision, Counter[Status](), list[bytes]()
         async for shown in self._each():
             for _ in shown.showing(form):
                 await asyncio.sleep(0)
@@ -250,9 +265,11 @@ class CatalogView:
 
     async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
         """The instance with that id of ours, in whichever service; None if there is none."""
-        for record in await self._by_id.find(instance_id):
-            if self._registry.catalog.shows(record.instance.service):
-                return self.instance(record.instance.service, instance_id, form)
+        for service in filter(
+            self._registry.catalog.shows, await _services(self._by_id, instance_id)
+        ):
+            if found := self.instance(service, instance_id, form):
+                return found
         return None
 
     async def with_address(self, field: str, address: str, form: Form) -> list[bytes]:
@@ -260,8 +277,8 @@ class CatalogView:
 
         If there is none, that is an empty list: at an error, clients keep what they had.
         """
-        revision, counts, parts = self._registry.revision, Counter[Status](), list[bytes]()
-        names = {record.instance.service for record in await self._by_address.find(address)}
+        revision, counts, parts = self._registry.catalog.revision, Counter[Status](), list[bytes]()
+        names = set(await _services(self._by_address, address))
         # What came by another door has the name of its service for an address.
         names |= {written_name(address), address}
         async for shown in self._each(sorted(filter(self._registry.catalog.shows, names))):
@@ -332,6 +349,10 @@ class CatalogView:
             override=override_of(*catalog.declared(record)),
             ttl_ms=0 if session is None else session.ttl_ms,
         )
+
+
+async def _services(indexes: list[InstanceIndex[str]], key: str) -> list[ServiceName]:
+    return [record.instance.service for index in indexes for record in await index.find(key)]
 
 
 def _id_of(record: Record) -> list[InstanceId]:

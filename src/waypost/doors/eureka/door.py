@@ -133,15 +133,23 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
 
     # Reads
 
+    def _view_for(self, request: Request) -> CatalogView:
+        """A region is a site.  As in Eureka, one that is not known adds nothing."""
+        sites = self.registry.sites
+        if sites is None:
+            return self._view
+        regions = _query(request).get("regions", "").lower().split(",")
+        return self._view.with_regions(frozenset(sites.others.keys() & regions))
+
     async def _told(self, what: What, request: Request) -> Answer:
         form, gzip = _form(request), _takes_gzip(request)
         if what == "delta":  # this client may know something newer than this node
             await self.registry.require_majority()
-        body = await self._view.told(what, form, gzip=gzip)
+        body = await self._view_for(request).told(what, form, gzip=gzip)
         return LongAnswer(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
     async def _application(self, request: Request, app: str) -> Answer:
-        found = await self._view.application(service_of(app), _form(request))
+        found = await self._view_for(request).application(service_of(app), _form(request))
         return await _found(request, found, f"{app!r} has no instance")
 
     async def _instance(self, request: Request, app: str, instance: str) -> Answer:
@@ -153,7 +161,9 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
         return await _found(request, found, f"there is no instance {instance!r}")
 
     async def _with_address(self, field: str, request: Request, address: str) -> Answer:
-        return await _sent(request, await self._view.with_address(field, address, _form(request)))
+        return await _sent(
+            request, await self._view_for(request).with_address(field, address, _form(request))
+        )
 
     # Writes
 

@@ -77,7 +77,10 @@ class JsonDoor(HttpDoor[Operation]):
         if not is_plain or not path.startswith(_OF_SERVICES):
             return None
         started = time.perf_counter()
-        service = self._encoded_service(path[len(_OF_SERVICES) :])
+        name, sites = path[len(_OF_SERVICES) :], self.registry.sites
+        if sites is not None and not sites.find(name).is_plain:
+            return None
+        service = self._encoded_service(name)
         if service is None:
             return None
         if query:

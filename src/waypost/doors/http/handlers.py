@@ -182,7 +182,7 @@ async def _dial_back(call: Call) -> tuple[str, ...]:
 
 async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
     """Every service, in numbers."""
-    listed = await call.registry.list_from()
+    listed = await call.registry.at_site(call.query.one("site")).list_from()
     views = [
         ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
         for s in listed.services
@@ -194,7 +194,9 @@ async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
     """The instances of a service that meet every condition given."""
     query = call.query
     conditions = conditions_of(call, "resolvable")
-    resolved = await call.registry.resolve(
+    site = query.one("site")
+    registry = call.registry.at_site(site) if site else call.registry.across_sites()
+    resolved = await (registry.resolve if site else call.registry.resolve_across_sites)(
         Resolve(
             call.service,
             conditions,
@@ -210,7 +212,7 @@ async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
     headers = {"etag": etag(instances)}
     if has_current(call.request.headers.raw, headers["etag"]):
         return Response(status_code=304, headers=headers)
-    shown = call.registry.shown_service(call.service)
+    shown = registry.shown_service(call.service)
     return Response(
         service_answer(shown, resolved.revision, resolved.age_ms, resolved.source, instances),
         headers=headers,
@@ -262,7 +264,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
     # Of several services: one watch of all, filtered.  A watch for each would have revisions of its
     # own, and no single id from which all of them could resume.
     alone = next(iter(services)) if len(services) == 1 else ""
-    items = call.registry.watch(alone, since, services)
+    items = call.registry.across_sites().watch(alone, since, services)
     return EventStream(streams, items, await anext(items), frozenset() if alone else services)
 
 

@@ -56,6 +56,7 @@ _HEALTH: Final = Parameter(
     "The health that they have.",
     {"type": "string", "enum": list(handlers.HEALTH_FILTERS)},
 )
+_SITE: Final = Parameter("site", "Only at this site, which may be another one.")
 _LIMIT: Final = Parameter("limit", "About how many to list.", _REVISION)
 _MOMENT: Final = "2h for so long ago, or a time of ISO 8601, by default in UTC."
 
@@ -141,6 +142,7 @@ OPERATIONS: Final = (
         path=SERVICES_PATH,
         handler=handlers.list_services,
         summary="List every service",
+        parameters=(_SITE,),
         answers={200: ServicesAnswer},
     ),
     Operation(
@@ -154,6 +156,7 @@ OPERATIONS: Final = (
                 "What to resolve to: those that a consumer should use, all, or one health.",
                 {"type": "string", "enum": list(handlers.HEALTH_FILTERS), "default": "resolvable"},
             ),
+            _SITE,
             *_CONDITIONS,
             Parameter(
                 "consistency",

@@ -39,7 +39,7 @@ from waypost.commands import (
     encode_part,
 )
 from waypost.doors.native.backup import Backup
-from waypost.doors.native.watch import NativeWatches
+from waypost.doors.native.watch import NativeWatches, require_reading
 from waypost.errors import (
     Denied,
     Invalid,
@@ -73,6 +73,7 @@ from waypost.transport import peer_frames
 
 if TYPE_CHECKING:
     from waypost.doors.native.connection import NativeConnection
+    from waypost.registry.sites.all_sites import Sites
 
 TASKS_MAX: Final = 256
 _LISTED_AT_ONCE: Final = 2_000
@@ -313,10 +314,7 @@ class Conversation:
                 self._require(kind, "see the checks of", service)
                 send(wire.CHECKED, frame_id, wire.encode(checked_of(self._registry, service)))
             case wire.WATCH:
-                watch = wire.decode_watch(body)
-                service = watch.service and validate_service(watch.service)
-                self._require(kind, "watch", service)
-                self._watches.begin(frame_id, watch, self._caller)
+                self._watches.begin(frame_id, wire.decode_watch(body), self._caller)
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
@@ -367,6 +365,8 @@ class Conversation:
                 return msgspec.json.encode(
                     await seen.insight.service_at(validate_service(ask.service), ask.time_ms)
                 )
+            case "services":
+                return msgspec.json.encode(await seen.at_site(ask.site).list_from())
             case "overview":
                 return msgspec.json.encode(await seen.insight.overview(seen.status(), ask.limit))
 
@@ -559,6 +559,9 @@ class Conversation:
         service = validate_service(request.service)
         if service != request.service:
             request = replace(request, service=service)
+        if self._node.sites is not None:
+            self._resolve_across_sites(frame_id, request, self._node.sites)
+            return
         if self._caller is not None:
             self._caller.require_request(wire.RESOLVE, "resolve", service)
         if request.consistency != "default" or request.min_revision > self._node.revision:
@@ -571,6 +574,26 @@ class Conversation:
             known, records = self._node.answers.select(service, request.query)
             body = self._node.resolved_head() + wire.encode(known) + wire.encode(records)
         self._connection.send(wire.RESOLVED, frame_id, body)
+
+    def _resolve_across_sites(self, frame_id: int, request: wire.Resolve, sites: "Sites") -> None:
+        node, caller, service = self._node, self._caller, request.service
+        require_reading(node, caller, "resolve", service)
+        if request.consistency != "default" or request.min_revision > node.revision:
+            seen = (
+                self._registry.seen_by(caller) if caller and caller.is_limited else self._registry
+            )
+            self._later(frame_id, wire.RESOLVED, lambda: seen.resolve_across_sites(request))
+            return
+        node.require_fresh(request.max_stale_ms, request.min_revision)
+        head = wire.resolved_head(
+            node.revision, sites.age_ms(service, request.max_stale_ms), node.source
+        )
+        answers = sites.merged().answers
+        if request.query.is_plain:
+            tail = answers.native(service)
+        else:
+            tail = b"".join(map(wire.encode, answers.select(service, request.query)))
+        self._connection.send(wire.RESOLVED, frame_id, head + tail)
 
     def _list(self, frame_id: int, min_revision: int) -> None:
         async def list_later() -> wire.Services:

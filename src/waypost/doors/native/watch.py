@@ -3,18 +3,21 @@
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
 from waypost import wire
+from waypost.access import denied, may_ask
 from waypost.catalog.rows import Records, Row
-from waypost.errors import Invalid, Overloaded
+from waypost.errors import Invalid, Overloaded, Unavailable
+from waypost.identities import Grants
 from waypost.model import validate_service
 from waypost.registry.callers import Caller
 from waypost.registry.insight.consumers import Consumer
 from waypost.registry.limits import Usage
 from waypost.registry.node import Node
+from waypost.registry.visible_node import VisibleNode
 from waypost.registry.watches import ALL, Burst, Watcher
 
 if TYPE_CHECKING:
@@ -24,7 +27,7 @@ if TYPE_CHECKING:
 class NativeWatch:
     """The reader of a watch: a watch of ``node.watches`` on one side, its frames on the other."""
 
-    __slots__ = ("_connection", "_id", "_unsent", "consumer", "watcher")
+    __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "watcher")
 
     def __init__(self, connection: "NativeConnection", watch_id: int) -> None:
         self._connection = connection
@@ -33,6 +36,8 @@ class NativeWatch:
         """The revision of a snapshot that is under way, how many rows are left, and those."""
         self.watcher: Watcher
         self.consumer: Consumer | None = None
+        self.grants: Grants | None = None
+        """Those that a partial watch began with."""
 
     @property
     def is_slow(self) -> bool:
@@ -73,13 +78,14 @@ class NativeWatch:
 class NativeWatches:
     """All watches of one connection, by their ids."""
 
-    __slots__ = ("_connection", "_node", "_open", "_usage")
+    __slots__ = ("_connection", "_node", "_open", "_usage", "_was_limited")
 
     def __init__(self, connection: "NativeConnection", node: Node) -> None:
         self._connection = connection
         self._node = node
         self._open: dict[int, NativeWatch] = {}
         self._usage: Usage | None = None
+        self._was_limited = False
 
     @property
     def have_confirmed(self) -> bool:
@@ -88,14 +94,24 @@ class NativeWatches:
 
     def reconsider(self, caller: Caller) -> None:
         """Raise ``Denied`` unless the caller may still watch all of them."""
+        if self._open and self._node.sites is not None and self._was_limited != caller.is_limited:
+            raise Unavailable("the mode of this registry has changed: connect again")
         for native in self._open.values():
-            caller.require_request(wire.WATCH, "watch", native.watcher.service)
+            if native.grants is None:
+                require_reading(self._node, caller, "watch", native.watcher.service)
+            elif native.grants != caller.identity.grants or not caller.is_limited:
+                raise Unavailable("the grants of this client have changed: connect again")
             native.watcher.sees_by = caller.may_operate(native.watcher.service)
 
     def begin(self, watch_id: int, watch: wire.Watch, caller: Caller | None) -> None:
         """Open one, and bring it up to date."""
-        self._node.admit("watch")
         service = watch.service if watch.service == ALL else validate_service(watch.service)
+        limited = caller if caller is not None and caller.is_limited else None
+        self._was_limited = limited is not None
+        is_partial = watch.partial and service == ALL
+        if not is_partial:
+            require_reading(self._node, caller, "watch", service)
+        self._node.admit("watch")
         if watch_id in self._open:
             raise Invalid(f"id: a watch {watch_id} is open already: take another", field="id")
         if len(self._open) >= wire.WATCHES_PER_CONNECTION_MAX:
@@ -108,10 +124,14 @@ class NativeWatches:
             usage.take("watches", usage.limits.watches)
         native = NativeWatch(self._connection, watch_id)
         self._open[watch_id] = native
-        native.watcher = self._node.watches.begin(
+        node, sites = self._watched_node(), self._node.sites
+        if limited is not None and (is_partial or sites is not None):
+            node = cast("Node", VisibleNode(node, limited))
+            native.grants = limited.identity.grants if is_partial else None
+        native.watcher = node.watches.begin(
             service,
             native,
-            watch.since,
+            0 if watch.holds_other_sites and sites is None else watch.since,
             confirms=True,
             sees_by=caller is not None and caller.may_operate(service),
             may_be_ahead=bool(self._node.native_addresses),
@@ -123,6 +143,10 @@ class NativeWatches:
             ask = partial(self._connection.send, wire.WHICH, watch_id, b"")
             native.consumer = Consumer(lambda: self._own_service() or said, ask)
             self._node.consumers.add(service, native.consumer)
+
+    def _watched_node(self) -> Node:
+        sites = self._node.sites
+        return self._node if sites is None else cast("Node", sites.merged())
 
     def _own_service(self) -> str:
         """The first one that this client has registered."""
@@ -139,7 +163,7 @@ class NativeWatches:
         """Close one; one that is not open is closed already."""
         native = self._open.pop(watch_id, None)
         if native is not None:
-            self._node.watches.end(native.watcher)
+            self._watched_node().watches.end(native.watcher)
             if native.consumer is not None:
                 self._node.consumers.remove(native.watcher.service, native.consumer)
             self._node.load_rounds.forget(native.watcher.service, native.send_weights)
@@ -164,3 +188,13 @@ class NativeWatches:
     def end_all(self) -> None:
         for watch_id in list(self._open):
             self.end(watch_id)
+
+
+def require_reading(node: Node, caller: Caller | None, what: str, name: str) -> None:
+    """Raise ``Denied`` unless the caller may resolve the service that a name stands for."""
+    if caller is not None and caller.is_limited:
+        catalog = node.catalog if node.sites is None else node.sites.merged().catalog
+        if not any(
+            may_ask(caller.identity, wire.RESOLVE, each) for each in catalog.granted_as(name)
+        ):
+            raise denied(caller.identity, f"{what} {name!r}" if name else what)

@@ -20,9 +20,10 @@ from waypost.doors.web.router import Route, Router, with_heads
 from waypost.model import HEALTHS, HealthFilter, Query, validate_service
 from waypost.registry.pieces import json_array
 from waypost.registry.verbs import NodeRegistry
+from waypost.wire import Resolve
 
 PATH: Final = "/prometheus/sd"
-PARAMETERS: Final = ("service", "tag", "zone", "version", "meta.*", "health")
+PARAMETERS: Final = ("service", "tag", "zone", "version", "meta.*", "health", "site")
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("any", "resolvable", *HEALTHS)
 
 _encode = msgspec.json.Encoder().encode
@@ -53,11 +54,15 @@ class PrometheusDoor(HttpDoor[Route[Handler]]):
         )
         services = map(validate_service, asked.all("service"))
         names = list(dict.fromkeys(services))
-        names = names or [each.service for each in (await self.registry.list_from()).services]
-        return LongAnswer(await json_array(self._groups(names, query)), b"application/json")
+        # Nothing spills over here, or two sites would scrape the same instance.
+        registry = self.registry.at_site(asked.one("site"))
+        await registry.make_fresh(Resolve(""))
+        names = names or [each.service for each in (await registry.list_from()).services]
+        return LongAnswer(await json_array(_groups(registry, names, query)), b"application/json")
 
-    def _groups(self, services: list[str], query: Query) -> Iterator[bytes]:
-        for service in services:
-            for record in select(self.registry.catalog.records(service), query):
-                yield _encode(group_of(record))
-            yield b""
+
+def _groups(registry: NodeRegistry, services: list[str], query: Query) -> Iterator[bytes]:
+    for service in services:
+        for record in select(registry.catalog.records(service), query):
+            yield _encode(group_of(record))
+        yield b""

@@ -40,6 +40,8 @@ def group_of(record: Record) -> Group:
         "__meta_waypost_health": record.health,
         "__meta_waypost_suspect": "true" if record.suspect else "false",
     }
+    if record.site:
+        labels["__meta_waypost_site"] = record.site
     if instance.tags:
         # Commas at both ends, so that a rule may look for ",a," wherever it stands.
         labels["__meta_waypost_tags"] = f",{','.join(instance.tags)},"

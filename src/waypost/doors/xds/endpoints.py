@@ -37,6 +37,7 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     weight: int
     health: int
     zone: str
+    site: str = ""
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
@@ -46,14 +47,16 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
     sub_zone: str
     weight: int
     endpoints: tuple[XdsEndpoint, ...]
+    site: str = ""
+    """Its region; empty for this site."""
 
 
 def localities_of(records: Collection[Record]) -> list[Locality]:
     """Arrange the instances of a service; the order depends on nothing but the records."""
     endpoints = endpoints_of(records)
-    groups: dict[tuple[str, int], list[XdsEndpoint]] = {}
+    groups: dict[tuple[str, str, int], list[XdsEndpoint]] = {}
     for endpoint in endpoints:
-        groups.setdefault((endpoint.zone, endpoint.weight), []).append(endpoint)
+        groups.setdefault((endpoint.site, endpoint.zone, endpoint.weight), []).append(endpoint)
     bare = _commonest(endpoints)
     return [
         Locality(
@@ -62,8 +65,9 @@ def localities_of(records: Collection[Record]) -> list[Locality]:
             # Without a healthy endpoint nothing is picked there, but 0 would hide it altogether.
             sum(e.weight for e in members if e.health == HEALTHY) or 1,
             tuple(members),
+            site,
         )
-        for (zone, weight), members in sorted(groups.items())
+        for (site, zone, weight), members in sorted(groups.items())
     ]
 
 
@@ -83,7 +87,7 @@ def endpoints_of(records: Collection[Record]) -> list[XdsEndpoint]:
             by_address[address] = (health, record)
     weights = _weights([record.instance.weight for _, record in by_address.values()])
     return [
-        XdsEndpoint(host, port, weight, health, record.instance.zone)
+        XdsEndpoint(host, port, weight, health, record.instance.zone, record.site)
         for ((host, port), (health, record)), weight in zip(
             by_address.items(), weights, strict=True
         )

@@ -173,7 +173,7 @@ def _assignment(name: str, _: ServiceName, records: Collection[Record]) -> bytes
 def _locality(locality: Locality) -> bytes:
     """One of the ``endpoints`` of an assignment."""
     message = _Locality(
-        locality={"zone": locality.zone, "sub_zone": locality.sub_zone},
+        locality={"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone},
         load_balancing_weight={"value": locality.weight},
     )
     endpoints = b"".join(map(_endpoint, locality.endpoints))
@@ -230,7 +230,9 @@ class ResourceCache:
     def lists(self, name: str) -> bool:
         """Whether a wildcard stands for this one too: it names a service that has an instance."""
         service = service_of(name)
-        return name == name_of(service) and self._catalog().service(service) is not None
+        catalog = self._catalog()
+        is_known = name == name_of(service) and catalog.service(service) is not None
+        return is_known and service in catalog.granted_as(service)  # and not 'orders.b'
 
     def names(self) -> list[str]:
         """List the names of all services, as a wildcard asks for them."""

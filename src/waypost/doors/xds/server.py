@@ -169,7 +169,7 @@ class XdsServer:
         """The resources that somebody may see."""
         if caller is None:
             return self.streams.cache
-        seen = self._registry.seen_by(caller)
+        seen = self._registry.seen_by(caller).across_sites()
         if caller.identity.grants.admin or seen.catalog.shows(""):
             return self.streams.cache  # nothing is told of checks here
         return self.streams.cache.seen_in(lambda: seen.catalog)

@@ -10,6 +10,7 @@ Invariant: while a stream is open, every change reaches ``touch`` of all open st
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Iterable
 from typing import Final, Protocol
 
 from waypost.catalog.rows import Records
@@ -51,7 +52,10 @@ class XdsStreams:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.cache = ResourceCache(lambda: node.catalog)
+        shown = node if node.sites is None else node.sites.merged()
+        self.cache = ResourceCache(lambda: shown.catalog)
+        if node.sites is not None:
+            node.sites.on_change.append(self._touch)
         self._open: dict[OpenStream, None] = {}
         self._watcher: Watcher | None = None
         self._changed: dict[ServiceName, None] = {}
@@ -141,7 +145,10 @@ class XdsStreams:
         self._begin_round()
 
     def send_burst(self, burst: Burst) -> None:
-        services = dict.fromkeys(change.record.instance.service for change in burst.changes)
+        self._touch(change.record.instance.service for change in burst.changes)
+
+    def _touch(self, names: Iterable[ServiceName]) -> None:
+        services = dict.fromkeys(names)
         self.cache.forget(services)
         self._changed.update(services)
         self._begin_round()

@@ -13,11 +13,12 @@ import * as keys from "./keys.js";
 import * as now from "./now.js";
 import { button } from "./parts.js";
 import * as service from "./service.js";
+import * as site from "./site.js";
 import * as why from "./why.js";
 import { t, timeText } from "./words.js";
 
 const LISTED = { now, history, graph, agreement, why, keys, access };
-const VIEWS = new Map(Object.entries({ ...LISTED, service, instance }));
+const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site }));
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;
 let overview = null;

@@ -4,6 +4,7 @@ import { get, link, session } from "./api.js";
 import { h } from "./dom.js";
 import { changeTable } from "./history.js";
 import { badge, card, conditions, field, filters, serviceLink, table, tile, toneOf } from "./parts.js";
+import { sitesCard } from "./site.js";
 import { t } from "./words.js";
 
 export const title = () => t("Now", "概览");
@@ -50,6 +51,7 @@ export async function show(place) {
       h(
         "div.stack",
         card(t("The registry's members", "注册中心成员"), members),
+        Boolean(now.status.sites) && sitesCard(now.status.sites),
         card(t("Latest changes", "最近的变更"), changeTable(past.changes.slice(0, 8))),
       ),
     ),

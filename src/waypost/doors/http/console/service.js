@@ -4,6 +4,7 @@ import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
 import { pageOfChanges } from "./history.js";
 import { addressOf, badge, card, conditions, field, filters, instanceLink, stateOf, table } from "./parts.js";
+import { spillOverCard } from "./site.js";
 import { t } from "./words.js";
 
 const WORST_FIRST = ["critical", "suspect", "warning", "starting", "draining", "passing"];
@@ -13,9 +14,10 @@ export const title = () => place().service;
 
 export async function show({ service, at, before, ...others }) {
   const asked = { at: at && new Date(at).toJSON(), ...conditions(others) };
-  const [found, changes] = await Promise.all([
+  const [found, changes, spillOver] = await Promise.all([
     get(`past/${inPath(service)}`, asked).catch((error) => ({ instances: [], error })),
     pageOfChanges({ service, before }),
+    !at && spillOverCard(service),
   ]);
   const rank = (each) => WORST_FIRST.indexOf(stateOf(each));
   const rows = found.instances
@@ -48,6 +50,7 @@ export async function show({ service, at, before, ...others }) {
       h("a", { href: link("graph", { service }) }, t("Who calls it?", "谁在调用它？")),
       h("a", { href: link("why", { service }) }, t("Why did a call go there?", "调用为何选中该实例？")),
     ),
+    spillOver,
     card(
       `${t("Instances", "实例")} (${found.instances.length})`,
       h("div.row", filters()),

@@ -1,0 +1,65 @@
+// Other sites: the state of their links, their services, and the instances that spill over.
+
+import { get, inPath, link, place } from "./api.js";
+import { h } from "./dom.js";
+import { addressOf, badge, card, field, stateOf, table } from "./parts.js";
+import { t } from "./words.js";
+
+const SHOWN_MAX = 100;
+
+export const title = () => `${t("Site", "站点")} ${place().site}`;
+
+export async function show({ site, service, name = "" }) {
+  const { sites = [] } = await get("status");
+  const known = sites.filter((each) => each.site === site);
+  const head = [h("h1", title()), sitesCard(known)];
+  if (known[0]?.age_ms === null) return head;
+  if (service) {
+    const { instances } = await get(`services/${inPath(service)}`, { site, health: "any" });
+    return [...head, instancesCard(service, instances)];
+  }
+  const { services } = await get("services", { site });
+  const matching = services.filter((each) => each.service.toLowerCase().includes(name.toLowerCase()));
+  const rows = matching
+    .slice(0, SHOWN_MAX)
+    .map(({ service, pickable, instances }) => [
+      h("a", { href: link("site", { site, service }) }, service),
+      `${pickable} / ${instances}`,
+    ]);
+  return [
+    ...head,
+    card(
+      `${t("Services", "服务")} (${rows.length} / ${services.length})`,
+      field("name", t("Name", "名称")),
+      table([t("Service", "服务"), t("Usable", "可用实例")], rows, t("No service matches.", "没有符合条件的服务。")),
+    ),
+  ];
+}
+
+export function sitesCard(sites) {
+  const rows = sites.map(({ site, up, trouble, age_ms, revision }) => [
+    h("a", { href: link("site", { site }) }, site),
+    [up ? h("strong.good", t("up", "正常")) : h("strong.bad", t("down", "中断")), h("small", trouble)],
+    age_ms === null
+      ? t("never reached", "从未连通")
+      : [`${(age_ms / 1000).toFixed(1)} s`, h("small", `${t("revision", "修订号")} ${revision}`)],
+  ]);
+  const headings = [t("Site", "站点"), t("Link", "链路"), t("Age of the copy", "副本时效")];
+  return card(t("Other sites", "其他站点"), table(headings, rows));
+}
+
+/** The instances of other sites that consumers get for a service now, if there are any. */
+export async function spillOverCard(service) {
+  if (!(await get("status")).sites) return false;
+  const { instances } = await get(`services/${inPath(service)}`).catch(() => ({ instances: [] }));
+  const elsewhere = instances.filter((each) => each.site);
+  return elsewhere.length > 0 && instancesCard(t("Calls go to other sites", "调用已转往其他站点"), elsewhere);
+}
+
+function instancesCard(heading, instances) {
+  const rows = instances
+    .slice(0, SHOWN_MAX)
+    .map((each) => [each.id, each.site, [badge(stateOf(each)), h("small", each.why)], addressOf(each)]);
+  const headings = [t("Instance", "实例"), t("Site", "站点"), t("Health", "健康状态"), t("Address", "地址")];
+  return card(`${heading} (${instances.length})`, table(headings, rows));
+}

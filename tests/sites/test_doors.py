@@ -1,0 +1,162 @@
+"""Every door says the same of other sites, in its own words."""
+
+import asyncio
+import re
+
+import dns.asyncquery
+import dns.message
+import dns.rcode
+import grpc
+from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
+from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
+from tests.doors.mounted import Mounted
+from tests.sites.world import World, in_world, until
+
+from waypost.doors.xds.resources import EDS
+from waypost.doors.xds.server import SERVICE
+
+SPILLING = (
+    "/api/v1/services/orders",
+    "/v1/health/service/orders?passing",
+    "/v1/catalog/service/orders",
+    "/eureka/apps",
+    "/eureka/apps/ORDERS",
+    "/eureka/vips/orders",
+    "orders.service.waypost",
+)
+THERE = (
+    "/api/v1/services/orders.b",
+    "/api/v1/services/orders?site=b",
+    "/v1/health/service/orders?dc=b&consistent",
+    "/v1/health/service/orders.b",
+    "/v1/catalog/nodes?dc=B",
+    "/eureka/apps/ORDERS.B",
+    "/prometheus/sd?site=b",
+    "orders.service.b.waypost",
+    "orders.service.b.dc.consul",
+    "orders.b.service.waypost",
+)
+HERE = (
+    "/api/v1/services/orders.a",
+    "/api/v1/services/orders?site=a",
+    "/v1/health/service/orders?dc=a",
+    "/prometheus/sd",
+    "orders.service.a.waypost",
+)
+
+
+async def dig(site: Mounted, name: str) -> dns.message.Message:
+    host, port = site.standalone.dns_address.split(":")
+    return await dns.asyncquery.udp(dns.message.make_query(name, "A"), host, 10, int(port))
+
+
+async def hosts(site: Mounted, what: str) -> str:
+    """The last digits of the addresses in the answer for a path or a DNS name."""
+    text = (await site.client.get(what)).text if what[0] == "/" else str(await dig(site, what))
+    return "".join(sorted(set(re.findall(r"127\.0\.0\.(\d)", text))))
+
+
+@in_world
+async def test_every_door_prefers_this_site_spills_over_and_comes_back(world: World) -> None:
+    a, b, _ = await world.pair()
+
+    async def expect(here: str, there: str) -> None:
+        wanted = dict.fromkeys(SPILLING, here or there) | {"/eureka/apps?regions=b,x": here + there}
+        wanted |= dict.fromkeys(THERE, there) | dict.fromkeys(HERE, here)
+        await a.ask("/api/v1/services/orders.b?consistency=linearizable")
+        assert {what: await hosts(a, what) for what in wanted} == wanted
+
+    await expect("1", "2")
+    await a.registry.deregister("orders", "near")
+    await expect("", "2")
+    await b.register("orders", "far", host="127.0.0.3")
+    await expect("", "3")
+    assert "3" in await hosts(a, "/eureka/apps/delta")
+    await a.register("orders", "far", host="127.0.0.1")
+    await expect("1", "3")
+
+
+@in_world
+async def test_no_door_says_that_a_site_it_never_reached_has_nothing(world: World) -> None:
+    a = await world.site("a", b=(await world.relay()).address)
+
+    for what in THERE:
+        if what[0] == "/":
+            assert (await a.client.get(what)).status_code >= 500 or "eureka" in what, what
+        else:
+            assert (await dig(a, what)).rcode() == dns.rcode.SERVFAIL
+    await a.ask("/api/v1/services?site=b", 503)
+    assert (await dig(a, "orders.service.waypost")).rcode() == dns.rcode.NXDOMAIN
+
+
+@in_world
+async def test_consuls_clients_can_only_read_services_of_another_datacenter(world: World) -> None:
+    a, b, _ = await world.pair()
+    revisions = a.registry.revision, b.registry.revision
+    node = {"Node": "n", "Address": "127.0.0.9"}
+
+    assert (await a.ask("/v1/catalog/datacenters")).json() == ["a", "b"]
+    assert (await a.ask("/v1/catalog/service/orders?dc=b")).json()[0]["Datacenter"] == "b"
+    for path in ("kv/k", "catalog/register", "session/create"):
+        await a.ask(f"/v1/{path}?dc=b", 500, method="PUT", json=node)
+    await a.ask("/v1/catalog/register", 500, method="PUT", json=node | {"Datacenter": "b"})
+    await a.ask("/v1/kv/k?dc=b", 500)
+    assert (a.registry.revision, b.registry.revision) == revisions
+
+
+@in_world
+async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: World) -> None:
+    a, b, _ = await world.pair()
+    orders = "/v1/health/service/orders?passing"
+    for path, change, wanted in (
+        (orders, lambda: a.registry.set_health("orders", "near", "critical"), "far"),
+        (orders, lambda: b.register("orders", "second"), "second"),
+        (f"{orders}&dc=b", lambda: b.register("orders", "third"), "third"),
+        (orders, lambda: a.registry.set_health("orders", "near", "passing"), "near"),
+        ("/v1/health/service/pay?passing", lambda: b.register("pay", "first"), "first"),
+        ("/v1/health/service/pay?passing", lambda: b.registry.deregister("pay", "first"), "[]"),
+        ("/v1/catalog/services?dc=b", lambda: b.register("stock", "s"), "stock"),
+    ):
+        index = int((await a.ask(path)).headers["x-consul-index"])
+        waiting = asyncio.create_task(a.ask(f"{path}&index={index}"))
+        assert not (await asyncio.wait([waiting], timeout=0.1))[0], wanted
+        await change()
+        answer = await waiting
+        assert wanted in answer.text
+        assert index < int(answer.headers["x-consul-index"]) < 2**53
+
+
+@in_world
+async def test_an_event_stream_of_several_services_spills_over(world: World) -> None:
+    a, b, _ = await world.pair()
+    async with a.client.stream("GET", "/api/v1/watch?service=orders&service=pay") as stream:
+        events = (line async for line in stream.aiter_lines() if '"service"' in line)
+        assert '"site"' not in await anext(events)
+        await b.register("pay", "p")
+        assert re.search(r'"near".*"site":"b"', await anext(events))
+
+
+@in_world
+async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> None:
+    a, b, _ = await world.pair(xds=True)
+    told: dict[str, list[tuple[str, int]]] = {}
+    request = DiscoveryRequest(type_url=EDS, resource_names=["orders", "orders.b"])
+    async with grpc.aio.insecure_channel(a.standalone.xds_address) as channel:
+        call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
+
+        async def read() -> object:
+            await call.write(request.SerializeToString())
+            response = DiscoveryResponse.FromString(await call.read())
+            request.version_info, request.response_nonce = response.version_info, response.nonce
+            for resource in response.resources:
+                each = ClusterLoadAssignment.FromString(resource.value)
+                told[each.cluster_name] = [
+                    (e.locality.region, len(e.lb_endpoints)) for e in each.endpoints
+                ]
+            return told
+
+        await until(read, {"orders": [("", 1)], "orders.b": [("b", 1)]})
+        await a.registry.deregister("orders", "near")
+        await until(read, {"orders": [("b", 1)], "orders.b": [("b", 1)]})
+        await b.register("orders", "second", host="127.0.0.3")
+        await until(read, {"orders": [("b", 2)], "orders.b": [("b", 2)]})
