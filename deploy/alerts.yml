@@ -55,3 +55,8 @@ groups:
         expr: max by (job) (waypost_tokens_ending) > 0 or waypost_certificate_left_seconds < 14 * 86400
         labels: {severity: warning}
         annotations: {summary: "A token or your certificate ends soon.", runbook: "docs/runbook.md#waypostcredentialending"}
+      - alert: WaypostSiteLinkDown
+        expr: waypost_site_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} does not hear site {{ $labels.site }}.", runbook: "docs/runbook.md#waypostsitelinkdown"}

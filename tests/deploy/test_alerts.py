@@ -121,12 +121,16 @@ async def states(
     await ask_access(node.address, AccessAsk("revoke", "ann"))
     node.kill()
     yield "WaypostMemberDown"
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("WAYPOST_SERVE_BACKUP_DIR", "/dev/null/backups")
-        node.begin()
-    node.wait_ready()
-    yield "WaypostBackupOverdue"
-    node.kill()
+    for option, value, alert in (
+        ("BACKUP_DIR", "/dev/null/backups", "WaypostBackupOverdue"),
+        ("SITE", "far=127.0.0.1:1", "WaypostSiteLinkDown"),
+    ):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(f"WAYPOST_SERVE_{option}", value)
+            node.begin()
+        node.wait_ready()
+        yield alert
+        node.kill()
     cluster.running[0].kill()
     yield "WaypostNoQuorum"
 

@@ -89,9 +89,7 @@ async def resolve(
         warn(f"no registry answers: this is what was last known, {answer.age:.0f} s ago")
     records = answer.records
     if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):
-        warn(
-            f"no link to site {', '.join(cut_off)}: this is what was last known, {answer.age:.0f} s ago"
-        )
+        warn(f"no link to site {', '.join(cut_off)}: this is how it was {answer.age:.0f} s ago")
     if one and records:
         pool = Pool(policy or DEFAULT_POLICY, random=draw, clock=time.monotonic_ns, service=name)
         pool.replace(records)

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -39,6 +40,8 @@ CONFIRM_AFTER_S: Final = 0.1
 """A drain there waits for the confirmation.  This lets the change reach consumers here first."""
 CATCH_UP_S: Final = 3.0
 START_S: Final = 10.0
+_REFUSED: Final = -1
+"""Stands for the id of the watch on a connection that must not have one."""
 
 
 class SiteLinks:
@@ -115,7 +118,7 @@ class SiteLink:
 
     def connected(self, connection: Connection) -> None:
         self._watch_id, self._parts = 0, {}
-        connection.on_event = lambda *event: self._take(connection, *event)
+        connection.on_event = partial(self._take, connection)
         task = asyncio.create_task(self._follow(connection))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -234,7 +237,7 @@ class SiteLink:
         updates, self._parts = self._parts, {}
         if why := self._why_duplicate(site, cluster):
             connection.say(wire.UNWATCH, self._watch_id)
-            connection.on_event = lambda *_: None
+            self._watch_id = _REFUSED
             self._set_trouble(why)
             return
         is_first = not site.cluster

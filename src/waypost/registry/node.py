@@ -82,8 +82,7 @@ class Node:
         wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
         keys: NodeKeys | None = None,
     ) -> None:
-        self.name = name
-        self.cluster = cluster
+        self.name, self.cluster = name, cluster
         self.clock = clock
         self.wall_ms = wall_ms
         self.catalog = catalog

@@ -76,6 +76,9 @@ class _VisibleWatches:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._node.whole.watches, name)
 
+    def _shows(self, name: str) -> bool:
+        return self._node.catalog.shows(name)
+
     def begin(self, service: str, reader: Reader, since: int, **options: Any) -> Watcher:
         watches = cast("Watches | MergedWatches", self._node.whole.watches)
         if service != ALL:
@@ -83,7 +86,7 @@ class _VisibleWatches:
         elif not self._node.catalog.shows(ALL):
             reader = _ReaderOfSome(reader, self._node)
         if isinstance(watches, MergedWatches):
-            options["shows"] = lambda name: self._node.catalog.shows(name)  # noqa: PLW0108
+            options["shows"] = self._shows
         return watches.begin(service, reader, since, **options)
 
 

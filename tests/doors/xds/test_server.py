@@ -273,7 +273,7 @@ def test_one_stream_too_many_is_told_to_go_elsewhere(
 
 def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
     async def story() -> None:
-        node = SimpleNamespace(admit=lambda _: None, age_ms=AGE_UNKNOWN_MS)
+        node = SimpleNamespace(sites=None, admit=lambda _: None, age_ms=AGE_UNKNOWN_MS)
         with pytest.raises(Unavailable, match="has not heard from a leader"):
             XdsStreams(cast("Node", node)).begin(cast("Any", None))
 

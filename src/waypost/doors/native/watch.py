@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
@@ -128,6 +128,7 @@ class NativeWatches:
         if limited is not None and (is_partial or sites is not None):
             node = cast("Node", VisibleNode(node, limited))
             native.grants = limited.identity.grants if is_partial else None
+        options: dict[str, Any] = {"holds_other_sites": watch.holds_other_sites} if sites else {}
         native.watcher = node.watches.begin(
             service,
             native,
@@ -135,6 +136,7 @@ class NativeWatches:
             confirms=True,
             sees_by=caller is not None and caller.may_operate(service),
             may_be_ahead=bool(self._node.native_addresses),
+            **options,
         )
         if watch.weights:
             self._node.load_rounds.listen(service, native.send_weights)

@@ -47,6 +47,7 @@ class MergedWatches:
         since: int,
         *,
         shows: Callable[[ServiceName], bool] = lambda _: True,
+        holds_other_sites: bool = False,
         **options: Any,
     ) -> Watcher:
         """``shows`` is asked each time, because the meaning of ``orders.b`` may change."""
@@ -54,6 +55,7 @@ class MergedWatches:
         if not names:
             return self._node.watches.begin(service, reader, since, **options)
         merging = _MergingReader(reader, names, self._lookups, shows)
+        merging.holds_other_sites = holds_other_sites
         merging.watcher = self._node.watches.begin(service, merging, since, **options)
         for name in names:
             self._by_name.setdefault(name, set()).add(merging)
@@ -112,7 +114,9 @@ class _MergingReader:
         self.watcher: Watcher
         self.send_bookmark = reader.send_bookmark
         self.is_resuming = True
-        """Until its first snapshot, nobody knows what it holds of other sites."""
+        """Whether it has had no snapshot yet.  Its revision says nothing of other sites."""
+        self.holds_other_sites = False
+        """Whether its client has said that it has instances of other sites."""
         self._sent: dict[ServiceName, int] = {}
         """The result of ``_versions`` at its latest snapshot."""
 
@@ -121,6 +125,9 @@ class _MergingReader:
         return self._reader.is_slow
 
     def send_snapshot(self, revision: int, records: Records | None = None) -> None:  # noqa: ARG002
+        if self.is_resuming and self.holds_other_sites and self._may_know_more():
+            self._reader.send_bookmark(revision)
+            return
         self.is_resuming, self._sent = False, self._versions()
         shown = filter(self._shows, sorted(self.names))
         found = {name: self._lookups.find(name).instances for name in shown}
@@ -139,8 +146,6 @@ class _MergingReader:
             return True
         if self.is_slow or self.watcher.is_lagging or self.watcher.sent > revision:
             return False
-        if self.is_resuming and self._may_know_more():
-            return True
         self.watcher.sent = revision
         self.send_snapshot(revision)
         return True
