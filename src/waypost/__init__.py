@@ -21,7 +21,7 @@ _HOMES = {
     "connect": "waypost.client.connect",
     "Balancer": "waypost.calls.balancer",
     "explain": "waypost.calls.call_report",
-    "description_of": "waypost.client.descriptions",
+    "description_of": "waypost.descriptions",
     "LoadReport": "waypost.model",
     "Answer": "waypost.client.registry",
     "Registration": "waypost.client.registration",

@@ -18,13 +18,13 @@ from waypost.client.blocking import BlockingService as BlockingService
 from waypost.client.blocking import BlockingWatch as BlockingWatch
 from waypost.client.check import Check as Check
 from waypost.client.connect import connect as connect
-from waypost.client.descriptions import description_of as description_of
 from waypost.client.live_views import Watch as Watch
 from waypost.client.registration import Registration as Registration
 from waypost.client.registry import Answer as Answer
 from waypost.client.registry import Registry as Registry
 from waypost.client.registry import ServiceList as ServiceList
 from waypost.client.service import Service as Service
+from waypost.descriptions import description_of as description_of
 from waypost.errors import CorruptData as CorruptData
 from waypost.errors import Invalid as Invalid
 from waypost.errors import NoInstance as NoInstance

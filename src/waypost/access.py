@@ -6,6 +6,7 @@ touches, the grant must be for all of them.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import sha256
 from typing import Any, Final
 
@@ -36,9 +37,10 @@ from waypost.commands import (
     SetHealth,
     Transact,
 )
-from waypost.errors import Denied
+from waypost.descriptions import read_description, text_of
+from waypost.errors import Denied, Invalid
 from waypost.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
-from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName
+from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service
 
 _OWNED_SESSION: Final = "by:"
 _LEASE: Final = "lease:"
@@ -84,7 +86,7 @@ def subject_of(command: Command) -> tuple[str, str] | None:
     """All that ``may`` looks at in a usual registration, so that its answer can be kept."""
     if type(command) is Register:
         instance = command.instance
-        if instance.meta.keys().isdisjoint(_ALIASES):
+        if instance.meta.keys().isdisjoint(_ALIASES) and "mcp-0" not in instance.meta:
             return instance.service, command.session
     return None
 
@@ -144,6 +146,9 @@ def _aliases(instance: Instance) -> list[str]:
         return []
     texts = [instance.meta.get(key, "") for key in _ALIASES]
     names = [name.strip().lower() for text in texts for name in text.split(",")]
+    if text := text_of(instance, "mcp"):  # whoever has a server's name gets its calls
+        with suppress(Invalid):  # the door ignores it, too
+            names.append(validate_service(read_description("mcp", text).name.partition("/")[2]))
     return list(filter(None, names))
 
 

@@ -70,6 +70,11 @@ FRAMING: Final = frozenset(("connection", "content-length", "transfer-encoding",
 _URL: Final = re.compile(
     r"(?i:https?)://(?:[^/?#]*@)?(?:\[[0-9A-Fa-f:.]+\]|[\w.-]+|(?=:\d))(?::(\d{0,5}))?(?:[/?#].*)?"
 )
+_GETS_TASK: Final = re.compile(r'"GetTask"|"tasks/get"|/tasks/')
+_FINDINGS: Final = re.compile(
+    r"(?<=: )(it needs a token|it refuses its address as Host|this node may not connect|timed out"
+    r"|[Cc]onnection refused|(?!40[13]|421)[1-5]\d\d\b)"
+)
 _HOST_PORT: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]*):(\d{1,5})")
 
 
@@ -171,8 +176,27 @@ def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Hea
         if SEVERITIES[state.status] > SEVERITIES[health]:
             health = state.status
             of_node = f" of node {state.node!r}" if state.node else ""
-            why = f"check {state.check.id!r}{of_node} is {state.status}"
+            why = f"check {state.check.id!r}{of_node} is {state.status}{_why_unlisted(state)}"
     return health, why
+
+
+def protocol_of(check: Check) -> Literal["mcp", "a2a", ""]:
+    """The protocol that an HTTP check is a call of, which its request shows."""
+    if check.kind != "http":
+        return ""
+    if "a2a-version" in check.headers:
+        return "a2a" if _GETS_TASK.search(check.body or check.target) else ""
+    return "mcp" if check.headers.get("mcp-method") in ("server/discover", "initialize") else ""
+
+
+def _why_unlisted(state: CheckState) -> str:
+    """Everybody may read this, so it repeats only the probe's own words from the output."""
+    protocol = protocol_of(state.check).upper()
+    if not protocol:
+        return ""
+    found = _FINDINGS.search(state.output.partition("Output:")[0])
+    finding = f" ({found[0]})" if found else ""
+    return f": not listed until it answers a call of {protocol}{finding}"
 
 
 def cut_output(output: str) -> str:

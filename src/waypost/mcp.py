@@ -6,15 +6,13 @@ A client of the protocol before 2026-07-28 stays with the replica that has its s
 """
 
 import asyncio
-import re
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from time import monotonic
 from typing import Any, Final
 
 import httpx2
-import msgspec
 
 import waypost.httpx2
 from waypost.balance import Endpoint
@@ -23,14 +21,17 @@ from waypost.calls.balancer import Balancer
 from waypost.calls.httpx_transports import AsyncHttpxCall
 from waypost.calls.route import Route
 from waypost.client.addresses import Address
+from waypost.mcp_messages import (
+    EVENT,
+    READS,
+    SESSION_GONE,
+    SESSION_HEADER,
+    JsonRpc,
+    list_hints,
+    message_in,
+)
 
 HINTS_LAST_S: Final = 30.0
-_PAGES_MAX: Final = 20
-_SESSION: Final = "mcp-session-id"
-_READS: Final = re.compile(
-    r".*/(list|read|get|discover|complete)|initialize|ping|notifications/initialized"
-)
-_EVENT: Final = re.compile(rb"^data: ?(\{.*)\n", re.MULTILINE)
 
 
 @asynccontextmanager
@@ -53,36 +54,6 @@ async def server(
         streamable_http_client(url, http_client=client) as streams,
     ):
         yield streams
-
-
-class _Parameters(msgspec.Struct):
-    name: str = ""
-    meta: dict[str, Any] = msgspec.field(name="_meta", default_factory=dict[str, Any])
-
-
-class _Tool(msgspec.Struct):
-    name: str
-    annotations: dict[str, Any] | None = None
-
-
-class _ToolPage(msgspec.Struct, rename="camel"):
-    tools: list[_Tool] = []
-    next_cursor: str | None = None
-
-
-class _JsonRpc(msgspec.Struct):
-    """What is read here of a message."""
-
-    id: int | str | None = None
-    method: str = ""
-    params: _Parameters = msgspec.field(default_factory=_Parameters)
-    result: _ToolPage | None = None
-
-
-def _message_in(body: bytes) -> _JsonRpc:
-    with suppress(msgspec.DecodeError):
-        return msgspec.json.decode(body, type=_JsonRpc)
-    return _JsonRpc()
 
 
 class _McpServer:
@@ -108,14 +79,14 @@ class AsyncTransport(waypost.httpx2.AsyncTransport):
 
     async def _call(self, route: Route, request: Any) -> Any:
         known = self._servers[request.url.host, request.url.path]
-        message, session = _message_in(await request.aread()), request.headers.get(_SESSION)
+        message, session = message_in(await request.aread()), request.headers.get(SESSION_HEADER)
         if session is not None:
             replica = known.sessions.get(session)
             if replica is None or route.service.pool.find(replica.id) is not replica:
                 known.sessions.pop(session, None)
-                return _error(404, message, "Session not found: its replica is gone; connect again")
+                return _error(404, message, SESSION_GONE)
         try:
-            like = "GET" if session is None and _READS.fullmatch(message.method) else "POST"
+            like = "GET" if session is None and READS.fullmatch(message.method) else "POST"
             if message.method == "tools/call" and session is None:
                 await self._learn_hints(route, request, message, known)
                 like = known.methods.get(message.params.name, "POST")
@@ -127,47 +98,30 @@ class AsyncTransport(waypost.httpx2.AsyncTransport):
                 known.sessions.pop(session, None)
 
     async def _learn_hints(
-        self, route: Route, call: httpx2.Request, message: _JsonRpc, known: _McpServer
+        self, route: Route, call: httpx2.Request, message: JsonRpc, known: _McpServer
     ) -> None:
         """List the tools as the same client.  The SDK itself does so only after its first call."""
+
+        async def post(headers: dict[str, str], body: bytes) -> bytes:
+            request = httpx2.Request(
+                "POST", call.url, headers=headers, content=body, extensions=call.extensions
+            )
+            response: httpx2.Response = await _McpCall(self, route, request, known, "GET").run()
+            return await response.aread()
+
         if known.methods and known.listing.locked():
             return
         async with known.listing:
             if monotonic() < known.hints_end_s:
                 return
-            of_call = ("content-length", "mcp-name", "mcp-param-")
-            headers = {k: v for k, v in call.headers.items() if not k.startswith(of_call)}
-            headers["mcp-method"] = "tools/list"
-            params: dict[str, Any] = {"_meta": message.params.meta}
-            body = {"jsonrpc": "2.0", "id": "waypost", "method": "tools/list", "params": params}
-            tools: list[_Tool] = []
-            for _ in range(_PAGES_MAX):
-                request = httpx2.Request(
-                    "POST", call.url, headers=headers, json=body, extensions=call.extensions
-                )
-                content = await (await _McpCall(self, route, request, known, "GET").run()).aread()
-                page = _message_in([content, *_EVENT.findall(content)][-1]).result
-                if page is None:
-                    known.hints_end_s = monotonic() + 1
-                    return
-                tools += page.tools
-                if not page.next_cursor:
-                    break
-                params["cursor"] = page.next_cursor
-            known.methods = {tool.name: _method_like(tool) for tool in tools}
-            known.hints_end_s = monotonic() + HINTS_LAST_S
+            methods = await list_hints(message, call.headers, post)
+            known.hints_end_s = monotonic() + (1 if methods is None else HINTS_LAST_S)
+            if methods is not None:
+                known.methods = methods
 
 
-def _method_like(tool: _Tool) -> str:
-    hints = tool.annotations or {}
-    if hints.get("readOnlyHint") is True:
-        return "GET"
-    return "PUT" if hints.get("idempotentHint") is True else "POST"
-
-
-def _error(status: int, message: _JsonRpc, text: str) -> httpx2.Response:
-    error = {"code": -32000, "message": text}
-    return httpx2.Response(status, json={"jsonrpc": "2.0", "id": message.id, "error": error})
+def _error(status: int, message: JsonRpc, text: str) -> httpx2.Response:
+    return httpx2.Response(status, json=message.failure(text))
 
 
 class _McpCall(AsyncHttpxCall):
@@ -181,7 +135,7 @@ class _McpCall(AsyncHttpxCall):
     ) -> None:
         super().__init__(transport, route, request, like)
         self._known = known
-        self._replica = known.sessions.get(request.headers.get(_SESSION))
+        self._replica = known.sessions.get(request.headers.get(SESSION_HEADER))
 
     def first(self) -> Endpoint:
         return self._replica or super().first()
@@ -211,8 +165,8 @@ class _McpCall(AsyncHttpxCall):
             response.stream = events = _Events(response.stream)
             if "content-encoding" not in response.headers:
                 await events.wait_for_first()
-        if self._replica is None and _SESSION in response.headers:
-            self._known.sessions[response.headers[_SESSION]] = endpoint
+        if self._replica is None and SESSION_HEADER in response.headers:
+            self._known.sessions[response.headers[SESSION_HEADER]] = endpoint
         return response
 
 
@@ -226,7 +180,7 @@ class _Events(httpx2.AsyncByteStream):
         try:
             async for chunk in self._chunks:
                 self._begun += chunk
-                if b"\n" in chunk and _EVENT.search(self._begun):
+                if b"\n" in chunk and EVENT.search(self._begun):
                     return
         except BaseException:
             await self.aclose()

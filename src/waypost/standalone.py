@@ -54,7 +54,7 @@ XDS_TLS_PORT: Final = 8503
 _ALL_ADDRESSES: Final = frozenset(("0.0.0.0", "::", ""))
 CHECK_EVERY_S: Final = 0.01
 WARN_EVERY_NS: Final = 5_000_000_000
-DOORS: Final[tuple[str, ...]] = ("consul", "dns", "eureka", "prometheus")
+DOORS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "prometheus")
 """The doors that can be switched off: all but the native one and HTTP."""
 
 
@@ -72,6 +72,7 @@ class Standalone:
         dns: "DnsSettings | None" = None,
         datacenter: str = "dc1",
         sites: Mapping[str, str] | None = None,
+        agents_domain: str = "",
         keys_bytes_max: int = KEYS_BYTES_MAX,
         xds_port: int | None = None,
         https_port: int | None = None,
@@ -96,6 +97,7 @@ class Standalone:
         self._dns_port, self._dns_tls_port, self._dns_settings = dns_port, dns_tls_port, dns
         self._datacenter, self._sites = datacenter, sites
         self._links: SiteLinks | None = None
+        self._agents_domain = agents_domain
         self._keys_bytes_max = keys_bytes_max
         self._xds_port = xds_port
         self.https_port = https_port
@@ -176,7 +178,7 @@ class Standalone:
         if config.address.rpartition(":")[0].strip("[]") not in _ALL_ADDRESSES:
             self.node.address = config.address
         own_host = "" if is_loopback(self._host) else config.address.rpartition(":")[0].strip("[]")
-        dialer = Dialer(AllowedAddresses(self._check_allow, own_host=own_host))
+        dialer = self._dialer = Dialer(AllowedAddresses(self._check_allow, own_host=own_host))
         if self._links is not None:
             self._links.serve_at(self.node, self._datacenter.lower())
         self.registry = NodeRegistry(self.node, dialer)
@@ -227,6 +229,7 @@ class Standalone:
             modules.append("dns.server")
         if self._http_port is not None:
             modules += ["web.server", "http.door", "consul.door", "eureka.door", "prometheus.door"]
+            modules.append("agents.mount")
         for module in modules:
             if module.partition(".")[0] not in self._without:
                 importlib.import_module(f"waypost.doors.{module}")
@@ -351,6 +354,10 @@ class Standalone:
     def _mounted(self) -> "dict[str, AnyDoor]":
         """The doors that share the HTTP port, by the first segment of their paths."""
         doors: dict[str, AnyDoor] = {}
+        if "agents" not in self._without:
+            from waypost.doors.agents.mount import agents_doors
+
+            doors |= agents_doors(self.registry, self._dialer, self._agents_domain)
         if "consul" not in self._without:
             from waypost.doors.consul.door import ConsulDoor
 

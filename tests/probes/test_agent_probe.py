@@ -4,7 +4,7 @@ import pytest
 
 from waypost import Check, Invalid
 from waypost.client.check import complete_checks
-from waypost.client.descriptions import described
+from waypost.descriptions import as_meta
 from waypost.probes.http_probe import HttpAnswer, request_of
 
 
@@ -49,6 +49,10 @@ def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
     [
         ({"name": "tools"}, "com.example/tools"),
         ({"version": 1}, "version"),
+        ({"version": "latest"}, "an exact one"),
+        ({"version": "^1.2"}, "an exact one"),
+        ({"packages": [{"identifier": "x"}]}, "registryType"),
+        ({"remotes": [{"url": "http://["}]}, "server.json"),
         ({"x": "x" * 30_000}, "at most 24576"),
     ],
 )
@@ -56,4 +60,4 @@ def test_a_wrong_description_is_refused_with_the_remedy(
     wrong: dict[str, object], said: str
 ) -> None:
     with pytest.raises(Invalid, match=said):
-        described("mcp", {"name": "a/b", "description": "", "version": "1"} | wrong, tls=False)
+        as_meta({"name": "a/b", "description": "", "version": "1"} | wrong, None)

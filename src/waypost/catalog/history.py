@@ -13,7 +13,7 @@ here.  The changes of one revision are in one block, so all of them are told or 
 import struct
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from functools import lru_cache
 from itertools import accumulate, takewhile
 from operator import attrgetter
@@ -183,6 +183,30 @@ class History:
         """Go through the entries that are here now, while the history may go on."""
         entries = _entries(self._blocks_after(after), self.latest.copy())
         return (entry for entry in entries if entry.revision > after)
+
+    def containing(
+        self, parts: Collection[bytes], after: Revision
+    ) -> Iterator[tuple[int, Change] | None]:
+        """Go through the changes whose rows have one of these parts, each with its ``wall_ms``.
+
+        None stands between two blocks, so that a reader can pause while nothing is found.
+        """
+
+        def has_part(packed: bytes) -> bool:
+            return any(part in packed for part in parts)
+
+        def found_in(entries: list[EntryChanges]) -> Iterator[tuple[int, Change]]:
+            for entry in entries:
+                for _, kind, _, row in entry.changes if entry.revision > after else ():
+                    if has_part(row):
+                        yield entry.wall_ms, Change(entry.revision, kind, unpack(row), entry.at_ms)
+
+        latest = self.latest.copy()
+        for block in self._blocks_after(after):
+            if has_part(packed := zstandard.decompress(block.entries)):
+                yield from found_in(_decode_entries(packed))
+            yield None
+        yield from found_in(latest)
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
         """Go through the changes from a moment of cluster time on; None if some may be gone."""

@@ -15,6 +15,7 @@ import contextlib
 import signal
 import socket
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
@@ -34,6 +35,13 @@ RETRY_S: Final = 1.0
 PROBE_S: Final = 1.0
 STOP_SIGNALS: Final = ("TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH")
 _T = TypeVar("_T")
+
+
+def _json_file(path: str) -> dict[str, Any]:
+    try:
+        return msgspec.json.decode(Path(path).read_bytes(), type=dict[str, Any])
+    except (OSError, msgspec.DecodeError) as error:
+        raise click.BadParameter(f"{error}: give a file with one JSON object") from None
 
 
 @click.command(short_help="Register an instance, or a program.")
@@ -107,6 +115,8 @@ _T = TypeVar("_T")
     default="0",
     help="How long a check may take; by default 10s, or the interval if that is shorter.",
 )
+@click.option("--mcp", type=_json_file, metavar="FILE", help="Its server.json, if it speaks MCP.")
+@click.option("--a2a", type=_json_file, metavar="FILE", help="Its card, if it is an A2A agent.")
 @click.option(
     "--load-from",
     metavar="PATH",

@@ -182,6 +182,14 @@ DOOR_OPTIONS: Final = (
         "orders.service.example.org.",
     ),
     click.option(
+        "--agents-domain",
+        type=_domain,
+        default="",
+        metavar="NAME",
+        help="Your domain, for the names of agents and MCP servers that bring none.  [default: "
+        "waypost.internal]",
+    ),
+    click.option(
         "--keys-max",
         type=click.IntRange(1, 64 << 10),
         default=256,

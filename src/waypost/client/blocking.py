@@ -21,12 +21,12 @@ from waypost.balance import DEFAULT_POLICY, Endpoint
 from waypost.client.check import Check
 from waypost.client.client_thread import CLOSED, OnClientLoop
 from waypost.client.connect_options import ConnectOptions
-from waypost.client.descriptions import Description
 from waypost.client.desired_state import State
 from waypost.client.live_views import Watch
 from waypost.client.registration import Registration
 from waypost.client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, open_registry
 from waypost.client.service import Service, StartedCall, went_well
+from waypost.descriptions import Description
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import (
     Change,

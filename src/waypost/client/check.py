@@ -8,9 +8,10 @@ from collections.abc import Sequence
 import msgspec
 
 from waypost import health_checks
+from waypost.descriptions import with_protocol_checks
 from waypost.errors import Invalid
-
-_MCP_VERSION = "2026-07-28"
+from waypost.mcp_messages import DISCOVER, DISCOVER_HEADERS
+from waypost.model import Instance
 
 
 class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, gc=False):
@@ -49,6 +50,14 @@ class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """Its name among the instance's checks; by default its kind, numbered from the second on."""
 
 
+def checks_for(
+    instance: Instance, given: Sequence[Check] | None
+) -> tuple[health_checks.Check, ...] | None:
+    """The checks to register an instance with; None leaves its own.  Raises ``Invalid``."""
+    checks = None if given is None else complete_checks(given, instance.host, instance.port)
+    return with_protocol_checks(instance, checks)
+
+
 def complete_checks(
     given: Sequence[Check], host: str, port: int
 ) -> tuple[health_checks.Check, ...]:
@@ -85,20 +94,9 @@ def _as_http(check: Check) -> Check:
     """An MCP check is an HTTP check with a certain request, which the registry recognises."""
     if not check.mcp or check.http:
         return check
-    headers = {
-        "content-type": "application/json",
-        "accept": "application/json, text/event-stream",
-        "mcp-protocol-version": _MCP_VERSION,
-        "mcp-method": "server/discover",
-    }
-    meta = {
-        "io.modelcontextprotocol/protocolVersion": _MCP_VERSION,
-        "io.modelcontextprotocol/clientCapabilities": dict[str, str](),
-    }
-    call = {"jsonrpc": "2.0", "id": 1, "method": "server/discover", "params": {"_meta": meta}}
-    body = msgspec.json.encode(call).decode()
+    headers = check.headers | DISCOVER_HEADERS
     return msgspec.structs.replace(
-        check, mcp="", http=check.mcp, method="POST", headers=check.headers | headers, body=body
+        check, mcp="", http=check.mcp, method="POST", headers=headers, body=DISCOVER
     )
 
 

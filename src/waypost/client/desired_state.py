@@ -19,7 +19,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost.client.check import Check, complete_checks
+from waypost.client.check import Check, checks_for
 from waypost.commands import Deregister, Outcome, Refused, Register, RegisterChecked
 from waypost.errors import (
     ERRORS_BY_CODE,
@@ -317,6 +317,5 @@ def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregiste
         register = Register(instance, desired.session, "critical", WHY_STILL)
     else:
         register = Register(instance, desired.session, desired.health, desired.why)
-    if desired.checks is None:
-        return register
-    return RegisterChecked(register, complete_checks(desired.checks, instance.host, instance.port))
+    checks = checks_for(instance, desired.checks)
+    return register if checks is None else RegisterChecked(register, checks)

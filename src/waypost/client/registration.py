@@ -15,10 +15,11 @@ from typing import Final
 import msgspec
 
 from waypost import wire
-from waypost.client.check import Check, complete_checks
+from waypost.client.check import Check, checks_for
 from waypost.client.client_thread import on_client_loop
 from waypost.client.desired_state import HOST_TO_FIND, DesiredInstance, State
 from waypost.client.session import GOODBYE_S, ClientSession
+from waypost.descriptions import pieces_in
 from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import (
     ID_CHARS_MAX,
@@ -99,14 +100,14 @@ class Registration:
             "zone": zone,
             "version": version,
             "tags": None if tags is None else tuple(tags),
-            "meta": None if meta is None else dict(meta),
+            "meta": None if meta is None else pieces_in(self.instance.meta) | dict(meta),
         }
         changes = {field: value for field, value in given.items() if value is not None}
         instance = msgspec.structs.replace(self.instance, **changes)
         instance = validate_instance(instance)
         all_checks = None if checks is None else tuple(checks)
         # For what it raises: a wrong check is refused at once.
-        complete_checks(all_checks or (), instance.host, instance.port)
+        checks_for(instance, self._desired.checks if checks is None else checks)
         self._session.desired_state.alter(self._desired, instance=instance, checks=all_checks)
         await self._told()
 
@@ -195,7 +196,7 @@ class PendingRegistration:
         self._checks = None if checks is None else tuple(checks)
         """None if the caller did not mention any."""
         # For what it raises: a wrong check is refused at once.
-        complete_checks(self._checks or (), instance.host, instance.port)
+        checks_for(instance, self._checks)
         self._health: Health = health
         # A program that registers a permanent instance often ends at once: it has no "later".
         self._wait_s = 0.0 if wait is None and not self._ttl_ms else wait

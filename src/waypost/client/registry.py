@@ -28,7 +28,6 @@ from waypost.client.check import Check
 from waypost.client.client_thread import ClientLoop, has_closed, on_client_loop, open_client
 from waypost.client.connect_options import ConnectOptions
 from waypost.client.connection import Connection
-from waypost.client.descriptions import Description, described
 from waypost.client.desired_state import HOST_TO_FIND, error_of
 from waypost.client.live_views import LiveViews, Watch
 from waypost.client.loop_watchdog import LoopWatchdog
@@ -39,6 +38,7 @@ from waypost.client.service_cache import ServiceCache
 from waypost.client.session import ClientSession
 from waypost.client.write_sender import WriteSender
 from waypost.commands import Deregister, Refused, SetHealth
+from waypost.descriptions import Description, as_meta
 from waypost.errors import Unavailable, UnknownInstance, WaypostError
 from waypost.model import (
     GRACE_MS_DEFAULT,
@@ -168,7 +168,7 @@ class Registry:
         of them pass.  They replace those that the instance has; without ``checks``, those stay.
 
         ``mcp`` has the fields of an MCP server's ``server.json``, and ``a2a`` those of an agent
-        card.  Unless ``checks`` are given, the registry then checks it by a call of that protocol.
+        card.  Unless ``checks`` is empty, the registry then checks it by a call of that protocol.
 
         If the registry is away, a warning is logged, the registration is ``pending``, and the
         instance is registered as soon as the registry returns.  With ``wait``, that raises
@@ -177,12 +177,7 @@ class Registry:
 
         Raises ``Invalid`` at once for what is out of bounds; ``Rejected`` if the registry refuses.
         """
-        meta, implied = dict(meta or {}), list[Check]()
-        for kind, description in (("mcp", mcp), ("a2a", a2a)):
-            if description is not None:
-                pieces, check = described(kind, description, tls=meta.get("scheme") == "https")
-                meta |= pieces
-                implied.append(check)
+        meta = dict(meta or {}) | as_meta(mcp, a2a)
         instance = Instance(
             service,
             id or "to-be-made-up",
@@ -203,7 +198,7 @@ class Registry:
             ttl=ttl,
             grace=grace,
             health=health,
-            checks=(implied or None) if checks is None else checks,
+            checks=checks,
             wait=wait,
         )
 

@@ -11,9 +11,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost.health_checks import Check
+from waypost.mcp_messages import SESSION_HEADER
 from waypost.probes.probe_result import ProbeResult
 
-SESSION_HEADER: Final = "mcp-session-id"
 _INITIALIZE: Final = (
     '{"jsonrpc":"2.0","id":1,"method":"initialize","params":{"protocolVersion":"2025-11-25",'
     '"capabilities":{},"clientInfo":{"name":"waypost","version":"1"}}}'
@@ -21,14 +21,8 @@ _INITIALIZE: Final = (
 # Only the beginning of a body is read, so it cannot be parsed.
 _RESULT: Final = re.compile(r'"(supportedVersions|protocolVersion|capabilities)"\s*:')
 _OTHER_VERSION: Final = re.compile(r'"code"\s*:\s*-32022')
-_NO_SUCH_TASK: Final = re.compile(r'"code"\s*:\s*-32001')
+_NO_SUCH_TASK: Final = re.compile(r'"code"\s*:\s*-32001|TASK_NOT_FOUND|"Task not found')
 _SESSION: Final = re.compile(r"[!-~]{1,1024}")
-
-
-def is_protocol_call(check: Check) -> bool:
-    if "a2a-version" in check.headers:
-        return '"GetTask"' in check.body
-    return check.headers.get("mcp-method") in ("server/discover", "initialize")
 
 
 def judge(check: Check, code: int, body: str, session: str, said: str) -> ProbeResult:

@@ -16,8 +16,15 @@ from urllib.parse import quote, unquote_to_bytes, urldefrag, urljoin, urlsplit
 from msgspec import structs
 
 from waypost.errors import Invalid
-from waypost.health_checks import OUTPUT_BYTES_MAX, PROBE_HEADER, Check, CheckStatus, validate_check
-from waypost.probes.agent_probe import is_protocol_call, judge
+from waypost.health_checks import (
+    OUTPUT_BYTES_MAX,
+    PROBE_HEADER,
+    Check,
+    CheckStatus,
+    protocol_of,
+    validate_check,
+)
+from waypost.probes.agent_probe import judge
 from waypost.probes.probe_result import ProbeResult
 
 HEAD_BYTES_MAX: Final = 16 * 1024
@@ -28,6 +35,7 @@ _SAME_METHOD: Final = (307, 308)
 _CREDENTIALS: Final = frozenset(("authorization", "cookie", "proxy-authorization"))
 _IN_URLS: Final = "!#$%&'()*+,/:;=?@[]~"
 _END_OF_HEAD: Final = re.compile(rb"\r?\n\r?\n")
+_RESULT_EVENT: Final = re.compile(rb'^data:(?=.*"result").*\n\r?\n', re.MULTILINE)
 _PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
 
 
@@ -156,13 +164,15 @@ class HttpAnswer:
         is_done = len(self._body) >= room or 0 <= self._body_bytes <= len(self._body)
         if self._is_chunked:
             is_done = is_done or b"\n0\r\n" in b"\n" + self._body
+        if not is_done and protocol_of(self._check):  # a server need not end its event stream
+            is_done = _RESULT_EVENT.search(self._body) is not None
         return self._found() if is_done else None
 
     def _found(self) -> ProbeResult:
         body = _unchunked(self._body) if self._is_chunked else self._body
         output = body[:OUTPUT_BYTES_MAX].decode("utf-8", "replace")
         said = f"{shown(self._check)}: {self._code} {self._reason}"
-        if is_protocol_call(self._check) and not self._location:
+        if protocol_of(self._check) and not self._location:
             return judge(self._check, self._code, output, self._session, said)
         elsewhere = None
         if self._location:

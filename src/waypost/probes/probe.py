@@ -42,7 +42,7 @@ class Probes:
         """Without ``scripts``, checks that run a script fail."""
         self._dialer = dialer
         self._scripts = scripts
-        self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
+        self._contexts = TlsContexts()
 
     async def probe(self, check: Check) -> ProbeResult:
         """Probe a target once; takes no longer than the check's timeout."""
@@ -83,14 +83,21 @@ class Probes:
 
     async def _probe(self, check: Check) -> ProbeResult:
         host, port, is_tls = where(check)
-        context = await self._context(check) if is_tls else None
+        context = await self._contexts.of(check) if is_tls else None
         return await self._dialer.dial(
             host,
             check.registered_from,
             lambda address: _ask(check, address, port, check.tls_server_name or host, context),
         )
 
-    async def _context(self, check: Check) -> ssl.SSLContext:
+
+class TlsContexts:
+    """The contexts for the targets of checks, each made when it is first needed."""
+
+    def __init__(self) -> None:
+        self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
+
+    async def of(self, check: Check) -> ssl.SSLContext:
         key = (check.tls_skip_verify, check.kind == "grpc")
         context = self._contexts.get(key)
         if context is None:

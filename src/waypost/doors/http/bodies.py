@@ -15,6 +15,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType, inspect
 
 from waypost.catalog.instance_commands import INCARNATION_MAX
+from waypost.descriptions import as_meta
 from waypost.doors.http.errors import Problem
 from waypost.doors.web.requests import listed
 from waypost.errors import Invalid, did_you_mean, none_of
@@ -353,6 +354,11 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             maxItems=CHECKS_PER_OWNER_MAX,
         ),
     ] = None
+    mcp: Annotated[
+        dict[str, Any] | None,
+        _told("An MCP server's server.json; see docs/doors/agents.md."),
+    ] = None
+    a2a: Annotated[dict[str, Any] | None, _told("An agent's card.")] = None
 
     def own_checks(self) -> tuple[Check, ...] | None:
         """Build the checks that it describes, or raise ``Invalid``."""
@@ -378,7 +384,7 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
             self.zone,
             self.version,
             self.tags,
-            self.meta,
+            self.meta | as_meta(self.mcp, self.a2a),
             self.ports,
             self.incarnation,
             self.node,

@@ -5,11 +5,12 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.requests import Request
 
+from waypost.descriptions import with_protocol_checks
 from waypost.doors.http.bodies import Registration
 from waypost.doors.web.door import Answer
 from waypost.doors.web.requests import Parameters, sender_of
 from waypost.health_checks import Check
-from waypost.model import validate_instance_id, validate_service
+from waypost.model import Instance, validate_instance_id, validate_service
 
 if TYPE_CHECKING:
     from waypost.doors.http.door import JsonDoor
@@ -46,9 +47,9 @@ class Call:
         client = self.request.client
         return "" if client is None else sender_of(client.host, self.request.headers)
 
-    def checks_of(self, body: Registration) -> tuple[Check, ...] | None:
+    def checks_of(self, body: Registration, instance: Instance) -> tuple[Check, ...] | None:
         """The checks of a registration, as the registry keeps them."""
-        checks = body.own_checks()
+        checks = with_protocol_checks(instance, body.own_checks())
         return None if checks is None else self.registry.checks_from(self.sender, checks)
 
 

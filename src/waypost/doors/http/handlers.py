@@ -64,7 +64,11 @@ async def register(call: Call, body: Registration) -> Response:
     instance = body.instance(call.name, call.id)
     is_new = not _is_known(call)
     done = await call.registry.register(
-        instance, ttl_ms=body.ttl_ms, health=body.health, why=body.why, checks=call.checks_of(body)
+        instance,
+        ttl_ms=body.ttl_ms,
+        health=body.health,
+        why=body.why,
+        checks=call.checks_of(body, instance),
     )
     warnings = await _dial_back(call)
     answer = Registered(done.revision, done.incarnation, body.ttl, warnings)
@@ -121,12 +125,13 @@ async def _perform(call: Call, item: BatchItem) -> BatchResult:
     registry, service = call.registry, validate_service(item.service)
     match item:
         case RegisterItem():
+            instance = item.instance(item.service, item.id)
             done = await registry.register(
-                item.instance(item.service, item.id),
+                instance,
                 ttl_ms=item.ttl_ms,
                 health=item.health,
                 why=item.why,
-                checks=call.checks_of(item),
+                checks=call.checks_of(item, instance),
             )
             return BatchResult(200, done.revision, done.incarnation)
         case RenewItem():

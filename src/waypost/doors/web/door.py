@@ -101,6 +101,11 @@ class HttpDoor(ABC, Generic[_Route]):
 
     name = "http"
     """What the history calls it."""
+    preflight: WholeAnswer | None = None
+    """The answer to ``OPTIONS``, if pages of other sites may use this door (CORS).
+
+    Browsers ask for it without a token.  Such a door calls ``check_origin`` itself where it must.
+    """
 
     def __init__(self, router: Router[_Route], registry: NodeRegistry) -> None:
         self.router = router
@@ -153,7 +158,7 @@ class HttpDoor(ABC, Generic[_Route]):
         route = resource.methods.get(request.method)
         if route is None:
             return self.other_method(request.method, resource.methods)
-        if request.method not in _SAFE_METHODS:
+        if request.method not in _SAFE_METHODS and self.preflight is None:
             check_origin(request)
         return await self.call(route, request, parameters)
 

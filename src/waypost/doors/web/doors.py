@@ -65,6 +65,9 @@ class Doors:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer one request."""
         door = self._door(scope)
+        if door.preflight is not None and scope["method"] == "OPTIONS":
+            await door.preflight(scope, receive, send)
+            return
         if self._proxies.networks:
             scope = self._proxies.as_sent(scope)
         try:

@@ -21,6 +21,9 @@ class Proxies:
         """A request as its client has sent it, if it came through one of these."""
         if not self._has(scope["client"][0]):
             return scope
+        is_tls = _values(scope, b"x-forwarded-proto")[-1:] == ["https"]
+        if is_tls:
+            scope = {**scope, "scheme": "https"}
         hops = _values(scope, b"x-forwarded-for")
         # Each proxy appends one.  What stands before the last that is no proxy may be made up.
         while len(hops) > 1 and self._has(hops[-1]):
@@ -32,7 +35,7 @@ class Proxies:
             **scope,
             "client": (str(client), 0),
             "headers": [each for each in scope["headers"] if each[0] not in _OF_PROXIES],
-            "is_exposed": _values(scope, b"x-forwarded-proto")[-1:] != ["https"],
+            "is_exposed": not is_tls,
         }
 
     def _has(self, host: str) -> bool:

@@ -92,14 +92,14 @@ def check_origin(request: Request) -> None:
         )
 
 
-async def read_body(request: Request) -> bytes:
+async def read_body(request: Request, limit: int = BODY_BYTES_MAX) -> bytes:
     """The whole body; raises ``ClientGone`` if it never comes to its end."""
     whole: bytes | None = request.scope.get("body")
     if whole is not None:
         return whole
     length = request.headers.get("content-length", "0")
-    if _NUMBER.fullmatch(length) and int(length) > BODY_BYTES_MAX:
-        raise _too_large(int(length))
+    if _NUMBER.fullmatch(length) and int(length) > limit:
+        raise _too_large(int(length), limit)
     parts: list[bytes] = []
     size = 0
     try:
@@ -110,8 +110,8 @@ async def read_body(request: Request) -> bytes:
                     raise ClientGone
                 part: bytes = message.get("body", b"")
                 size += len(part)
-                if size > BODY_BYTES_MAX:
-                    raise _too_large(size)
+                if size > limit:
+                    raise _too_large(size, limit)
                 parts.append(part)
                 if not message.get("more_body", False):
                     return b"".join(parts)
@@ -200,9 +200,9 @@ def read_number(name: str, text: str) -> int:
     return int(text)
 
 
-def _too_large(size: int) -> BodyTooLarge:
+def _too_large(size: int, limit: int) -> BodyTooLarge:
     return BodyTooLarge(
-        f"body: {size} bytes, at most {BODY_BYTES_MAX} are taken: send several requests",
+        f"body: {size} bytes, at most {limit} are taken: send several requests",
         field="body",
     )
 

@@ -1,0 +1,92 @@
+"""A listing as each specification writes it.  Its addresses lead to this node, not to replicas."""
+
+from typing import Any, Final
+from urllib.parse import quote
+
+from waypost.doors.agents.listings import Listing, reversed_domain
+from waypost.registry.audit_trail import time_text
+
+Card = dict[str, Any]
+SERVER_CARD: Final = "application/mcp-server-card+json"
+AGENT_CARD: Final = "application/a2a-agent-card+json"
+_SCHEMAS: Final = "https://static.modelcontextprotocol.io/schemas"
+_SUMMARY_CHARS_MAX: Final = 100
+_QUERIES_MAX: Final = 5
+
+
+def url_of(listing: Listing, origin: str, *, is_pinned: bool = False) -> str:
+    """Where it is called.  Unless it is pinned, the address follows the latest version."""
+    protocol, name, version, _ = listing.key
+    return f"{origin}/{protocol}/{name}" + (f"/versions/{quote(version)}" if is_pinned else "")
+
+
+def server_json(listing: Listing, url: str) -> Card:
+    """The ``server.json`` of the MCP registry."""
+    given, described = listing.fields(), listing.described
+    remote: Card = {"type": "streamable-http"}
+    remote = next((r for r in given.get("remotes", ()) if r.get("type") == remote["type"]), remote)
+    remote.pop("variables", None)  # they were parts of its own URL
+    return {
+        "$schema": f"{_SCHEMAS}/2025-12-11/server.schema.json",
+        **given,
+        "description": (described.description.strip() or described.name)[:_SUMMARY_CHARS_MAX],
+        "remotes": [remote | {"url": url}],
+    }
+
+
+def server_card(listing: Listing, url: str) -> Card:
+    """An MCP Server Card (SEP-2127)."""
+    card = server_json(listing, url) | {"$schema": f"{_SCHEMAS}/v1/server-card.schema.json"}
+    card.pop("packages", None)
+    return card
+
+
+def agent_card(listing: Listing, url: str) -> Card:
+    """An agent card of A2A 1.0.  One that came as 0.3 keeps its fields for older clients."""
+    card: Card = {"capabilities": {}, "skills": []}
+    card |= {"defaultInputModes": ["text/plain"], "defaultOutputModes": ["text/plain"]}
+    card |= listing.fields()
+    card.pop("signatures", None)  # they cover the addresses, which are replaced
+    card.pop("additionalInterfaces", None)
+    card["skills"] = [{"description": s["name"], "tags": [s["id"]]} | s for s in card["skills"]]
+    card["supportedInterfaces"] = [
+        {
+            "url": url,
+            "protocolBinding": each.protocol_binding,
+            "protocolVersion": ".".join(each.protocol_version.split(".")[:2]),
+            **({"tenant": each.tenant} if each.tenant else {}),
+        }
+        for each in listing.described.interfaces
+    ]
+    return card | {"url": url} if "url" in card else card
+
+
+def ard_entry(listing: Listing, origin: str, domain: str) -> Card:
+    """An entry that ARD 0.91 and AI Catalog 0.9 both accept."""
+    described, url = listing.described, url_of(listing, origin)
+    if listing.key.protocol == "mcp":
+        publisher, name = listing.key.name.split("/")
+        identifier, title = f"{reversed_domain(publisher)}:{name}", described.title or name
+        kind, url = SERVER_CARD, f"{url}/server-card"
+    else:
+        identifier, title = f"{domain}:{listing.key.name}:agent", described.name or listing.key.name
+        kind, url = AGENT_CARD, f"{url}/.well-known/agent-card.json"
+    skills = described.skills
+    queries = described.representative_queries or [text for s in skills for text in s.examples]
+    queries = list(dict.fromkeys(filter(None, queries)))
+    if len(queries) < 2:  # ARD asks for two to five
+        queries += [described.description or title, f"use {title}"]
+    tags = {tag for each in listing.replicas.values() for tag in each.record.instance.tags}
+    return {
+        "identifier": f"urn:air:{identifier}",
+        "displayName": title,
+        "type": kind,
+        "url": url,
+        "description": described.description,
+        "version": described.version,
+        "tags": sorted(tags.union(*(each.tags for each in skills))),
+        "capabilities": [each.name for each in skills],
+        "representativeQueries": queries[:_QUERIES_MAX],
+        "updatedAt": time_text(listing.updated_ms),
+        "metadata": {"service": listing.key.service, "createdAt": time_text(listing.published_ms)},
+    }

@@ -1,0 +1,160 @@
+"""Which MCP servers and agents are alive, and which have gone.
+
+Nothing runs while nobody asks.  A request first reads what the history has gained, which tells
+when entries came and went, also before this node started.  Then it compares the services that it is
+about with the catalog, so an answer is never older than the catalog.
+
+An entry is listed while a replica may be picked and passes the check that calls its protocol.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from waypost.catalog.rows import pack
+from waypost.catalog.service_records import key_of
+from waypost.descriptions import FIRST_KEYS, AgentProtocol, read_description
+from waypost.doors.agents.listings import AgentReplica, Listing, ListingKey, descriptions_of
+from waypost.health_checks import protocol_of
+from waypost.model import Change, Record, Revision, ServiceName, is_pickable
+from waypost.registry.pieces import in_pieces
+from waypost.registry.verbs import NodeRegistry
+
+DELETED_MAX: Final = 2_048
+"""How many entries without replicas are remembered, for clients that ask what has changed."""
+_MARKERS: Final = [pack(key) for key in FIRST_KEYS]
+
+Shows = Callable[[ServiceName], bool]
+
+
+class AgentDirectory:
+    """All listings of one node."""
+
+    def __init__(self, registry: NodeRegistry, domain: str) -> None:
+        self.domain = domain
+        self._registry = registry
+        self._by_name: dict[tuple[AgentProtocol, str], dict[ListingKey, Listing]] = {}
+        self._by_service: dict[ServiceName, dict[ListingKey, Listing]] = {}
+        self._deleted: dict[ListingKey, None] = {}
+        self._compared: dict[ServiceName, tuple[Revision | None, Revision | None]] = {}
+        """The revisions of each service's instances and checks, when it was last compared."""
+        self._unreachable: set[str] = set()
+        self._revision: Revision = 0
+        self._asked_ms = 0
+        self._reading = asyncio.Lock()
+
+    async def all(self, shows: Shows) -> list[list[Listing]]:
+        """The versions of each name, ordered by name; see ``versions``."""
+        await self.catch_up()
+        found = [self.versions(*each, shows) async for each in in_pieces(sorted(self._by_name))]
+        return list(filter(None, found))
+
+    def versions(self, protocol: AgentProtocol, name: str, shows: Shows) -> list[Listing]:
+        """What has been listed under a name: first what still is, and the latest version first."""
+        for service in {key.service for key in self._by_name.get((protocol, name), ())}:
+            self._compare(service)
+        known = self._by_name.get((protocol, name), {}).values()
+        shown = [each for each in known if each.published_ms and shows(each.key.service)]
+        return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
+
+    def current(self, listing: Listing, replica: AgentReplica) -> AgentReplica | None:
+        """Bring a listing up to date, and return a replica as it is now; None if it has gone."""
+        self._compare(listing.key.service)
+        found = listing.replicas.get(replica.record.instance.id)
+        return found if found is not None and found.mark == replica.mark else None
+
+    def set_reachable(self, replica: AgentReplica, *, is_reachable: bool) -> None:
+        """Take what a call has found out before the replica's next check."""
+        (self._unreachable.discard if is_reachable else self._unreachable.add)(replica.mark)
+        self._compared.pop(replica.record.instance.service, None)
+
+    async def catch_up(self) -> None:
+        """Learn of the entries that have come or gone since the last request."""
+        async with self._reading:
+            catalog, now_ms = self._registry.catalog, _now_ms()
+            revision, has_gap = catalog.history.revision, self._revision < catalog.history.floor
+            if revision != self._revision:
+                async for found in in_pieces(catalog.history.containing(_MARKERS, self._revision)):
+                    if found is not None:
+                        # A client that has asked here has not seen it, whatever the leader's clock.
+                        self._replay(found[1], max(found[0] or now_ms, self._asked_ms))
+            if has_gap:
+                async for key in in_pieces(list(catalog.checks.instances)):
+                    if any(protocol_of(each.check) for each in catalog.checks.own(key)):
+                        self._compare(key[0])
+            self._revision, self._asked_ms = revision, now_ms
+
+    def _replay(self, change: Change, at_ms: int) -> None:
+        record, instance = change.record, change.record.instance
+        self._compared.pop(instance.service, None)
+        for key, text in descriptions_of(instance, self.domain):
+            listing = self._listing(key, text)
+            if change.kind == "down" or not is_pickable(record):
+                listing.alive.discard(instance.id)
+                listing.note(listing.text, at_ms)
+            elif record.health == "passing":  # a warning may be that of the protocol's check
+                listing.alive.add(instance.id)
+                listing.note(text, at_ms)
+            if not listing.alive:
+                self._retire(key)
+
+    def _compare(self, service: ServiceName) -> None:
+        catalog = self._registry.catalog
+        revisions = catalog.service_revision(service), catalog.checks.revisions.get(service)
+        if self._compared.get(service) == revisions:
+            return
+        found = {key: list[tuple[Record, str]]() for key in self._by_service.get(service, ())}
+        for record in sorted(catalog.records(service), key=lambda one: one.instance.incarnation):
+            for key, text in descriptions_of(record.instance, self.domain):
+                self._listing(key, text)
+                found.setdefault(key, []).append((record, text))
+        for key, described in found.items():
+            self._fill(self._by_service[service][key], described)
+            self._compared[service] = revisions
+        for key, described in found.items():
+            if not described and key in self._by_service.get(service, ()):
+                self._retire(key)
+
+    def _fill(self, listing: Listing, described: Iterable[tuple[Record, str]]) -> None:
+        listing.alive, listing.replicas = set(), {}
+        protocol, latest, answering = listing.key.protocol, listing.text, list[Record]()
+        for record, text in described:
+            states = self._registry.catalog.checks.own(key_of(record))
+            state = next((each for each in states if protocol_of(each.check) == protocol), None)
+            if state is None:
+                continue
+            replica = AgentReplica(record, state.check, read_description(protocol, text))
+            listing.replicas[record.instance.id] = replica
+            if state.status == "passing":
+                answering.append(record)
+                if is_pickable(record) and replica.mark not in self._unreachable:
+                    listing.alive.add(record.instance.id)
+                    latest = text
+        # If none is known to be alive, a call still tries those that are only in doubt.
+        alive = [each for each in answering if each.instance.id in listing.alive]
+        listing.pool.replace(alive or answering)
+        listing.note(latest, _now_ms())
+
+    def _listing(self, key: ListingKey, text: str) -> Listing:
+        self._deleted.pop(key, None)
+        of_service = self._by_service.setdefault(key.service, {})
+        if key not in of_service:
+            of_service[key] = self._by_name.setdefault(key[:2], {})[key] = Listing(key, text)
+        return of_service[key]
+
+    def _retire(self, key: ListingKey) -> None:
+        """Remember an entry that has gone, and forget the oldest of them."""
+        self._deleted[key] = None
+        if len(self._deleted) > DELETED_MAX:
+            old = next(iter(self._deleted))
+            del self._deleted[old], self._by_name[old[:2]][old], self._by_service[old.service][old]
+            if not self._by_name[old[:2]]:
+                del self._by_name[old[:2]]
+            if not self._by_service[old.service]:
+                del self._by_service[old.service]
+                self._compared.pop(old.service, None)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,242 @@
+"""The MCP registry API and ARD: who is listed, and how."""
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from tests.adapters.replicas import asynchronous, until
+from tests.doors.agents.scripted import (
+    CLOCK,
+    OFFICIAL,
+    STREAM,
+    Scene,
+    answer,
+    call_of,
+    chunk,
+    staged,
+)
+from tests.doors.mounted import mounted
+
+from waypost.cluster.bootstrap import NodeConfig
+from waypost.descriptions import as_meta
+from waypost.doors.agents import directory
+
+EVER = "2000-01-01T00:00:00Z"
+SERVER_CARD = "application/mcp-server-card+json"
+AGENT = {
+    "name": "Planner",
+    "description": "Plans trips",
+    "version": "2",
+    "supportedInterfaces": [{"url": "http://planner/rpc", "protocolBinding": "JSONRPC"}],
+    "skills": [{"id": "plan", "name": "plan", "tags": ["travel"], "examples": ["weather in Rome"]}],
+    "signatures": [{}],
+}
+
+
+@staged
+async def test_replicas_are_one_entry_at_every_path_that_clients_ask(there: Scene) -> None:
+    package = {"registryType": "pypi", "identifier": "clock", "transport": {"type": "stdio"}}
+    for _ in range(2):
+        await there.add(version="1.0.0+b", description="x" * 200, packages=[package])
+    (entry,) = (await there.get("/v0/servers", search="Example/CL", unknown="1"))["servers"]
+
+    url = f"http://{there.standalone.http_address}{CLOCK}"
+    assert entry["server"]["remotes"] == [{"type": "streamable-http", "url": url}]
+    assert (entry["server"]["packages"], entry["server"]["description"]) == ([package], "x" * 100)
+    for name in ("/v0.1/servers/com.example%2Fclock", "/v0/servers/com.example/clock"):
+        assert (await there.get(f"{name}/versions"))["servers"] == [entry]
+        for rest in ("", "/versions/latest", "/versions/1.0.0%2Bb"):
+            assert await there.get(name + rest) == entry
+        assert (await there.ask(f"{name}/versions/2", 404)).json() == {"error": "Server not found"}
+    card = await there.ask(f"{url}/server-card")
+    assert card.headers["content-type"] == SERVER_CARD
+    assert "packages" not in card.json()
+    await there.post("/v0.1/publish", {}, 501)
+
+
+@pytest.mark.parametrize(
+    ("status", "why"),
+    [
+        (200, "200"),
+        (503, "503"),
+        (401, "it needs a token"),
+        (421, "it refuses its address as Host"),
+    ],
+)
+@staged
+async def test_who_does_not_answer_the_protocol_is_not_listed_and_why_says_so(
+    there: Scene, status: int, why: str
+) -> None:
+    replica = await there.add(to_checks=answer("hello", status))
+    said = f"not listed until it answers a call of MCP ({why})"
+
+    await until(lambda: said in there.registry.record("clock", str(replica.port)).why)
+    assert await there.listed(updated_since=EVER) == []
+    await there.post(CLOCK, call_of("look"), 404)
+
+
+@staged
+async def test_a_description_without_a_check_or_that_is_unreadable_is_not_listed(
+    there: Scene,
+) -> None:
+    server = {"name": "a/b", "description": "", "version": "1"}
+    await there.register("unchecked", "1", meta=as_meta(server, None))
+    await there.register("broken", "1", meta={"mcp-0": "{", "a2a-0": "[]"})
+    await there.add(body={"meta": {"mcp": "/tools"}, "version": "3"})
+
+    assert await there.listed() == ["internal.waypost/clock 3"]
+
+
+@staged
+async def test_a_check_passes_although_the_server_leaves_its_stream_open(there: Scene) -> None:
+    replica = await there.add(to_checks=STREAM + chunk(b'data: {"result":{"capabilities":{}}}\n\n'))
+
+    await until(lambda: there.registry.record("clock", str(replica.port)).health == "passing", 9)
+
+
+@staged
+async def test_the_highest_live_version_is_the_latest_and_an_aggregator_hears_of_that(
+    there: Scene,
+) -> None:
+    newest, _, older = [
+        await there.add(version=each) for each in ("1.10.0", "1.10.0-rc.1", "1.9.0")
+    ]
+    await there.add("other")
+    servers = (await there.get("/v0.1/servers/com.example%2Fclock/versions"))["servers"]
+    assert [each["_meta"][OFFICIAL]["isLatest"] for each in servers] == [True, False, False]
+    for entry, replica in ((servers[0], newest), (servers[2], older)):
+        called = await there.post(entry["server"]["remotes"][0]["url"], call_of("look"))
+        assert called.json() == {"port": replica.port}
+
+    asked = datetime.now(UTC).isoformat()
+    assert await there.listed(updated_since=asked) == []
+    await there.remove(newest)
+
+    assert await there.listed(version="latest") == ["clock 1.10.0-rc.1", "other 1.0.0"]
+    changed = await there.listed(updated_since=asked)
+    assert changed == ["clock 1.10.0 deleted", "clock 1.10.0-rc.1", "clock 1.9.0"]
+
+
+@asynchronous
+async def test_a_restarted_node_still_tells_who_has_gone(tmp_path: Path) -> None:
+    config = NodeConfig(data_dir=str(tmp_path))
+    async with mounted(config) as first:
+        replica = await Scene(first).add()
+        await Scene(first).remove(replica)
+        replica.kill()
+    async with mounted(config) as second:
+        await second.registry.barrier()
+        assert await Scene(second).listed() == []
+        assert await Scene(second).listed(updated_since=EVER) == ["clock 1.0.0 deleted"]
+
+
+@staged
+async def test_a_server_that_is_older_than_the_history_is_listed(there: Scene) -> None:
+    await there.add()
+    history = there.registry.catalog.history
+    history.latest.clear()
+    history.begin_after(history.revision, 0)
+
+    assert await there.listed() == ["clock 1.0.0"]
+
+
+@staged
+async def test_only_the_last_entries_that_have_gone_are_kept(
+    there: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(directory, "DELETED_MAX", 2)
+    await there.add("a")
+    for name in "bcde":
+        await there.remove(await there.add(name))
+
+    assert await there.listed(updated_since=EVER) == [
+        "a 1.0.0",
+        "d 1.0.0 deleted",
+        "e 1.0.0 deleted",
+    ]
+
+
+@staged
+async def test_a_page_misses_nothing_when_an_earlier_entry_goes(there: Scene) -> None:
+    first, *_ = [await there.add(name) for name in "abc"]
+    cursor = (await there.get("/v0.1/servers", limit=2))["metadata"]["nextCursor"]
+    token = (await there.get("/agents", pageSize=2))["pageToken"]
+    search = {"query": {"text": "time"}, "pageSize": 2}
+    search["pageToken"] = (await there.post("/search", search)).json()["pageToken"]
+    await there.remove(first)
+
+    assert await there.listed(cursor=cursor) == ["c 1.0.0"]
+    rest = (
+        await there.get("/agents", pageToken=token) | (await there.post("/search", search)).json()
+    )
+    assert [each["displayName"] for each in rest["items"] + rest["results"]] == ["c", "c"]
+    assert "pageToken" not in rest
+
+
+@staged
+async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(there: Scene) -> None:
+    await there.add()
+    await there.add("sky", description="Forecasts the weather")
+    await there.add("planner", body={"a2a": AGENT})
+
+    items = (await there.get("/agents"))["items"]
+    assert len(items) == 3
+    assert all({"identifier", "displayName", "type", "url"} <= set(each) for each in items)
+
+    query = {"text": "weather forecast tools", "filter": {"type": [SERVER_CARD]}}
+    (found,) = (await there.post("/search", {"query": query})).json()["results"]
+    assert found["identifier"] == "urn:air:example.com:sky"
+    assert found["score"] in range(1, 101)
+    assert type(found["score"]) is int
+    assert found["source"] == f"http://{there.standalone.http_address}"
+    results = (await there.post("/search", {"query": query | {"filter": {}}})).json()["results"]
+    assert [each["displayName"] for each in results] == ["sky", "Planner"]
+
+    explored = await there.post(
+        "/explore", {"resultType": {"facets": [{"field": "type", "limit": 1}]}}
+    )
+    facet = {"buckets": [{"value": SERVER_CARD, "count": 2}], "otherCount": 1}
+    assert explored.json() == {"resultType": "facets", "facets": {"type": facet}}
+
+    wanted = f"type = '{SERVER_CARD}' AND createdAfter > '2020-01-01'"
+    ordered = await there.get("/agents", filter=wanted, orderBy="displayName DESC")
+    assert [each["displayName"] for each in ordered["items"]] == ["sky", "clock"]
+
+
+@staged
+async def test_both_files_have_one_list_whose_cards_lead_to_the_door(there: Scene) -> None:
+    replica = await there.add("planner", body={"a2a": AGENT})
+    first = await there.ask("/.well-known/ard.json")
+    agent, _ = entries = first.json()["entries"]
+
+    assert (await there.get("/.well-known/ai-catalog.json"))["entries"] == entries
+    assert await there.get(f"/agents/{agent['identifier']}") == agent
+    card = await there.get(agent["url"])
+    assert "signatures" not in card
+    await there.post(card["supportedInterfaces"][0]["url"], {"method": "SendMessage"})
+    assert replica.requests[0][""] == "POST /rpc HTTP/1.1"
+    known = {"if-none-match": first.headers["etag"]}
+    await there.ask("/.well-known/ard.json", 304, headers=known)
+    await there.remove(replica)
+    await there.ask("/.well-known/ard.json", 200, headers=known)
+    await there.ask(agent["url"], 404)
+
+
+@staged
+async def test_a_wrong_parameter_is_named(there: Scene) -> None:
+    for path, fields in (
+        ("/v0.1/servers", ("limit", "cursor", "updated_since")),
+        ("/agents", ("pageSize", "pageToken", "filter", "orderBy")),
+    ):
+        for field in fields:
+            for value in ("0", "é", "-1"):
+                assert field in (await there.ask(path, 400, params={field: value})).text
+    for body in ({}, [], {"query": {}}, {"query": {"text": 1}}):
+        assert (await there.post("/search", body, 400)).json()["errorCode"] == "INVALID_ARGUMENT"
+
+
+@asynchronous
+async def test_the_door_can_be_closed() -> None:
+    async with mounted(without=["agents"]) as there:
+        for path in ("/v0.1/servers", "/.well-known/ard.json", "/agents"):
+            await there.ask(path, 404)
