@@ -27,7 +27,8 @@ PROGRAMS = Path(sys.executable).parent
 class Fleet:
     def __init__(self, folder: Path, command: str, count: int) -> None:
         self.folder, self._command = folder, command
-        self.registry_port, *self.ports = free_ports(1 + count)
+        self.registry_port, self._http_port, *self.ports = free_ports(2 + count)
+        self.url = f"http://127.0.0.1:{self._http_port}"
         self.address = f"127.0.0.1:{self.registry_port}"
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.client: waypost.Registry
@@ -37,7 +38,8 @@ class Fleet:
     def spawn(self, port: int) -> None:
         command = self._command.replace("8000", str(port))
         if port == self.registry_port:
-            command = f"waypost serve --data-dir data --port {port} --http-port 0 --dns-port 0"
+            command = f"waypost serve --data-dir data --port {port} --dns-port 0"
+            command += f" --http-port {self._http_port}"
         environment = {"WAYPOST": self.address, "PORT": str(port), "HOME": str(self.folder)}
         environment |= {
             "PATH": f"{PROGRAMS}:{os.defpath}",

@@ -17,6 +17,7 @@ from tests.doors.agents.scripted import (
 )
 from tests.doors.mounted import mounted
 
+import waypost
 from waypost.cluster.bootstrap import NodeConfig
 from waypost.descriptions import as_meta
 from waypost.doors.agents import directory
@@ -233,6 +234,18 @@ async def test_a_wrong_parameter_is_named(there: Scene) -> None:
                 assert field in (await there.ask(path, 400, params={field: value})).text
     for body in ({}, [], {"query": {}}, {"query": {"text": 1}}):
         assert (await there.post("/search", body, 400)).json()["errorCode"] == "INVALID_ARGUMENT"
+
+
+@staged
+async def test_a_server_stays_listed_with_further_checks_and_new_metadata(there: Scene) -> None:
+    port = (await there.add()).port
+    server = {"name": "com.example/own", "description": "", "version": "1"}
+    async with waypost.connect(there.standalone.native_address, cache_dir=None) as client:
+        own = await client.register("own", port=port, mcp=server, checks=[waypost.Check(tcp=True)])
+        await own.update(meta={"a": "b"})
+        await until(lambda: there.registry.record("own", own.instance.id).health == "passing")
+
+        assert await there.listed(search="own") == ["own 1"]
 
 
 @asynchronous

@@ -83,7 +83,7 @@ def python_command(package: str, script: str) -> list[str]:
         venv.create(place, with_pip=False, symlinks=True)
         into = next(place.glob("lib/python*/site-packages"))
         pip = [sys.executable, "-m", "pip", "install", "-q", "--target", str(into), package]
-        subprocess.run(pip, check=True, timeout=100)
+        subprocess.run(pip, check=True, timeout=300)
 
     python = cached((package, sys.version), install) / "bin" / "python"
     return [str(python), str(HERE / script)]
@@ -134,7 +134,7 @@ class Traefik(Program):
     ) -> None:
         def install(place: Path) -> None:
             pip = [sys.executable, "-m", "pip", "install", "-q", "--target", str(place), TRAEFIK]
-            subprocess.run(pip, check=True, timeout=100)
+            subprocess.run(pip, check=True, timeout=300)
 
         program = cached((TRAEFIK,), install) / "bin" / "traefik"
         web, api = free_ports(2)

@@ -19,6 +19,7 @@ from typing import IO, Any, Final
 import httpx2
 import msgspec
 
+from waypost.cli.demo.agents_story import tell_of_agents
 from waypost.cli.demo.door_clients import WHO
 from waypost.cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost.cli.demo.screen import SEEN, DemoScreen, ms_since
@@ -36,6 +37,7 @@ Next:
   waypost register orders --port 8000 -- python3 -m http.server 8000
   dig @127.0.0.1 -p 8600 SRV orders.service.waypost
   curl 'http://127.0.0.1:8500/v1/health/service/orders?passing'      as Consul
+  curl http://127.0.0.1:8500/v0.1/servers                            as an MCP registry
   curl http://127.0.0.1:8500/eureka/apps/ORDERS                      as Eureka
   curl 'http://127.0.0.1:8500/prometheus/sd?service=orders'          as Prometheus
   waypost serve --xds-port 8502            gRPC and Envoy too; waypost xds-bootstrap"""
@@ -43,6 +45,7 @@ PACKAGES: Final = {
     "py-consul": "py-consul",
     "py-eureka-client": "py-eureka-client",
     "dnspython": "dnspython",
+    "mcp": "mcp",
     "grpcio": "grpcio",
     "xds-protos": "xds-protos",
 }
@@ -232,6 +235,8 @@ class _DoorsStory:
             self._bring_back,
             "two that come back",
         )
+        addresses = self._addresses["native"], self._addresses["http"]
+        await tell_of_agents(self._screen, self._processes, *addresses)
 
     # What an act is made of
 

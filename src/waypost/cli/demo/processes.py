@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-READY_S_MAX: Final = 15.0
+READY_S_MAX: Final = 45.0
 END_S_MAX: Final = 10.0
 WAIT_S_MAX: Final = 15.0
 LAST_LINES: Final = 5

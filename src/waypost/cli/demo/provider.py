@@ -2,14 +2,15 @@
 
     python -m waypost.cli.demo.provider PROTOCOL DOOR ADDRESS SERVICE NAME TTL
 
-It answers by HTTP or gRPC, prints one line when it is registered, and ends when its standard input
-does: so it never outlives the demo, however that ends.  One that has a check of Consul's reads
-there how it is: ``critical`` or ``passing``.
+It answers by HTTP, gRPC or MCP, prints one line when it is registered, and ends when its standard
+input does: so it never outlives the demo, however that ends.  One that has a check of Consul's
+reads there how it is: ``critical`` or ``passing``.
 """
 
 import asyncio
 import importlib
 import signal
+import socket
 import sys
 import threading
 import time
@@ -24,6 +25,7 @@ from waypost.cli.demo.door_clients import EUREKA_S, WHO, own_stdout
 
 HOST: Final = "127.0.0.1"
 REPORT_EVERY_S: Final = 1.0
+SERVER: Final = {"name": "com.example/tools", "description": "Tells who it is", "version": "1.0.0"}
 Report = Callable[[str], None]
 """Tells the registry how the provider is."""
 
@@ -68,14 +70,33 @@ def serve_grpc(name: bytes) -> int:
     return port
 
 
+def serve_mcp(name: bytes) -> int:
+    """Answer by the official SDK of MCP from now on; returns the port."""
+    library: Any = importlib.import_module("mcp.server")
+    uvicorn: Any = importlib.import_module("uvicorn")
+
+    def who() -> str:
+        return name.decode()
+
+    tools = library.MCPServer("demo", log_level="ERROR")
+    tools.add_tool(who)
+    config = uvicorn.Config(tools.streamable_http_app(stateless_http=True), log_level="error")
+    listener = socket.create_server((HOST, 0))
+    threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
+    port: int = listener.getsockname()[1]
+    return port
+
+
 @contextmanager
 def native(
-    address: str, service: str, name: str, port: int, ttl_s: int
+    address: str, service: str, name: str, port: int, ttl_s: int, **more: Any
 ) -> Generator[Report, None, None]:
     """Register by Waypost's own client."""
     with (
         waypost.connect(address, cache_dir=None) as registry,
-        registry.register(service, id=name, host=HOST, port=port, ttl=ttl_s) as registration,
+        registry.register(
+            service, id=name, host=HOST, port=port, ttl=ttl_s, **more
+        ) as registration,
     ):
         yield registration.set_health  # type: ignore[misc]
 
@@ -130,7 +151,7 @@ def eureka(
     yield lambda _: None
 
 
-SERVE: Final = {"http": serve_http, "grpc": serve_grpc}
+SERVE: Final = {"http": serve_http, "grpc": serve_grpc, "mcp": serve_mcp}
 REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
     each.__name__: each for each in (native, consul, eureka)
 }
@@ -142,7 +163,8 @@ def main(protocol: str, door: str, address: str, service: str, name: str, ttl_s:
     tell = own_stdout()
     port = SERVE[protocol](name.encode())
     began = time.monotonic()
-    with REGISTER[door](address, service, name, port, int(ttl_s)) as report:
+    more = {"mcp": SERVER} if protocol == "mcp" else {}
+    with REGISTER[door](address, service, name, port, int(ttl_s), **more) as report:
         tell({"event": "registered", "id": name, "port": port, "began": began})
         for line in sys.stdin:
             report(line.strip())

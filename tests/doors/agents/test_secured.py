@@ -1,0 +1,66 @@
+"""The agents door of a secured registry."""
+
+from tests.doors.agents.scripted import CLOCK, Scene, staged
+
+from waypost.identities import Grants, sha256_of, token_of
+from waypost.registry.callers import CALLER, caller_of
+from waypost.wire import AccessAsk
+
+GRANTS = {"ann": Grants(admin=True), "sky": Grants(register=("sky",))}
+TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
+SKY = {"authorization": f"Bearer {TOKENS['sky']}"}
+
+
+async def secure(there: Scene) -> None:
+    await there.add("clock")
+    await there.add("sky")
+    await there.remove(await there.add("clock", version="0.1"))
+    for name, grants in GRANTS.items():
+        await there.registry.identities.ask(
+            AccessAsk("allow", name, grants, sha256_of(TOKENS[name]))
+        )
+        CALLER.set(caller_of(there.standalone.node, TOKENS["ann"]))
+    await there.registry.identities.ask(AccessAsk("enforce"))
+
+
+@staged
+async def test_everybody_finds_and_calls_only_what_they_may_resolve(there: Scene) -> None:
+    await secure(there)
+    await there.ask("/v0.1/servers", 401)
+    await there.ask("/v0.1/servers", 204, method="OPTIONS")
+    await there.registry.identities.ask(AccessAsk("allow", "anyone", Grants(resolve=("sky",))))
+    question = {"query": {"text": "time"}, "resultType": {"facets": [{"field": "identifier"}]}}
+
+    for headers in ({}, SKY):
+        there.client.headers.update(headers)
+        lists = ["/.well-known/ard.json", "/.well-known/ai-catalog.json", "/agents"]
+        answers = [await there.ask(each) for each in [*lists, "/v0/servers?include_deleted=true"]]
+        answers += [await there.post(each, question) for each in ("/search", "/explore")]
+        assert all("sky" in each.text and "clock" not in each.text for each in answers)
+        for path in (CLOCK, f"{CLOCK}/server-card", "/v0/servers/com.example/clock/versions"):
+            await there.ask(path, 404)
+        await there.post("/mcp/com.example/sky", {})
+    assert [len(each.requests) for each in there.replicas] == [0, 2, 0]
+
+
+@staged
+async def test_a_replica_gets_its_own_token_and_never_that_of_the_registry(there: Scene) -> None:
+    await secure(there)
+    for more in ({}, {"x-forwarded-authorization": "Bearer its-own"}):
+        await there.post("/mcp/com.example/sky", {}, headers=SKY | more)
+
+    assert [each.get("authorization") for each in there.replicas[1].requests] == [
+        None,
+        "Bearer its-own",
+    ]
+
+
+@staged
+async def test_nobody_takes_the_name_of_a_server_that_they_may_not_register(there: Scene) -> None:
+    await secure(there)
+    path, address = "/api/v1/services/sky/instances/1", {"host": "127.0.0.1", "port": 1}
+    await there.ask(path, 201, method="PUT", json=address, headers=SKY)
+
+    for name, status in (("com.example/clock", 403), ("com.example/sky", 200)):
+        body = address | {"mcp": {"name": name, "description": "", "version": "9"}}
+        await there.ask(path, status, method="PUT", json=body, headers=SKY)
