@@ -12,6 +12,7 @@ dns     queries a second by dnsperf, and how many are lost (needs it: Debian dns
 scale   a million instances on one node
 growth  what each operation of each door costs at 100, 10,000 and 1,000,000 instances
 consul  writes through the Consul door, beside a real Consul if there is one
+nacos   the Nacos door beside the native one: rates, a push to 1,000 clients, memory for 10,000
 checks  10,000 health checks on one node: what they cost, and how soon a failure is known
 doors   what others speak to us: answers a second, and what thousands who wait take
 micro   the policies, the catalog and the log, each alone
@@ -40,6 +41,7 @@ NAMES = (
     "scale",
     "growth",
     "consul",
+    "nacos",
     "checks",
     "micro",
     "calls",

@@ -1,6 +1,6 @@
 /* A load that takes little processor time, for Waypost's native protocol and for gRPC alike.
  *
- *     load native|grpc PORT SECONDS WINDOW < REQUESTS
+ *     load native|grpc|nacos PORT SECONDS WINDOW < REQUESTS
  *
  * load.py makes the requests.  Each connection sends its own in turn, WINDOW of them outstanding,
  * and counts up every "v00000000" in them, so that each is a real change.  It prints a line when
@@ -27,7 +27,7 @@ enum {
     INPUT_BYTES = 1 << 16,
     SAMPLES_MAX = 1 << 24
 };
-enum { PING = 16, PONG = 17, WELCOME = 32, OUTCOMES = 33, GOING = 42 };
+enum { PING = 16, PONG = 17, WELCOME = 32, OUTCOMES = 33, RESOLVED = 34, GOING = 42 };
 enum { H2_DATA = 0, H2_HEADERS = 1, H2_RESET = 3, H2_SETTINGS = 4, H2_PING = 6, H2_GOAWAY = 7 };
 static const double WARM_UP_S = 1;
 
@@ -45,7 +45,7 @@ typedef struct {
     uint8_t input[INPUT_BYTES];
 } Connection;
 
-static bool is_grpc;
+static bool is_grpc, is_nacos;
 static int window;
 static float samples[SAMPLES_MAX];
 static size_t answers;
@@ -86,7 +86,7 @@ static void send_bytes(Connection *to, const void *bytes, size_t size) {
 
 static void send_next(Connection *to) {
     Request *request = &to->requests[to->sent % to->count];
-    uint32_t id = htonl(2 * to->sent + 1);
+    uint32_t id = htonl(2 * to->sent + (is_nacos ? 3 : 1)); /* Nacos' greeting opens stream 1 */
     for (uint32_t at = 0; at < request->size; at += size_of(request->bytes + at))
         memcpy(request->bytes + at + 5, &id, 4);
     char version[16];
@@ -111,7 +111,7 @@ static void take_native(Connection *from, uint8_t *frame, uint32_t size) {
     if (kind == PING) {
         frame[4] = PONG;
         send_bytes(from, frame, size);
-    } else if (kind == OUTCOMES) {
+    } else if (kind == OUTCOMES || kind == RESOLVED) {
         answered(from);
     } else if (kind != WELCOME && kind != GOING) {
         errx(1, "a frame of kind %d: %.*s", kind, size - HEAD, frame + HEAD);
@@ -123,6 +123,8 @@ static void take_grpc(Connection *from, uint8_t *frame, uint32_t size) {
     bool is_end_or_ack = frame[4] & 1;
     if (kind == H2_RESET || kind == H2_GOAWAY)
         errx(1, "the server has ended a call or the connection");
+    if (is_nacos && kind == H2_DATA && !memmem(frame, size, "\"success\":true", 14))
+        errx(1, "a request was refused");
     from->has_data |= kind == H2_DATA;
     if (kind == H2_HEADERS && is_end_or_ack) {
         if (!from->has_data)
@@ -179,8 +181,9 @@ static int by_size(const void *one, const void *other) {
 
 int main(int given, char **arguments) {
     if (given != 5 || (window = atoi(arguments[4])) > WINDOW_MAX)
-        errx(2, "usage: load native|grpc PORT SECONDS WINDOW < REQUESTS");
-    is_grpc = strcmp(arguments[1], "grpc") == 0;
+        errx(2, "usage: load native|grpc|nacos PORT SECONDS WINDOW < REQUESTS");
+    is_nacos = strcmp(arguments[1], "nacos") == 0;
+    is_grpc = is_nacos || strcmp(arguments[1], "grpc") == 0;
     int poll = epoll_create1(0);
     for (uint32_t left = read_number(); left; left--)
         open_connection(poll, atoi(arguments[2]));

@@ -44,33 +44,32 @@ class Loaded(NamedTuple):
 
 def registrations(address: str, shape: Shape, seconds: int, pid: int = 0) -> Loaded:
     """Register instances again and again, each connection with a session of its own."""
-    run = uuid.uuid4().hex[:8]
+    tag = uuid.uuid4().hex[:8]
 
     def greeting(number: int) -> bytes:
-        name = f"load-{run}-{number}"
+        name = f"load-{tag}-{number}"
         hello = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load", name)))
         attach = wire.AttachSession(name, 60_000, 60_000)
         return hello + encode_frame(wire.ATTACH, 0, wire.encode(attach))
 
     def request(number: int, instances: list[Instance]) -> bytes:
-        commands = [Register(each, f"load-{run}-{number}") for each in instances]
+        commands = [Register(each, f"load-{tag}-{number}") for each in instances]
         return encode_frame(wire.WRITE, 0, wire.encode(commands))
 
-    return _run("native", address, shape, seconds, _requests(shape, greeting, request), pid)
+    return run("native", address, shape, seconds, requests_of(shape, greeting, request), pid)
 
 
 def puts(address: str, shape: Shape, seconds: int) -> Loaded:
     """The same on an etcd, by its gRPC interface: single puts, or transactions."""
-    no_limit = _h2(8, 0, struct.pack(">I", 2**31 - 2**16))  # WINDOW_UPDATE
-    preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _h2(4, 0, b"") + no_limit
 
     def request(_: int, instances: list[Instance]) -> bytes:
         if len(instances) == 1:
-            return _call("Put", put_request(instances[0]))
-        return _call("Txn", b"".join(_field(2, _field(2, put_request(i))) for i in instances))
+            return grpc_call("/etcdserverpb.KV/Put", put_request(instances[0]))
+        puts = b"".join(_field(2, _field(2, put_request(i))) for i in instances)
+        return grpc_call("/etcdserverpb.KV/Txn", puts)
 
-    requests = _requests(shape, lambda _: preface, request)
-    return _run("grpc", address, shape._replace(window=1), seconds, requests)
+    requests = requests_of(shape, lambda _: PREFACE, request)
+    return run("grpc", address, shape._replace(window=1), seconds, requests)
 
 
 def instance(n: int) -> Instance:
@@ -102,12 +101,15 @@ def _field(number: int, content: bytes) -> bytes:
     return bytes((number << 3 | 2,)) + length + bytes((size,)) + content
 
 
-def _call(method: str, message: bytes) -> bytes:
-    """The frames of one call: RFC 9113, with literal headers (RFC 7541, 6.2.2)."""
+def grpc_call(path: str, message: bytes, stream: int = 0) -> bytes:
+    """The frames of one call: RFC 9113, with literal headers (RFC 7541, 6.2.2).
+
+    With the id of a ``stream``, the call stays open.
+    """
     headers = {
         ":method": "POST",
         ":scheme": "http",
-        ":path": f"/etcdserverpb.KV/{method}",
+        ":path": path,
         ":authority": "etcd",
         "content-type": "application/grpc",
         "te": "trailers",
@@ -115,18 +117,22 @@ def _call(method: str, message: bytes) -> bytes:
     block = "".join(
         f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in headers.items()
     )
-    frames, body = _h2(1, 4, block.encode()), struct.pack(">BI", 0, len(message)) + message
+    frames, body = _h2(1, 4, block.encode(), stream), struct.pack(">BI", 0, len(message)) + message
     while body:
         piece, body = body[:_H2_FRAME_BYTES], body[_H2_FRAME_BYTES:]
-        frames += _h2(0, 0 if body else 1, piece)
+        frames += _h2(0, 0 if body or stream else 1, piece, stream)
     return frames
 
 
-def _h2(kind: int, flags: int, payload: bytes) -> bytes:
-    return struct.pack(">IBI", len(payload) << 8 | kind, flags, 0) + payload
+def _h2(kind: int, flags: int, payload: bytes, stream: int = 0) -> bytes:
+    return struct.pack(">IBI", len(payload) << 8 | kind, flags, stream) + payload
 
 
-def _requests(
+_NO_LIMIT = _h2(8, 0, struct.pack(">I", 2**31 - 2**16))  # WINDOW_UPDATE
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _h2(4, 0, b"") + _NO_LIMIT
+
+
+def requests_of(
     shape: Shape, greeting: Callable[[int], bytes], request: Callable[[int, list[Instance]], bytes]
 ) -> bytes:
     """What ``load.c`` reads: counts and sizes are 32 bits each."""
@@ -150,7 +156,7 @@ def _built() -> "tempfile.TemporaryDirectory[str]":
     return folder
 
 
-def _run(
+def run(
     protocol: str, address: str, shape: Shape, seconds: int, requests: bytes, pid: int = 0
 ) -> Loaded:
     port = address.rpartition(":")[2]

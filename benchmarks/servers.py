@@ -24,6 +24,7 @@ class Ours:
         self.native = ready["native"]
         self.http = ready["http"]
         self.dns = ready["dns"]
+        self.nacos = ready.get("nacos", "")
         self.xds = ready.get("xds", "")
 
     @property

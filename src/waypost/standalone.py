@@ -5,7 +5,7 @@ loop of its own, for programs that do not use asyncio and for tests.
 """
 
 import asyncio
-import importlib
+import importlib.util
 import logging
 import threading
 import time
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from waypost.cluster.site_link import SiteLinks
     from waypost.doors.dns.server import DnsServer
     from waypost.doors.dns.settings import DnsSettings
+    from waypost.doors.nacos.server import NacosServer
     from waypost.doors.web.doors import AnyDoor
     from waypost.doors.web.hosts import Hosts
     from waypost.doors.web.operators import OperatorServer
@@ -54,7 +55,7 @@ XDS_TLS_PORT: Final = 8503
 _ALL_ADDRESSES: Final = frozenset(("0.0.0.0", "::", ""))
 CHECK_EVERY_S: Final = 0.01
 WARN_EVERY_NS: Final = 5_000_000_000
-DOORS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "prometheus")
+DOORS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "nacos", "prometheus")
 """The doors that can be switched off: all but the native one and HTTP."""
 
 
@@ -105,7 +106,7 @@ class Standalone:
         self.xds_tls_port = xds_tls_port
         """The same for xDS by TLS."""
         self._tls_files, self._client_ca = tls_files, client_ca or ""
-        self._without = without
+        self._without = without if importlib.util.find_spec("ngh2") else {*without, "nacos"}
         self._public_names, self._proxy_from = public_names, proxy_from or ()
         self._check_allow, self._check_scripts = check_allow, check_scripts
         self._limits = limits or Limits()
@@ -115,11 +116,14 @@ class Standalone:
         self._http: HttpServer | None = None
         self._dns: DnsServer | None = None
         self._xds: XdsServer | None = None
+        self._nacos: NacosServer | None = None
         self._operators: OperatorServer | None = None
         self._certificate: DoorCertificate | None = None
         self._opening: asyncio.Task[None] | None = None
         self.native_address = self.http_address = self.dns_address = self.xds_address = ""
         """Where each door listens, as ``host:port``; empty if it is closed."""
+        self.nacos_address = ""
+        """The same for Nacos' gRPC."""
         self.https_address = self.dns_tls_address = self.xds_tls_address = ""
         """The same for TLS."""
 
@@ -189,7 +193,7 @@ class Standalone:
         try:
             self.native = NativeServer(self.node, self.registry, self._host, self._native_port)
             await self.native.start(port)
-            self.node.on_move = self.native.move_clients
+            self.node.on_move = self._move_clients
             self.node.on_rebalance = self.native.spread_clients
             await self._wait_for_peers()
             await wait_until_secured(self.node, self.registry.write)
@@ -204,6 +208,11 @@ class Standalone:
         except BaseException:
             await self.stop()
             raise
+
+    def _move_clients(self) -> None:
+        for door in (self.native, self._nacos):
+            if door is not None:
+                door.move_clients()
 
     async def _wait_for_peers(self) -> None:
         """Keep the other doors closed while this node would report an empty registry.
@@ -229,7 +238,7 @@ class Standalone:
             modules.append("dns.server")
         if self._http_port is not None:
             modules += ["web.server", "http.door", "consul.door", "eureka.door", "prometheus.door"]
-            modules.append("agents.mount")
+            modules += ["agents.mount", "nacos.door", "nacos.server"]
         for module in modules:
             if module.partition(".")[0] not in self._without:
                 importlib.import_module(f"waypost.doors.{module}")
@@ -285,6 +294,8 @@ class Standalone:
         if self._http is not None and self.https_port is not None:
             address = self._http.start_tls(self.https_port, certificate, self._handshakes)
             self.https_address, self.node.https_port = _shown(address), address[1]
+            if self._nacos is not None:
+                self._nacos.start_tls(address[1], certificate, self._handshakes)
         if self._dns is not None and self._dns_tls_port is not None:
             address = self._dns.start_tls(self._dns_tls_port, certificate, self._handshakes)
             self.dns_tls_address = _shown(address)
@@ -323,9 +334,12 @@ class Standalone:
         proxies = Proxies(self._proxy_from)
         doors = Doors(JsonDoor(self.registry), self._mounted(), self._hosts(), proxies)
         self._obey_access(doors.obey)
-        self._http = HttpServer(doors, self.registry.files, self._host, port)
+        suits = None if self._nacos is None else self._nacos.suits
+        self._http = HttpServer(doors, self.registry.files, self._host, port, suits)
         address = await self._http.start()
         self.http_address, self.node.http_port = _shown(address), address[1]
+        if self._nacos is not None and (grpc_address := await self._nacos.start(address[1])):
+            self.nacos_address = _shown(grpc_address)
 
     def _obey_access(self, obey: Callable[[Mode], None]) -> None:
         """Tell a door the mode, now and after each change of it or of an identity."""
@@ -366,6 +380,12 @@ class Standalone:
             from waypost.doors.eureka.door import EurekaDoor
 
             doors["eureka"] = EurekaDoor(self.registry)
+        if "nacos" not in self._without:
+            from waypost.doors.nacos.door import NacosDoor
+            from waypost.doors.nacos.server import NacosServer
+
+            self._nacos = NacosServer(self.node, self.registry, self._host)
+            doors["nacos"] = NacosDoor(self.node, self.registry, self._nacos.view)
         if "prometheus" not in self._without:
             from waypost.doors.prometheus.door import PrometheusDoor
 
@@ -401,6 +421,9 @@ class Standalone:
         if self._xds is not None:
             await self._xds.stop()
             self._xds = None
+        if self._nacos is not None:
+            await self._nacos.stop()
+            self._nacos = None
         if self._http is not None:
             await self._http.stop()
             self._http = None

@@ -12,9 +12,11 @@ from tests.processes.cluster import ClusterProcesses, NodeProcess
 PATIENCE_S = 30.0
 
 
-def eventually(is_so: Callable[[], bool], what: Callable[[], object] = str) -> None:
+def eventually(
+    is_so: Callable[[], bool], what: Callable[[], object] = str, patience_s: float = PATIENCE_S
+) -> None:
     """Wait for what a program of others tells nobody when it happens."""
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + patience_s
     while not is_so():
         assert time.monotonic() < deadline, f"waited in vain: {what()}"
         time.sleep(0.05)

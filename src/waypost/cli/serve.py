@@ -366,6 +366,7 @@ async def _print_ready(standalone: Standalone, data_dir: str) -> None:
             "http": standalone.http_address,
             "dns": standalone.dns_address,
             **({"xds": standalone.xds_address} if standalone.xds_address else {}),
+            **({"nacos": standalone.nacos_address} if standalone.nacos_address else {}),
             **({"https": standalone.https_address} if standalone.https_address else {}),
             **({"xds_tls": standalone.xds_tls_address} if standalone.xds_tls_address else {}),
             **({"dns_tls": standalone.dns_tls_address} if standalone.dns_tls_address else {}),
@@ -385,6 +386,7 @@ async def _print_ready(standalone: Standalone, data_dir: str) -> None:
     https = standalone.https_address and f", https://{standalone.https_address}"
     xds_addresses = " and ".join(filter(None, (standalone.xds_address, standalone.xds_tls_address)))
     xds = xds_addresses and f", {xds_addresses} (xDS)"
+    nacos = standalone.nacos_address and f", {standalone.nacos_address} (Nacos' gRPC)"
     keeps = (
         f"on disk in {data_dir}: an acknowledged write survives a crash"
         if status.durable
@@ -392,7 +394,7 @@ async def _print_ready(standalone: Standalone, data_dir: str) -> None:
     )
     print(
         f"Waypost is ready: {native} (native), http://{standalone.http_address}{https} (HTTP)"
-        f"{dns}{xds}\n"
+        f"{dns}{xds}{nacos}\n"
         f"{keeps}\n"
         f"\n{await lines_for_others(standalone, data_dir) if is_secured else _examples(native)}"
         "\nCtrl-C stops it.",

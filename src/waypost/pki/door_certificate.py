@@ -125,7 +125,7 @@ class DoorCertificate:
         self._now = now
         self._looked_s = now()
         self._trouble = ""
-        self._contexts: dict[str, ssl.SSLContext] = {}
+        self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
         self._show(source.newest(None, self._looked_s))
 
     def shown(self) -> Shown:
@@ -137,11 +137,12 @@ class DoorCertificate:
     ) -> ssl.SSLContext:
         """For a connection that begins now; ``protocol`` is its name in ALPN (RFC 7301)."""
         shown = self.shown()
-        if protocol not in self._contexts:
-            self._contexts[protocol] = _context(shown, protocol)
+        key = protocol, prepare is not None
+        if key not in self._contexts:
+            self._contexts[key] = _context(shown, protocol)
             if prepare is not None:
-                prepare(self._contexts[protocol])
-        return self._contexts[protocol]
+                prepare(self._contexts[key])
+        return self._contexts[key]
 
     def renew(self) -> None:
         """Make everything anew, because the secret of the cluster has changed."""
@@ -168,7 +169,7 @@ class DoorCertificate:
         self._take_newest(self._shown)
 
     def _show(self, shown: Shown) -> None:
-        self._contexts = {_HTTP: _context(shown, _HTTP)}
+        self._contexts = {(_HTTP, False): _context(shown, _HTTP)}
         self._shown = shown
 
     def _take_newest(self, before: Shown | None) -> None:

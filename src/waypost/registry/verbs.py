@@ -469,9 +469,9 @@ class NodeRegistry:
             finally:
                 feed.close()
 
-    def note_read(self, key: str) -> None:
-        """Tell the audit trail that the caller of this task reads a key."""
-        caller, trail = CALLER.get(), self._node.audit_trail
+    def note_read(self, key: str, caller: Caller | None = None) -> None:
+        """Tell the audit trail that a caller, or that of this task, reads a key."""
+        caller, trail = caller or CALLER.get(), self._node.audit_trail
         if caller is not None and trail is not None:
             trail.saw(caller.identity.name, "read-key", caller.door, caller.address, key)
 

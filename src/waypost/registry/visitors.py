@@ -65,7 +65,7 @@ class Visitor:
         """Why an enforced registry would refuse it; empty if it would not."""
 
     def identify(self, token: str, proofs: Sequence[bytes] = ()) -> Caller | None:
-        """Find out for whom it asks, by a token or by what its certificate stands for.
+        """Find out for whom it asks, by a token or by what its certificate or login stands for.
 
         None means nobody, who needs no permission.  Raises ``Unauthenticated``, ``Denied`` for what
         should have come by TLS, and ``Overloaded`` for one connection too many.
@@ -89,8 +89,9 @@ class Visitor:
         is_local = not self.is_relayed and is_loopback(self.address)
         try:
             if proofs and not token:
-                return Caller(node, (known or proofs)[0])
-            caller = caller_of(node, token, is_local=is_local)
+                caller: Caller | None = Caller(node, (known or proofs)[0])
+            else:
+                caller = caller_of(node, token, is_local=is_local)
         except Unauthenticated:
             self.require_tls(None)
             if self.door == NATIVE or node.catalog.identities.is_enforced:

@@ -21,6 +21,8 @@ def free_ports(count: int) -> list[int]:
     """So many ports of the loopback address that nobody listens on."""
     found: set[int] = set()
     for port in Random().sample(range(FIRST, LAST), LAST - FIRST):
+        if port // 1000 % 2:
+            continue  # the Nacos door listens 1000 above a node's HTTP port
         try:
             socket.create_server(("127.0.0.1", port)).close()
             _reserve(port)

@@ -1,4 +1,4 @@
-"""Translates between the names of services in Nacos and in Waypost.
+"""The names: what Nacos calls a service, and what Waypost does.
 
 Nacos knows a service by namespace, group and name, and tells capitals apart.  In the default group,
 a name that DNS can express has a *plain* form: ``orders``, or ``dev/orders`` in a namespace.  Every

@@ -106,6 +106,8 @@ class HttpDoor(ABC, Generic[_Route]):
 
     Browsers ask for it without a token.  Such a door calls ``check_origin`` itself where it must.
     """
+    has_login = False
+    """Whether its clients say who they are in a way of their own: see ``proofs_of``."""
 
     def __init__(self, router: Router[_Route], registry: NodeRegistry) -> None:
         self.router = router
@@ -168,6 +170,10 @@ class HttpDoor(ABC, Generic[_Route]):
         """The path of a request as the routes have it."""
         path: str = scope["path"]
         return path
+
+    async def proofs_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
+        """The hashes of the access tokens that a request's login stands for."""
+        return []
 
     async def call(self, route: _Route, request: Request, parameters: dict[str, str]) -> Answer:
         """Call a route's handler with what it takes."""

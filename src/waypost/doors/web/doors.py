@@ -1,12 +1,14 @@
 """The doors that share a port: an ASGI application that finds the one whose path is asked for."""
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.types import Message, Receive, Scope, Send
 
+from waypost.doors.web.disconnects import ClientGone
 from waypost.doors.web.door import AtOnce, HttpDoor
 from waypost.doors.web.hosts import Hosts
 from waypost.doors.web.proxies import Proxies
@@ -57,6 +59,8 @@ class Doors:
                 return self._door(scope).at_once(scope)
             if scope["method"] != "GET" or scope["path"] in _FOR_EVERYBODY:
                 return None
+            if self._door(scope).has_login:
+                return None
             caller = self._caller_of(self._proxies.as_sent(scope))
             return self._seen_by(caller, self._door(scope)).at_once(scope)
         except WaypostError:
@@ -71,7 +75,11 @@ class Doors:
         if self._proxies.networks:
             scope = self._proxies.as_sent(scope)
         try:
-            caller = self._caller_of(scope)
+            has_login = door.has_login and self.mode != "open"
+            proofs = await door.proofs_of(Request(scope, receive)) if has_login else []
+            caller = self._caller_of(scope, proofs)
+        except ClientGone:
+            return
         except WaypostError as error:
             if self.mode != "open":
                 scope["visitor"].note_refusal(error)
@@ -92,7 +100,7 @@ class Doors:
         finally:
             del self._requests[task]
 
-    def _caller_of(self, scope: Scope) -> Caller | None:
+    def _caller_of(self, scope: Scope, proofs: Sequence[bytes] = ()) -> Caller | None:
         """Find out for whom a request is; raises the error that refuses it."""
         caller: Caller | None = scope.get("operator")
         if caller is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
@@ -101,7 +109,7 @@ class Doors:
             visitor.address, visitor.is_exposed = scope["client"][0], scope["is_exposed"]
             visitor.is_relayed = not sender_of(visitor.address, headers)
             caller = visitor.identify(
-                token_of(scope, headers) if self.mode == "enforced" else sent_token(headers)
+                token_of(scope, headers) if self.mode == "enforced" else sent_token(headers), proofs
             )
         if caller is None or not caller.has_token:  # a page in a browser has none
             self._hosts.check(scope)

@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import socket
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -27,13 +28,23 @@ minutes, those of Google 10.  What bounds idle connections is their number.
 UNREAD_MS: Final = 30_000
 """How long a client may leave what it was sent unread before the kernel drops it (RFC 5482)."""
 STOP_S: Final = 0.8
+_PORT_TRIES: Final = 50
 _STEP_S: Final = 0.005
 
 
 class HttpServer:
     """The HTTP ports of one node."""
 
-    def __init__(self, doors: Doors, files: Files, host: str, port: int) -> None:
+    def __init__(
+        self,
+        doors: Doors,
+        files: Files,
+        host: str,
+        port: int,
+        suits: Callable[[int], bool] | None = None,
+    ) -> None:
+        """Where any free port is asked for, it looks for one that ``suits``."""
+        self._suits = suits
         self.doors = doors
         self._files = files
         self.connections: set[HttpConnection] = set()
@@ -56,7 +67,7 @@ class HttpServer:
 
         Raises ``OSError`` at once if the address is taken or is not one of this machine.
         """
-        listener = _listen(self._host, self._port)
+        listener = self._listen(self._port)
         address: tuple[str, int] = listener.getsockname()[:2]
         self._server = await asyncio.get_running_loop().create_server(
             lambda: HttpConnection(self), sock=listener, backlog=BACKLOG
@@ -68,15 +79,22 @@ class HttpServer:
     ) -> tuple[str, int]:
         """Listen for TLS, too, on a port of its own; otherwise like ``start``."""
         make = partial(HttpConnection, self, is_tls=True)
-        self._tls_listener = TlsListener(
-            _listen(self._host, port), handshakes, certificate.context, make
-        )
+        self._tls_listener = TlsListener(self._listen(port), handshakes, certificate.context, make)
         address = self._tls_listener.address
         self.doors.visitors.ways_to_tls["http"] = (
             f"use https and port {address[1]}, and let the client trust the certificate that "
             "'waypost ca' prints"
         )
         return address
+
+    def _listen(self, port: int) -> socket.socket:
+        listener = _listen(self._host, port)
+        for _ in range(_PORT_TRIES):
+            if port or self._suits is None or self._suits(listener.getsockname()[1]):
+                break
+            listener.close()
+            listener = _listen(self._host, port)
+        return listener
 
     async def stop(self) -> None:
         """Take no more connections, end every stream, and let answers that are due go out.

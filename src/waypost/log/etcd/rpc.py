@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from waypost.log.etcd.protobuf import FieldValues, chosen, message, number, octets
+from waypost.transport.protobuf import FieldValues, chosen, message, number, octets
 
 TXN: Final = "/etcdserverpb.KV/Txn"
 RANGE: Final = "/etcdserverpb.KV/Range"

@@ -1,4 +1,4 @@
-"""The wire format of Protocol Buffers, as much of it as etcd's messages need.
+"""The wire format of Protocol Buffers, as much of it as the messages of etcd and Nacos need.
 
 A message is fields in any order: a varint ``number << 3 | type``, then a varint (type 0) or a
 length and so many bytes (type 2).  Fields that hold their default are left out, and fields that a
@@ -53,11 +53,15 @@ class FieldValues:
 
     __slots__ = ("_integers", "_octets")
 
-    def __init__(self, encoded: bytes) -> None:
+    def __init__(self, encoded: bytes, fields_max: int = -1) -> None:
+        """Give ``fields_max`` for what strangers send: each field takes time to read."""
         self._integers: dict[int, int] = {}
         self._octets: dict[int, list[bytes]] = {}
         at, end = 0, len(encoded)
         while at < end:
+            if fields_max == 0:
+                raise ProtocolViolation("protobuf: a message has too many fields: check the port")
+            fields_max -= 1
             key, at = _varint_at(encoded, at)
             kind = key & 7
             if kind == _VARINT:
@@ -65,13 +69,15 @@ class FieldValues:
             elif kind == _BYTES:
                 size, at = _varint_at(encoded, at)
                 if at + size > end:
-                    raise ProtocolViolation("etcd: a message ends within a field: is this an etcd?")
+                    raise ProtocolViolation(
+                        "protobuf: a message ends within a field: check the port"
+                    )
                 self._octets.setdefault(key >> 3, []).append(encoded[at : at + size])
                 at += size
             elif kind in (_FIXED32, _FIXED64):
                 at += 4 if kind == _FIXED32 else 8
             else:
-                raise ProtocolViolation(f"etcd: a field of unknown type {kind}: is this an etcd?")
+                raise ProtocolViolation(f"protobuf: a field of unknown type {kind}: check the port")
 
     def integer(self, field: int) -> int:
         """Read an integer; 0 where it was left out."""
@@ -92,7 +98,7 @@ def _varint_at(encoded: bytes, at: int) -> tuple[int, int]:
     shift = 0
     while True:
         if at >= len(encoded) or shift > 63:
-            raise ProtocolViolation("etcd: a message ends within a number: is this an etcd?")
+            raise ProtocolViolation("protobuf: a message ends within a number: check the port")
         byte = encoded[at]
         at += 1
         value |= (byte & 0x7F) << shift

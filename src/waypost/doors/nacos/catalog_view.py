@@ -1,0 +1,196 @@
+"""The catalog as clients see it: the hosts of a service, and the names of services.
+
+Clients always get a whole list.  It is encoded once for all of them, and after a change only the
+hosts that changed are encoded again.  Draining instances are left out, like Nacos' disabled ones.
+"""
+
+import itertools
+from typing import Final
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from waypost import wire
+from waypost.access import denied, may_ask
+from waypost.catalog.rows import Row, unpack
+from waypost.doors.nacos.instances import DEFAULT_CLUSTER, host_of
+from waypost.doors.nacos.names import NacosName, name_of, read_name, read_part
+from waypost.doors.nacos.payloads import ServiceQueryRequest, payload_of, success
+from waypost.doors.nacos.registrations import owner_of
+from waypost.doors.web.cache import Cache
+from waypost.errors import Invalid
+from waypost.model import NACOS_NAME_KEY, Record, ServiceName
+from waypost.registry.callers import Caller
+from waypost.registry.node import Node
+from waypost.registry.pieces import in_pieces
+
+POLL_MS: Final = 3_000
+"""How often clients ask that get no pushes."""
+_CHECK_MS: Final = 10_000
+"""The same for the others, who only make sure."""
+_RESTAMP_MS: Final = 1_000
+_KEPT_MAX: Final = 4_096
+_DUBBO_KEYS: Final = frozenset(("dubbo", "dubbo.endpoints"))
+push_ids: Final = map(str, itertools.count(1))
+
+
+class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
+    clusters: tuple[str, ...]
+    """Those in which it is found."""
+    healthy: bool
+    json: bytes
+
+
+class HostList:
+    """The hosts of one service."""
+
+    def __init__(self, node: Node, name: NacosName, services: tuple[ServiceName, ...]) -> None:
+        self._node = node
+        self.name = name
+        self.services = services
+        self._catalog_revision: int = -1
+        self._revisions: list[int | None] = []
+        self._by_row: dict[Row, _EncodedHost | None] = {}
+        self._hosts: list[_EncodedHost] = []
+        self._stamp_ms = 0
+        self._push_id = next(push_ids)
+        self._payloads: Cache[bytes] = Cache(lambda: 16)
+
+    def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
+        """A JSON array; ``clusters`` has commas between them, and is empty for all."""
+        self._refresh()
+        wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
+        found = [
+            host.json
+            for host in self._hosts
+            if (not wanted or wanted.intersection(host.clusters))
+            and (host.healthy or not healthy_only)
+        ]
+        return msgspec.Raw(b"[%b]" % b",".join(found))
+
+    def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
+        hosts = self.hosts(clusters, healthy_only)
+        # Clients drop a list unless it is later than theirs, which may be from another node.
+        self._stamp_ms = max(self._stamp_ms, self._node.wall_ms())
+        return {
+            "name": self.name.name,
+            "groupName": self.name.group,
+            "clusters": clusters,
+            "cacheMillis": _CHECK_MS,
+            "hosts": hosts,
+            "lastRefTime": self._stamp_ms,
+            "checksum": "",
+            "allIps": False,
+            "reachProtectionThreshold": False,
+            "valid": True,
+        }
+
+    def query_response(self, clusters: str, healthy_only: bool) -> bytes:
+        self._refresh()
+        key, state = (clusters, healthy_only), (self._push_id, self._node.wall_ms() // _RESTAMP_MS)
+        payload = self._payloads.get(key, state)
+        if payload is None:
+            info = self.service_info(clusters, healthy_only)
+            payload = self._payloads.put(key, state, success(ServiceQueryRequest, serviceInfo=info))
+        return payload
+
+    def push(self, clusters: str) -> tuple[str, bytes]:
+        """The id and the payload of a push.  The id stays as long as the hosts do."""
+        self._refresh()
+        push_id, state = f"{self._push_id}:{clusters}", (self._push_id, self._stamp_ms)
+        payload = self._payloads.get(clusters, state)
+        if payload is None:
+            body = {
+                "requestId": push_id,
+                "module": "naming",
+                "headers": dict[str, str](),
+                "serviceInfo": self.service_info(clusters),
+            }
+            payload = payload_of("NotifySubscriberRequest", body)
+            self._payloads.put(clusters, (self._push_id, self._stamp_ms), payload)
+        return push_id, payload
+
+    def records(self) -> list[Record]:
+        """All its instances, the draining ones included."""
+        return [each for each in map(unpack, self._rows()) if self.name.includes(each.instance)]
+
+    def _rows(self) -> list[Row]:
+        found = map(self._node.catalog.services.by_name.get, self.services)
+        return [row for service in found if service for row in service.rows.values()]
+
+    def _refresh(self) -> None:
+        catalog = self._node.catalog
+        if catalog.revision == self._catalog_revision:
+            return
+        self._catalog_revision = catalog.revision
+        revisions = [catalog.service_revision(each) for each in self.services]
+        if revisions == self._revisions:
+            return
+        self._revisions, known = revisions, self._by_row
+        self._by_row = {row: known.get(row) or self._encode(unpack(row)) for row in self._rows()}
+        hosts = list(filter(None, self._by_row.values()))
+        if not any(host.healthy for host in hosts):  # then suspects are used, as at every door
+            trusted = [msgspec.structs.replace(each, suspect=False) for each in self.records()]
+            hosts = list(filter(None, map(self._encode, trusted)))
+        if hosts != self._hosts:
+            self._hosts, self._push_id = hosts, next(push_ids)
+            self._stamp_ms += 1  # two changes may come within a millisecond
+
+    def _encode(self, record: Record) -> _EncodedHost | None:
+        if record.health == "draining" or not self.name.includes(record.instance):
+            return None
+        host = host_of(self.name, record)
+        meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
+        if not host.healthy and not _DUBBO_KEYS.isdisjoint(meta):
+            return None  # Dubbo 3.3 calls every host of a push, healthy or not
+        # npm's client asks for DEFAULT by itself, and would miss all that other doors put in zones.
+        clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
+        return _EncodedHost(clusters, host.healthy, msgspec.json.encode(host))
+
+
+class CatalogView:
+    """The catalog as clients of this door see it."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._in_use: WeakValueDictionary[object, HostList] = WeakValueDictionary()
+        self._recent: Cache[HostList] = Cache(lambda: _KEPT_MAX)
+
+    def host_list(self, name: NacosName, caller: Caller | None) -> HostList:
+        """Raises ``Denied`` if the caller may not resolve the service."""
+        services = name.services
+        if caller is not None:
+            services = tuple(each for each in services if _may_see(caller, each))
+            if not services:
+                raise denied(caller.identity, f"resolve {name.plain or name.hashed!r}")
+        key = name, services
+        return self._recent.get(key, None) or self._recent.put(
+            key, None, self._in_use.setdefault(key, HostList(self._node, name, services))
+        )
+
+    async def names(
+        self, namespace: str | None, group: str | None, caller: Caller | None
+    ) -> list[str]:
+        """The names of the services in a group, sorted."""
+        self._node.admit("list")
+        asked, found = read_name(namespace, group, "any"), set[str]()
+        async for service in in_pieces(list(self._node.catalog.services.by_name.values())):
+            if service and _may_see(caller, service.name):
+                name = owner_of(service) or name_of(service[next(iter(service))].instance)
+                if name and (name.namespace, name.group) == (asked.namespace, asked.group):
+                    found.add(name.name)
+        return sorted(found)
+
+
+def page_of(names: list[str], number: int, size: int) -> list[str]:
+    """Pages count from 1; as in Nacos, 0 is the first, too."""
+    if size < 0:
+        raise Invalid(f"pageSize: {size} is negative: give 1 or more", field="pageSize")
+    start = max(number - 1, 0) * size
+    return names[start : start + size]
+
+
+def _may_see(caller: Caller | None, service: ServiceName) -> bool:
+    if caller is None or not caller.is_limited:
+        return True
+    return may_ask(caller.identity, wire.RESOLVE, service)

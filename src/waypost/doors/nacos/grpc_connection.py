@@ -1,0 +1,196 @@
+"""One gRPC connection with Nacos' two methods: unary calls, and a stream in both directions.
+
+HTTP/2 is left to nghttp2.  This module adds what gRPC puts on top: a length before each message,
+and a status in the trailers.  grpcio's server does not fit here.  It hides the connection, on which
+Nacos' sessions depend, and takes nine times the processor time and three times the memory.
+
+A client that does not read its answers gets no more: its requests wait, within limits.
+
+Source: grpc/doc/PROTOCOL-HTTP2.md.
+"""
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Final, cast
+
+import ngh2
+
+from waypost.errors import ProtocolViolation, WaypostError
+
+log = logging.getLogger("waypost.nacos")
+
+CALLS_MAX: Final = 128
+UNSENT_BYTES_MAX: Final = 256 << 10
+_UNARY: Final = (b":path", b"/Request/request")
+_STREAM: Final = (b":path", b"/BiRequestStream/requestBiStream")
+_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
+_OK: Final = ((b"grpc-status", b"0"),)
+_UNIMPLEMENTED: Final = (*_HEADERS, (b"grpc-status", b"12"))
+_PREFIX_BYTES: Final = 5
+"""A zero for "not compressed", and the length."""
+_CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
+
+
+class GrpcConnection(asyncio.Protocol, ABC):
+    """The server's side.  A subclass gives the messages their meaning."""
+
+    def __init__(self, clock: Callable[[], int]) -> None:
+        self._clock = clock
+        self.heard_ns = clock()
+        self.is_closed = False
+        self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
+        self._stream = 0
+        self._expected: set[int] = set()
+        """The calls that may still bring a message."""
+        self._unread: dict[int, bytearray] = {}
+        """By call, the bytes of messages that are not whole yet, or have to wait."""
+        self._is_paused = self._is_reading = False
+
+    @abstractmethod
+    def call_received(self, call: int, message: bytes) -> None:
+        """Take a unary call, and ``respond`` to it now or later."""
+
+    @abstractmethod
+    def message_received(self, message: bytes) -> None:
+        """Take a message from the stream."""
+
+    @abstractmethod
+    def hold_unread(self, size: int) -> None:
+        """Raise an error if the connection may not keep this many bytes of requests."""
+
+    # Sending
+
+    def is_slow(self) -> bool:
+        return self._is_paused or self._http2.queued_body_size() > UNSENT_BYTES_MAX
+
+    def respond(self, call: int, message: bytes) -> None:
+        http2 = self._http2
+        try:
+            http2.send_response(call, _HEADERS)
+            http2.send_data(call, len(message).to_bytes(_PREFIX_BYTES) + message)
+            http2.send_trailers(call, _OK)
+        except ngh2.NGH2Error:
+            return  # the client has cancelled the call
+        self._flush()
+
+    def push(self, message: bytes) -> None:
+        """Send a message on the stream."""
+        try:
+            self._http2.send_data(self._stream, len(message).to_bytes(_PREFIX_BYTES) + message)
+        except ngh2.NGH2Error:
+            self.close()
+        self._flush()
+
+    def ping(self) -> None:
+        try:
+            self._http2.ping()
+        except ngh2.NGH2Error:
+            self.close()
+        self._flush()
+
+    def close(self) -> None:
+        self.is_closed = True
+        self._transport.abort()
+
+    def _flush(self) -> None:
+        if self._is_reading or self._transport.is_closing():
+            return
+        try:
+            self._transport.write(self._http2.data_to_send())
+        except ngh2.NGH2Error:
+            self.close()
+
+    # Receiving
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._http2.initiate_connection({ngh2.Setting.MAX_CONCURRENT_STREAMS: CALLS_MAX})
+        self._flush()
+
+    def pause_writing(self) -> None:
+        self._is_paused = True
+        self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        self._is_paused = False
+        self._transport.resume_reading()
+        asyncio.get_running_loop().call_soon(self.data_received, b"")
+
+    def data_received(self, data: bytes) -> None:
+        if self.is_closed:
+            return
+        self.heard_ns = self._clock()
+        try:
+            self._http2.receive_data(data)
+            self._is_reading = True  # so that all answers leave in one write
+            self._take_events()
+            self._is_reading = False
+            self._flush()
+            if self._unread:
+                self._take_unread()
+        except (ngh2.NGH2Error, WaypostError) as error:
+            log.info("closing %s: %s", self._transport.get_extra_info("peername"), error)
+            self.close()
+
+    def _take_events(self) -> None:
+        for event in self._http2.events():
+            if type(event) is ngh2.DataReceived:
+                self._take_data(event.stream_id, event.data)
+                if event.stream_id == self._stream and event.end_stream:
+                    self.close()
+            elif type(event) is ngh2.RequestReceived:
+                if _UNARY in event.headers:
+                    self._expected.add(event.stream_id)
+                else:
+                    self._open_stream(event)
+            elif type(event) is ngh2.StreamClosed:
+                if event.stream_id == self._stream:
+                    self.close()
+                self._expected.discard(event.stream_id)
+
+            elif type(event) is ngh2.ConnectionClosed:
+                self.close()
+
+    def _open_stream(self, request: ngh2.RequestReceived) -> None:
+        if _STREAM not in request.headers:
+            self._http2.send_response(request.stream_id, _UNIMPLEMENTED, end_stream=True)
+            return
+        if self._stream:
+            raise ProtocolViolation("a second stream: a proxy must pass on TCP, not gRPC")
+        self._stream = request.stream_id
+        self._expected.add(self._stream)
+        self._http2.send_response(self._stream, _HEADERS)
+
+    def _take_data(self, call: int, data: bytes) -> None:
+        if call not in self._expected:
+            return
+        is_one_message = int.from_bytes(data[:_PREFIX_BYTES]) == len(data) - _PREFIX_BYTES
+        if is_one_message and not self._unread and not self.is_slow():
+            self._deliver(call, data[_PREFIX_BYTES:])
+        else:
+            self._unread.setdefault(call, bytearray()).extend(data)
+
+    def _take_unread(self) -> None:
+        for call, unread in list(self._unread.items()):
+            while unread and call in self._expected and not self.is_slow():
+                if unread[0]:
+                    raise ProtocolViolation("a compressed message: turn compression off")
+                end = _PREFIX_BYTES + int.from_bytes(unread[:_PREFIX_BYTES])
+                if len(unread) < end:
+                    break
+                self._deliver(call, bytes(unread[_PREFIX_BYTES:end]))
+                del unread[:end]
+            if not unread or call not in self._expected:
+                del self._unread[call]
+        self.hold_unread(sum(map(len, self._unread.values())))
+
+    def _deliver(self, call: int, message: bytes) -> None:
+        if self.is_closed:
+            return
+        if call == self._stream:
+            self.message_received(message)
+        else:
+            self._expected.remove(call)
+            self.call_received(call, message)

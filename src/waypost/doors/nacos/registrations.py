@@ -1,0 +1,190 @@
+"""Registers and deregisters hosts, for gRPC and HTTP alike.
+
+An ephemeral host belongs to the session of its connection, or has a lease that its beats renew.  A
+persistent one stays until it is deregistered, and the registry checks its port, as Nacos does.
+
+A host that registers again keeps its incarnation.  So a client that has lost its node takes its
+records over without any change for consumers, and does not undo an operator's drain.
+"""
+
+import contextlib
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost.catalog.rows import pack, unpack
+from waypost.catalog.service_records import ServiceEntry, key_of
+from waypost.commands import Command, Deregister, Register, RegisterChecked, SetHealth
+from waypost.doors.nacos.instances import WHY_DISABLED, Host, health_of, id_of, instance_of
+from waypost.doors.nacos.names import NacosName, name_of
+from waypost.errors import Invalid, UnknownInstance, UnknownService
+from waypost.health_checks import Check
+from waypost.model import NACOS_NAME_KEY, Record, ServiceName, SessionId, validate_ttl
+from waypost.registry.callers import require
+from waypost.registry.log_errors import unwrap
+from waypost.registry.node import Node
+from waypost.registry.verbs import NodeRegistry
+
+LEASE_MS: Final = 15_000
+BEAT_MS: Final = 5_000
+BATCH_MAX: Final = 2_000
+_PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
+
+
+def owner_of(service: ServiceEntry | None) -> NacosName | None:
+    """The Nacos name of the oldest instance that has one."""
+    for row in () if service is None else service.rows.values():
+        if _PACKED_NAME_KEY in row and NACOS_NAME_KEY in (instance := unpack(row).instance).meta:
+            return name_of(instance)
+    return None
+
+
+def setting_ms(host: Host, key: str, default: int) -> int:
+    """A duration that a host sets in its metadata."""
+    text = (host.metadata or {}).get(key) or ""
+    return int(text) if text.isdecimal() and len(text) < 10 and int(text) else default
+
+
+class Registrations:
+    """The coroutines write for the caller of their task."""
+
+    def __init__(self, node: Node, registry: NodeRegistry) -> None:
+        self._node = node
+        self._registry = registry
+
+    def find(self, name: NacosName, host: Host) -> Record | None:
+        instance_id, by_name = id_of(name, host), self._node.catalog.services.by_name
+        for each in (name.plain, name.hashed):
+            if each in by_name and (row := by_name[each].rows.get(instance_id)):
+                record = unpack(row)
+                if each == name.plain or name.includes(record.instance):
+                    return record
+        return None
+
+    async def find_latest(self, name: NacosName, host: Host) -> Record | None:
+        """The same for changing it, when it may have just registered at another node."""
+        await self._node.barrier()
+        record = self.find(name, host)
+        service = record.instance.service if record else self._service_of(name) or name.plain
+        require(Deregister(service, id_of(name, host)))
+        return record
+
+    def settled_commands(self, name: NacosName, host: Host, session: SessionId) -> list[Command]:
+        """What registers an ephemeral host; empty if that takes more than one write."""
+        before = self.find(name, host)
+        service = self._service_of(name) if before is None else before.instance.service
+        return _commands(name, host, service, before, session) if service else []
+
+    async def register(self, name: NacosName, host: Host, session: SessionId, sender: str) -> None:
+        """Without a session, an ephemeral host gets a lease.  ``sender`` is the client's host."""
+        before = self.find(name, host)
+        service = self._service_of(name) if before is None else before.instance.service
+        await self._put(name, host, service or name.plain, session, sender)
+        owner = name if service else owner_of(self._node.catalog.services.by_name.get(name.plain))
+        if owner not in (name, None):  # two names asked at once, and this one came second
+            await self._registry.deregister(name.plain, id_of(name, host))
+            await self._put(name, host, name.hashed, session, sender)
+
+    async def replace_all(self, name: NacosName, hosts: list[Host], session: SessionId) -> None:
+        """Let these be all that a session has in the service."""
+        if len(hosts) > BATCH_MAX or not all(host.ephemeral for host in hosts):
+            raise Invalid(
+                f"instances: a batch takes at most {BATCH_MAX}, all of them ephemeral: register "
+                "the others one by one",
+                field="instances",
+            )
+        kept = {instance_of(name, host, name.hashed).id for host in hosts}
+        if hosts and not self._service_of(name):
+            await self.register(name, hosts[0], session, "")
+        service, catalog = self._service_of(name) or name.plain, self._node.catalog
+        commands: list[Command] = []
+        for host in hosts:
+            commands += _commands(name, host, service, self.find(name, host), session)
+        opened = catalog.sessions.find(session)
+        held = [] if opened is None else [record.instance for record in catalog.held(opened)]
+        gone = [each for each in held if each.id not in kept and name_of(each) == name]
+        commands += [Deregister(each.service, each.id) for each in gone]
+        if commands:
+            await self._write(commands)
+
+    async def deregister(self, name: NacosName, host: Host) -> None:
+        """As in Nacos, it is no error if the host is not there."""
+        if record := await self.find_latest(name, host):
+            with contextlib.suppress(UnknownInstance, UnknownService):
+                await self._registry.deregister(record.instance.service, record.instance.id)
+
+    async def update(self, name: NacosName, before: Record, host: Host) -> None:
+        """Change weight, metadata and whether it is enabled; what keeps it registered stays."""
+        held = before.instance
+        require(SetHealth(held.service, held.id, "passing"))  # also if nothing changes
+        instance = replace(instance_of(name, host, held.service), incarnation=held.incarnation)
+        health, why = self._node.catalog.declared(before)
+        commands: list[Command] = []
+        if instance != held:
+            commands.append(Register(instance, before.session, health, why))
+        if host.enabled and health == "draining":
+            commands.append(SetHealth(held.service, held.id, "passing"))
+        elif not host.enabled:
+            commands.append(SetHealth(held.service, held.id, "draining", "disabled by Nacos' API"))
+        if commands:
+            await self._write(commands)
+
+    def _service_of(self, name: NacosName) -> ServiceName:
+        """Where new instances of a name belong; empty if its plain form is still free."""
+        if not name.plain:
+            return name.hashed
+        by_name = self._node.catalog.services.by_name
+        owner = owner_of(by_name.get(name.plain))
+        if owner is not None:
+            return name.plain if owner == name else name.hashed
+        records = self._node.catalog.records(name.hashed)
+        return name.hashed if any(name.includes(each.instance) for each in records) else ""
+
+    async def _put(
+        self, name: NacosName, host: Host, service: ServiceName, session: SessionId, sender: str
+    ) -> None:
+        before, registry = self.find(name, host), self._registry
+        if session:
+            await self._write(_commands(name, host, service, before, session))
+            return
+        if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
+            await self.update(name, before, host)  # its client would send no beats for a lease
+            return
+        checks: tuple[Check, ...] | None
+        if host.ephemeral:
+            ttl_ms = setting_ms(host, "preserved.heart.beat.timeout", LEASE_MS)
+            validate_ttl(ttl_ms)
+            checks = () if before is not None and not before.session else None
+        else:
+            host = replace(host, healthy=True)  # that is for the check to say
+            ttl_ms, checks = 0, registry.checks_from(sender, [_check_of(name, host)])
+        instance, (health, why) = instance_of(name, host, service), health_of(host)
+        await registry.register(instance, ttl_ms=ttl_ms, health=health, why=why, checks=checks)
+        if before is not None and before.why == WHY_DISABLED and host.enabled:
+            await registry.set_health(service, instance.id, health, why)
+
+    async def _write(self, commands: list[Command]) -> None:
+        for outcome in (await self._registry.write(commands)).outcomes:
+            unwrap(outcome)
+
+
+def _commands(
+    name: NacosName, host: Host, service: ServiceName, before: Record | None, session: SessionId
+) -> list[Command]:
+    instance = instance_of(name, host, service)
+    health, why = health_of(host)
+    if before is None:
+        return [Register(instance, session, health, why)]
+    if before.session != session:
+        instance = replace(instance, incarnation=before.instance.incarnation)
+    register = Register(instance, session, health, why)
+    # One that was persistent loses its check.
+    commands: list[Command] = [register if before.session else RegisterChecked(register, ())]
+    if before.why == WHY_DISABLED and host.enabled:
+        commands.append(SetHealth(service, instance.id, health, why))
+    return commands
+
+
+def _check_of(name: NacosName, host: Host) -> Check:
+    target = f"[{host.ip}]:{host.port}" if ":" in host.ip else f"{host.ip}:{host.port}"
+    return Check(id_of(name, host), "TCP port", "tcp", target, interval_ms=BEAT_MS, up_after=1)

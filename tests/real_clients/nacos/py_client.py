@@ -1,0 +1,37 @@
+"""nacos-sdk-python; ``programs.py`` says what each client does."""
+
+import asyncio
+import os
+import sys
+
+from v2 import nacos
+
+
+async def main(servers: str, port: int) -> None:
+    config = nacos.ClientConfigBuilder().server_address(servers)
+    if password := os.environ.get("PASSWORD"):
+        config.username("shop").password(password)
+    naming = await nacos.NacosNamingService.create_naming_service(config.build())
+    me = {"service_name": "shop", "ip": "127.0.0.1", "port": port, "cluster_name": "east"}
+    told = []
+
+    async def changed(hosts: list) -> None:
+        told[:] = hosts
+
+    await naming.subscribe(
+        nacos.SubscribeServiceParam(service_name="shop", subscribe_callback=changed)
+    )
+    while line := (await asyncio.to_thread(sys.stdin.readline)).strip():
+        hosts = told
+        if line == "register":
+            asked = nacos.RegisterInstanceParam(**me, weight=3, metadata={"colour": "red"})
+            assert await naming.register_instance(asked)
+        elif line == "leave":
+            assert await naming.deregister_instance(nacos.DeregisterInstanceParam(**me))
+        elif line == "find":
+            asked = nacos.ListInstanceParam(service_name="shop", subscribe=False, healthy_only=True)
+            hosts = await naming.list_instances(asked)
+        print("ports", [host.port for host in hosts if host.healthy], flush=True)
+
+
+asyncio.run(main(sys.argv[1], int(sys.argv[2])))
