@@ -1,6 +1,9 @@
+import gc
+
 import pytest
 from msgspec import structs
 
+from waypost.registry.replica import Replica
 from waypost.simulator.many_seeds import Summary, run_all
 from waypost.simulator.plan import ENGINES, LEADER, MS, Engine, PlannedFault, draw_plan
 from waypost.simulator.report import story
@@ -79,3 +82,13 @@ def test_a_story_tells_what_happened() -> None:
     told = story(plan, run_plan(plan, details=True))
     assert "the faults stop" in told
     assert "starts as node" in told
+
+
+def test_a_node_that_crashed_with_open_writes_does_not_stay_in_memory() -> None:
+    def count() -> int:
+        gc.collect()
+        return sum(type(each) is Replica for each in gc.get_objects())
+
+    before = count()
+    list(run_all("raft", range(10, 16), 1))
+    assert count() <= before

@@ -205,7 +205,7 @@ class OperatorCaller(Caller):
         self.identity = _OPERATOR
 
 
-class _CallersWrite(msgspec.Struct, gc=False):
+class _CallersWrite(msgspec.Struct):  # not gc=False: it refers to the node that holds it
     """Stands in the log for the owner that the door knows."""
 
     caller: Caller
