@@ -148,7 +148,10 @@ def _aliases(instance: Instance) -> list[str]:
     names = [name.strip().lower() for text in texts for name in text.split(",")]
     if text := text_of(instance, "mcp"):  # whoever has a server's name gets its calls
         with suppress(Invalid):  # the door ignores it, too
-            names.append(validate_service(read_description("mcp", text).name.partition("/")[2]))
+            name = read_description("mcp", text).name.lower()
+            # The service team-a/clock may call itself com.example.team-a/clock.
+            if not ("/" in instance.service and name.split(".", 2)[2:] == [instance.service]):
+                names.append(validate_service(name.partition("/")[2]))
     return list(filter(None, names))
 
 

@@ -33,6 +33,18 @@ _SERVER_NAME: Final = re.compile(r"(?=.{3,200}$)[a-zA-Z0-9][a-zA-Z0-9.-]*/\w[\w.
 VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)\w[\w.+!-]{0,254}", re.ASCII)
 
 
+class _Header(msgspec.Struct, frozen=True):
+    name: str
+
+
+class _Icon(msgspec.Struct, frozen=True):
+    src: str
+
+
+class _Transport(msgspec.Struct, frozen=True):
+    type: str
+
+
 class _Remote(msgspec.Struct, frozen=True, rename="camel"):
     """A remote of a server, or an interface of an agent."""
 
@@ -41,12 +53,13 @@ class _Remote(msgspec.Struct, frozen=True, rename="camel"):
     protocol_binding: str = ""
     protocol_version: str = "1.0"
     tenant: str = ""
+    headers: list[_Header] = []
 
 
 class _Package(msgspec.Struct, frozen=True, rename="camel"):
     registry_type: str
     identifier: str
-    transport: dict[str, Any]
+    transport: _Transport
 
 
 class _Skill(msgspec.Struct, frozen=True):
@@ -71,7 +84,8 @@ class Described(msgspec.Struct, frozen=True, rename="camel"):
     title: str = ""
     website_url: str = ""
     repository: dict[str, str] = {}
-    icons: list[dict[str, Any]] = []
+    icons: list[_Icon] = []
+    meta: dict[str, Any] | None = msgspec.field(name="_meta", default=None)
     packages: list[_Package] = []
     remotes: list[_Remote] = []
     # Of an agent

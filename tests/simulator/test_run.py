@@ -90,5 +90,5 @@ def test_a_node_that_crashed_with_open_writes_does_not_stay_in_memory() -> None:
         return sum(type(each) is Replica for each in gc.get_objects())
 
     before = count()
-    list(run_all("raft", range(10, 16), 1))
+    list(run_all("raft", (19, 23, 27), 1))  # every fourth seed has identities
     assert count() <= before

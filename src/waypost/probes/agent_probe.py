@@ -19,7 +19,7 @@ _INITIALIZE: Final = (
     '"capabilities":{},"clientInfo":{"name":"waypost","version":"1"}}}'
 )
 # Only the beginning of a body is read, so it cannot be parsed.
-_RESULT: Final = re.compile(r'"(supportedVersions|protocolVersion|capabilities)"\s*:')
+_RESULT: Final = re.compile(r'"(supportedVersions|protocolVersion|capabilities|_meta)"\s*:')
 _OTHER_VERSION: Final = re.compile(r'"code"\s*:\s*-32022')
 _NO_SUCH_TASK: Final = re.compile(r'"code"\s*:\s*-32001|TASK_NOT_FOUND|"Task not found')
 _SESSION: Final = re.compile(r"[!-~]{1,1024}")

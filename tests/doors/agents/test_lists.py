@@ -85,7 +85,7 @@ async def test_a_description_without_a_check_or_that_is_unreadable_is_not_listed
     await there.register("broken", "1", meta={"mcp-0": "{", "a2a-0": "[]"})
     await there.add(body={"meta": {"mcp": "/tools"}, "version": "3"})
 
-    assert await there.listed() == ["internal.waypost/clock 3"]
+    assert await there.listed(updated_since=EVER) == ["internal.waypost/clock 3"]
 
 
 @staged
@@ -134,11 +134,13 @@ async def test_a_restarted_node_still_tells_who_has_gone(tmp_path: Path) -> None
 @staged
 async def test_a_server_that_is_older_than_the_history_is_listed(there: Scene) -> None:
     await there.add()
+    leaving = await there.add("old")
     history = there.registry.catalog.history
     history.latest.clear()
     history.begin_after(history.revision, 0)
+    await there.remove(leaving)
 
-    assert await there.listed() == ["clock 1.0.0"]
+    assert await there.listed(updated_since=EVER) == ["clock 1.0.0", "old 1.0.0 deleted"]
 
 
 @staged
@@ -146,7 +148,8 @@ async def test_only_the_last_entries_that_have_gone_are_kept(
     there: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(directory, "DELETED_MAX", 2)
-    await there.add("a")
+    server = {"name": "com.example/a", "description": "", "version": "1.0.0"}
+    await there.add("a", body={"mcp": server, "health": "warning"})
     for name in "bcde":
         await there.remove(await there.add(name))
 

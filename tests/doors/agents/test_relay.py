@@ -50,7 +50,15 @@ async def test_any_call_moves_that_its_replica_had_not_received(there: Scene) ->
     assert runs(there) == 1
 
 
-@pytest.mark.parametrize("begun", [b"", answer("half")[:-2], STREAM + chunk(b": ping\n\ndata: {")])
+@pytest.mark.parametrize(
+    "begun",
+    [
+        b"",
+        answer("half")[:-2],
+        STREAM.replace(b"transfer-", b"x-"),
+        STREAM + chunk(b": ping\n\ndata: {"),
+    ],
+)
 @pytest.mark.parametrize(
     ("body", "moves"),
     [
@@ -59,7 +67,6 @@ async def test_any_call_moves_that_its_replica_had_not_received(there: Scene) ->
         ({"id": 7, "method": "resources/read"}, True),
         (call_of("buy"), False),
         ({"id": 7, "method": "money/get"}, False),
-        ([call_of("look"), call_of("buy")], False),
     ],
 )
 @staged
@@ -180,7 +187,7 @@ async def test_large_bodies_pass_and_only_a_redirect_for_a_slash_is_followed(the
 
     assert (await there.post(CLOCK, large)).json() == large
     await there.post(CLOCK, {}, 502)
-    assert [each[""].split()[1] for each in replica.requests] == ["/mcp", "/mcp/", "/mcp"]
+    assert [each[""].split()[1] for each in replica.requests] == ["/mcp", "/mcp/", "/mcp/"]
 
 
 @staged
@@ -225,3 +232,32 @@ async def test_only_the_paths_of_a2a_reach_an_agent(there: Scene) -> None:
     assert [each[""] for each in replica.requests] == [
         "GET /rest/tasks/t-1?historyLength=1 HTTP/1.1"
     ]
+
+
+@pytest.mark.parametrize(
+    ("body", "status"), [(call_of("look"), 200), (call_of("set"), 502), ([call_of("look")], 502)]
+)
+@staged
+async def test_only_a_read_is_repeated_in_another_version(
+    there: Scene, body: object, status: int
+) -> None:
+    async def die(_: asyncio.StreamWriter) -> None:
+        newest.kill()
+
+    await there.add()
+    newest = await there.add(version="2.0.0")
+    newest.instead = die
+
+    await there.post(CLOCK, body, status)
+
+
+@staged
+async def test_a_session_outlives_connections_that_its_replica_drops(there: Scene) -> None:
+    async def drop(writer: asyncio.StreamWriter) -> None:
+        writer.close()
+
+    replica = await there.add()
+    greeted = await there.post(CLOCK, {"id": 1, "method": "initialize"})
+    session = {"mcp-session-id": greeted.headers["mcp-session-id"]}
+    for replica.before_body, status in ((drop, 503), (None, 200)):
+        await there.post(CLOCK, call_of("buy"), status, headers=session)

@@ -6,7 +6,7 @@ from waypost.identities import Grants, sha256_of, token_of
 from waypost.registry.callers import CALLER, caller_of
 from waypost.wire import AccessAsk
 
-GRANTS = {"ann": Grants(admin=True), "sky": Grants(register=("sky",))}
+GRANTS = {"ann": Grants(admin=True), "sky": Grants(register=("sky", "team/*"))}
 TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
 SKY = {"authorization": f"Bearer {TOKENS['sky']}"}
 
@@ -64,3 +64,21 @@ async def test_nobody_takes_the_name_of_a_server_that_they_may_not_register(ther
     for name, status in (("com.example/clock", 403), ("com.example/sky", 200)):
         body = address | {"mcp": {"name": name, "description": "", "version": "9"}}
         await there.ask(path, status, method="PUT", json=body, headers=SKY)
+    for name, status in (("com.team/clock", 403), ("com.example.team/clock", 201)):
+        body = address | {"mcp": {"name": name, "description": "", "version": "9"}}
+        await there.ask(
+            path.replace("sky", "clock.team"), status, method="PUT", json=body, headers=SKY
+        )
+
+
+@staged
+async def test_a_second_service_does_not_get_the_calls_of_a_name_that_is_in_use(
+    there: Scene,
+) -> None:
+    first = await there.add("bank", name="com.bank/sky")
+    await secure(there)
+    there.client.headers.update(SKY)
+    await there.add("sky", name="com.bank/sky", version="9")
+
+    admin = {"authorization": f"Bearer {TOKENS['ann']}"}
+    assert (await there.post("/mcp/com.bank/sky", {}, headers=admin)).json() == {"port": first.port}

@@ -29,7 +29,6 @@ from waypost.doors.web.errors import UnknownRoute
 from waypost.doors.web.requests import query_pairs, read_body, read_number
 from waypost.doors.web.router import Route, Router, with_heads
 from waypost.errors import Invalid, none_of
-from waypost.registry.pieces import in_pieces
 from waypost.registry.verbs import NodeRegistry
 
 _BODY_BYTES_MAX: Final = 65_536
@@ -88,7 +87,7 @@ class ArdDoor(DirectoryDoor):
 
     async def _entries(self, request: Request) -> AsyncIterator[Card]:
         origin = origin_of(request)
-        async for latest, *_ in in_pieces(await self.directory.all(self.registry.catalog.shows)):
+        async for latest, *_ in self.directory.all(self.registry.catalog.shows):
             if latest.is_listed:
                 yield ard_entry(latest, origin, self.directory.domain)
 

@@ -12,6 +12,8 @@ from waypost.doors.agents.directory_door import read_time_ms
 from waypost.errors import Invalid, none_of
 
 _Scalar = str | float | bool
+_TERMS_MAX: Final = 64
+_FEW: Final = msgspec.Meta(max_length=_TERMS_MAX)
 _WORD: Final = re.compile(r"[\u3040-\u9fff]|[^\W_\u3040-\u9fff]+")
 """Chinese and Japanese have no spaces, so each character counts as a word."""
 _COMMON: Final = frozenset(
@@ -32,7 +34,7 @@ _FIELDS: Final = (*_WEIGHTS, *_TIMES, "type", "version", "publisher", "publisher
 
 class ArdQuery(msgspec.Struct, frozen=True):
     text: Annotated[str, msgspec.Meta(max_length=2_000)] | None = None
-    filter: dict[str, list[_Scalar] | _Scalar] | None = None
+    filter: Annotated[dict[str, Annotated[list[_Scalar], _FEW] | _Scalar], _FEW] | None = None
 
     def score(self, entry: Card) -> int:
         """How much of the text an entry has, from 1 to 100; 0 if it does not match at all."""
@@ -71,6 +73,8 @@ def read_filter(text: str) -> Callable[[Card], bool]:
             )
         terms.append(_term(found[1], found[2].strip("'\"")))
         text = text[found.end() :]
+    if len(terms) > _TERMS_MAX:
+        raise Invalid(f"filter: {len(terms)} terms: give at most {_TERMS_MAX}", field="filter")
     return lambda entry: all(term(entry) for term in terms)
 
 

@@ -9,7 +9,7 @@ An entry is listed while a replica may be picked and passes the check that calls
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Final
 
 from waypost.catalog.rows import pack
@@ -44,18 +44,30 @@ class AgentDirectory:
         self._asked_ms = 0
         self._reading = asyncio.Lock()
 
-    async def all(self, shows: Shows) -> list[list[Listing]]:
-        """The versions of each name, ordered by name; see ``versions``."""
+    async def all(
+        self, shows: Shows, start: tuple[str, str] = ("", "")
+    ) -> AsyncIterator[list[Listing]]:
+        """The ``versions`` of each name in order, from a protocol and a name on."""
         await self.catch_up()
-        found = [self.versions(*each, shows) async for each in in_pieces(sorted(self._by_name))]
-        return list(filter(None, found))
+        async for name in in_pieces(sorted(each for each in self._by_name if each >= start)):
+            if found := self.versions(*name, shows):
+                yield found
 
     def versions(self, protocol: AgentProtocol, name: str, shows: Shows) -> list[Listing]:
         """What has been listed under a name: first what still is, and the latest version first."""
         for service in {key.service for key in self._by_name.get((protocol, name), ())}:
             self._compare(service)
-        known = self._by_name.get((protocol, name), {}).values()
-        shown = [each for each in known if each.published_ms and shows(each.key.service)]
+        known = [
+            one for one in self._by_name.get((protocol, name), {}).values() if one.published_ms
+        ]
+        running = {each.key.service for each in known if each.replicas}
+        if len(running) > 1 and self._registry.catalog.mode != "open":
+            # Or else a second service could take the calls of the first, with a higher version.
+            _, owner = min(
+                (e.published_ms, e.key.service) for e in known if e.key.service in running
+            )
+            known = [each for each in known if each.key.service == owner]
+        shown = [each for each in known if shows(each.key.service)]
         return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
 
     def current(self, listing: Listing, replica: AgentReplica) -> AgentReplica | None:
@@ -74,29 +86,36 @@ class AgentDirectory:
         async with self._reading:
             catalog, now_ms = self._registry.catalog, _now_ms()
             revision, has_gap = catalog.history.revision, self._revision < catalog.history.floor
+            changed: set[ServiceName] = set()
             if revision != self._revision:
                 async for found in in_pieces(catalog.history.containing(_MARKERS, self._revision)):
                     if found is not None:
                         # A client that has asked here has not seen it, whatever the leader's clock.
                         self._replay(found[1], max(found[0] or now_ms, self._asked_ms))
+                        changed.add(found[1].record.instance.service)
             if has_gap:
                 async for key in in_pieces(list(catalog.checks.instances)):
                     if any(protocol_of(each.check) for each in catalog.checks.own(key)):
-                        self._compare(key[0])
+                        changed.add(key[0])
+            async for service in in_pieces(changed):
+                self._compare(service)
             self._revision, self._asked_ms = revision, now_ms
 
     def _replay(self, change: Change, at_ms: int) -> None:
         record, instance = change.record, change.record.instance
         self._compared.pop(instance.service, None)
         for key, text in descriptions_of(instance, self.domain):
+            is_new = key not in self._by_service.get(key.service, ())
             listing = self._listing(key, text)
+            if is_new and change.kind != "up" and self._registry.catalog.history.floor:
+                listing.published_ms = listing.updated_ms = at_ms  # it is older than the history
             if change.kind == "down" or not is_pickable(record):
                 listing.alive.discard(instance.id)
                 listing.note(listing.text, at_ms)
-            elif record.health == "passing":  # a warning may be that of the protocol's check
+            elif record.health == "passing" and change.kind != "up":  # checks begin as critical
                 listing.alive.add(instance.id)
                 listing.note(text, at_ms)
-            if not listing.alive:
+            if self._registry.catalog.service(instance.service) is None:
                 self._retire(key)
 
     def _compare(self, service: ServiceName) -> None:
@@ -122,13 +141,14 @@ class AgentDirectory:
         for record, text in described:
             states = self._registry.catalog.checks.own(key_of(record))
             state = next((each for each in states if protocol_of(each.check) == protocol), None)
-            if state is None:
+            if state is None or state.check.method == "DELETE":  # any answer to that passes
                 continue
             replica = AgentReplica(record, state.check, read_description(protocol, text))
             listing.replicas[record.instance.id] = replica
             if state.status == "passing":
                 answering.append(record)
-                if is_pickable(record) and replica.mark not in self._unreachable:
+                is_unreachable = self._unreachable and replica.mark in self._unreachable
+                if is_pickable(record) and not is_unreachable:
                     listing.alive.add(record.instance.id)
                     latest = text
         # If none is known to be alive, a call still tries those that are only in doubt.

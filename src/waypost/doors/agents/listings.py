@@ -64,6 +64,8 @@ class Listing:
         self.is_listed = False
         self.replicas: dict[InstanceId, AgentReplica] = {}
         """Also those that are ill or draining, because they keep their sessions."""
+        self.flips_slash = False
+        """Whether its replicas redirect to their path with a slash added or removed at the end."""
         self.pool = Pool("weighted", random=chance.draw, clock=monotonic_ns)
 
     def note(self, text: str, at_ms: int) -> None:

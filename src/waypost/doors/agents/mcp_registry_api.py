@@ -27,7 +27,6 @@ from waypost.doors.web.errors import UnknownRoute
 from waypost.doors.web.requests import query_pairs, read_number
 from waypost.doors.web.router import Route, Router, with_heads
 from waypost.registry.audit_trail import time_text
-from waypost.registry.pieces import in_pieces
 from waypost.registry.verbs import NodeRegistry
 
 NAME_PATTERN: Final = "[^/]++/[^/]++"
@@ -101,13 +100,14 @@ class McpRegistryDoor(DirectoryDoor):
             after = position_of("cursor", asked["cursor"], tuple[str, str])
         with_deleted = "updated_since" in asked or _includes_deleted(request)
         search, version = asked.get("search", "").lower(), asked.get("version", "")
-        found = [
-            each
-            async for listings in in_pieces(await self.directory.all(self.registry.catalog.shows))
-            if listings[0].key.protocol == "mcp" and search in listings[0].key.name.lower()
-            for each in _versions_of(listings, with_deleted=with_deleted)
-            if each.is_called(version) and each.updated_ms >= since_ms and each.position > after
-        ]
+        found: list[_ServerVersion] = []
+        async for listings in self.directory.all(self.registry.catalog.shows, ("mcp", after[0])):
+            if len(found) > limit:
+                break
+            if search in listings[0].key.name.lower():
+                versions = _versions_of(listings, with_deleted=with_deleted)
+                later = [v for v in versions if v.updated_ms >= since_ms and v.position > after]
+                found += [each for each in later if each.is_called(version)]
         page = sorted(found, key=lambda each: each.position)[:limit]
         more = {"nextCursor": cursor_at(page[-1].position)} if len(found) > limit else {}
         return _page(request, page, more)

@@ -74,6 +74,12 @@ class PassedCall(msgspec.Struct, frozen=True, kw_only=True):
         is_by_name = not self.operation and reads.fullmatch(self.message.method) is not None
         return self.method == "GET" or is_by_name or self.is_subscription
 
+    def only_for(self, listing: Listing) -> "PassedCall":
+        """The same call, which no other version may answer."""
+        return msgspec.structs.replace(
+            self, listings=lambda: [each for each in self.listings() if each is listing]
+        )
+
     def target_at(self, replica: AgentReplica) -> str | None:
         """The path and the query for a replica; None if it has no interface for this call."""
         url = urlsplit(replica.check.target)

@@ -34,6 +34,7 @@ LOOK_S: Final = 0.25
 TRIES_MAX: Final = 16
 RUNS_MAX: Final = 3
 """A call that crashes its replica must not go on to crash all of them."""
+_NOBODY: Final = "no replica answers now: try again in a moment"
 _TOO_FAST: Final = "this node opens too many connections to the replica: try again in a second"
 _NOT_ALLOWED: Final = "this node may not connect to the replica: see waypost serve --check-allow"
 _LOST: Final = "the replica was lost after it had received this call, which may have run"
@@ -94,7 +95,6 @@ class RelayedCall:
     def __init__(self, relay: Relay, call: PassedCall) -> None:
         self._relay, self._call = relay, call
         self._tried: set[str] = set()
-        self._redirects: dict[str, str] = {}
         self._may_repeat = call.is_read
         self._has_begun = self._is_stream = False
         """Whether the client has got a part of the answer, and whether that consists of events."""
@@ -133,14 +133,13 @@ class RelayedCall:
                 connection = await connections.take(replica.check, is_new=is_new)
             except (OSError, NotDialled) as error:
                 self._tried.add(replica.record.instance.id)
+                why = _why_not_connected(error)
                 if isinstance(error, OSError):
                     self._relay.suspend(listing, replica)
-                else:
-                    why = _TOO_FAST if error.is_busy else _NOT_ALLOWED
                 continue
             self._present = listing, replica, connection
             try:
-                if await self._exchange(replica, connection, send):
+                if await self._exchange(listing, replica, connection, send):
                     return
                 continue
             except OSError:
@@ -148,7 +147,8 @@ class RelayedCall:
             finally:
                 self._present, has_sent = None, connection.has_sent
                 connections.give_back(connection)
-            if not connection.is_reused:  # or else it may only have closed an idle connection
+            # It may only have closed an idle connection, and a session has no other replica.
+            if not connection.is_reused and not self._call.session:
                 self._tried.add(replica.record.instance.id)
             runs += has_sent
             if self._has_begun or runs == RUNS_MAX:
@@ -156,9 +156,11 @@ class RelayedCall:
             if has_sent and not await self._is_repeatable(listing):
                 raise _Unanswered(502, _LOST)
             self._relay.outcomes["moved"] += 1
+        else:
+            why = _NOBODY
         if self._call.session and not why:
             raise _Unanswered(404, SESSION_GONE)
-        raise _Unanswered(503, why or "no replica answers now: try again in a moment")
+        raise _Unanswered(503, why or _NOBODY)
 
     def _choose(self) -> tuple[Listing, AgentReplica] | None:
         mark, dot, _ = self._call.session.partition(".")
@@ -175,20 +177,22 @@ class RelayedCall:
         return None
 
     async def _exchange(
-        self, replica: AgentReplica, connection: UpstreamConnection, send: Send
+        self, listing: Listing, replica: AgentReplica, connection: UpstreamConnection, send: Send
     ) -> bool:
         """Ask a replica and pass its answer on; False if it wants to be asked in another way."""
         call, asked = self._call, self._call.headers_for(replica)
         if (own := call.target_at(replica)) is None:
             raise _Unanswered(404, "this agent has no such interface: see its card")
-        target = self._redirects.get(own, own)
+        target = _flipped(own) if listing.flips_slash and not call.operation else own
         status, headers = await connection.request(
             call.method, target, asked, call.body, asks_first=not call.is_read
         )
         if status == 417 and not connection.has_sent:
             return False
         if status in (307, 308):  # frameworks do this for a slash at the end
-            self._redirects[own] = _redirected(target, headers.get("location", ""))
+            if call.operation or not headers.get("location", "").endswith(_flipped(target)):
+                raise _Unanswered(502, "the replica redirects: register the path that it serves")
+            listing.flips_slash = target == own
             return False
         self._is_stream = headers.get("content-type", "").startswith("text/event-stream")
         start = {"type": "http.response.start", "status": status}
@@ -217,11 +221,31 @@ class RelayedCall:
                 if is_due or EVENT.search(held, searched, end):
                     await release(end)
                 searched = end
+        is_owed = self._is_stream and self._call.message.id is not None and not self._call.session
+        if is_owed and not self._has_begun and b"data:" not in held:
+            raise ConnectionResetError  # a stream without chunks ends like this when it is lost
         await release(len(held), is_last=True)
 
     async def _is_repeatable(self, listing: Listing) -> bool:
-        """Ask the other replicas for the tool's hints, as the client that has called it."""
+        """Whether a call that a replica of this listing has received may be sent again.
+
+        A tool is repeated only in the version that has allowed it.  Another version cannot tell
+        what the first run has done, so its tool must be read-only.
+        """
         call = self._call
+        is_tool = (call.protocol, call.message.method) == ("mcp", "tools/call")
+        if self._may_repeat or call.session or not is_tool:
+            return self._may_repeat
+        for other in sorted(call.listings(), key=lambda each: each is not listing):
+            if (hints := await self._hints(call.only_for(other))) is not None:
+                like = hints.get(call.message.params.name)
+                if like == "GET" or (like == "PUT" and other is listing):
+                    self._call, self._may_repeat = call.only_for(other), True
+                break
+        return self._may_repeat
+
+    async def _hints(self, call: PassedCall) -> dict[str, str] | None:
+        """List the tools, as the client that has called one."""
 
         async def post(headers: dict[str, str], body: bytes) -> bytes:
             answer = bytearray()
@@ -237,17 +261,10 @@ class RelayedCall:
             await RelayedCall(self._relay, question)._run(keep)
             return bytes(answer)
 
-        is_tool = (call.protocol, call.message.method) == ("mcp", "tools/call")
-        if is_tool and not self._may_repeat and not call.session:
-            # Another version's tool may have other hints.
-            call = msgspec.structs.replace(
-                call, listings=lambda: [each for each in self._call.listings() if each is listing]
-            )
-            with suppress(_Unanswered, TimeoutError):
-                async with asyncio.timeout(HINTS_S):
-                    hints = await list_hints(call.message, call.headers, post) or {}
-                self._may_repeat = hints.get(call.message.params.name, "POST") != "POST"
-        return self._may_repeat
+        with suppress(_Unanswered, TimeoutError):
+            async with asyncio.timeout(HINTS_S):
+                return await list_hints(call.message, call.headers, post)
+        return None
 
     async def _watch(self) -> None:
         """Break off where a replica is lost without closing its connections, if no harm follows.
@@ -262,13 +279,14 @@ class RelayedCall:
             listing, replica, connection = present
             call, now = self._call, self._relay.directory.current(listing, replica)
             is_kept = now is not None and (call.session or now.record.instance.id in listing.alive)
+            has_other = not is_kept and any(each.alive for each in call.listings())
             if call.is_subscription and (self._relay.is_closed or not is_kept):
                 connection.close()
             elif is_kept or (now is not None and now.record.health == "draining"):
                 continue
-            elif not connection.has_sent and (now is None or listing.alive):
+            elif not connection.has_sent and (now is None or has_other):
                 connection.close()
-            elif listing.alive and not self._has_begun:
+            elif has_other and not self._has_begun:
                 judged = present
                 is_harmless = await self._is_repeatable(listing)
                 if is_harmless and self._present is present and not self._has_begun:
@@ -286,10 +304,14 @@ def _end_of_events(held: bytearray, new: int) -> int:
     return max((at + size for at, size in ends if at >= 0), default=0)
 
 
-def _redirected(target: str, location: str) -> str:
-    """Follow a redirect only if it adds or removes the slash at the end of the path."""
+def _flipped(target: str) -> str:
+    """Add or remove the slash at the end of the path."""
     path, mark, query = target.partition("?")
-    other = path.removesuffix("/") if path.endswith("/") else f"{path}/"
-    if not other or not location.partition("?")[0].endswith(other):
-        raise _Unanswered(502, "the replica redirects: register the path at which it answers")
-    return other + mark + query
+    return (path[:-1] or "/" if path.endswith("/") else f"{path}/") + mark + query
+
+
+def _why_not_connected(error: Exception) -> str:
+    """Empty if the replica is certainly gone."""
+    if isinstance(error, NotDialled):
+        return _TOO_FAST if error.is_busy else _NOT_ALLOWED
+    return "" if isinstance(error, ConnectionError) else _NOBODY
