@@ -73,7 +73,10 @@ class Program:
 
     def log(self) -> str:
         """The end of what it said."""
-        return self._log.read_text()[-_SHOWN:]
+        return self.whole_log()[-_SHOWN:]
+
+    def whole_log(self) -> str:
+        return self._log.read_text()
 
     def end(self) -> None:
         """End it."""

@@ -42,6 +42,7 @@ COMMANDS: Final = {
     "audit": "waypost.cli.audit:audit",
     "cluster": "waypost.cli.cluster:cluster",
     "snapshot": "waypost.cli.snapshot:snapshot",
+    "sync": "waypost.cli.sync:sync",
     "doctor": "waypost.cli.doctor:doctor",
     "demo": "waypost.cli.demo:demo",
     "bench": "waypost.cli.bench:bench",

@@ -38,6 +38,7 @@ from waypost.cli.serve_options import (
     etcd_settings,
     read_address,
 )
+from waypost.cli.serve_sync import SYNC_OPTIONS, OwnedSync, take_syncs
 from waypost.cli.terminal import warn
 from waypost.cluster.bootstrap import NodeConfig
 from waypost.errors import WaypostError
@@ -151,7 +152,7 @@ def _address_text(text: str) -> str:
     help="Save verified backups here, and thin out the older ones.",
 )
 @click.option("--backup-every", type=duration, default="1h", show_default=True, help="How often.")
-@with_options(*DOOR_OPTIONS, *ETCD_OPTIONS)
+@with_options(*DOOR_OPTIONS, *ETCD_OPTIONS, *SYNC_OPTIONS)
 @click.option(
     "--accept-data-loss",
     is_flag=True,
@@ -190,6 +191,7 @@ def serve(
     """
     etcd = {name: others.pop(name) for name in list(others) if name.startswith("etcd")}
     del others["backup_dir"], others["backup_every"]  # see _back_up
+    click.get_current_context().meta["syncs"] = take_syncs(others)
     access = etcd_settings(is_member=bool(data_dir), **etcd)
     doors = door_arguments(**others)
     options = click.get_current_context().params
@@ -313,11 +315,15 @@ async def _run(standalone: Standalone, data_dir: str, *, is_insecure: bool) -> i
     if is_insecure and standalone.node.catalog.mode != "open":
         warn("--insecure is ignored: this registry is secured, and stays so")
     await _print_ready(standalone, data_dir)
-    backups = asyncio.create_task(_back_up(standalone))
+    tasks = [asyncio.create_task(_back_up(standalone))]
+    for arguments in click.get_current_context().meta["syncs"]:
+        sync = OwnedSync(standalone.node, standalone.native_address, arguments)
+        tasks.append(asyncio.create_task(sync.run()))
     _notify_systemd("READY=1")
     await stopping.wait()
     _notify_systemd("STOPPING=1")
-    backups.cancel()
+    for task in tasks:
+        task.cancel()
     try:
         async with asyncio.timeout(STOP_S_MAX):
             await standalone.stop()

@@ -71,6 +71,9 @@ REBALANCE_NS: Final = 1_000_000_000
 class Node:
     """One node with its catalog, its sessions and its watches."""
 
+    is_expirer = False
+    """On an etcd, where nobody leads: whether this node does what only one node should."""
+
     def __init__(
         self,
         name: str,

@@ -1,0 +1,88 @@
+"""What the registries with an HTTP API share: connections, errors, and the pace of polling."""
+
+import asyncio
+import time
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import httpx2
+
+from waypost.errors import Rejected, Unauthenticated, Unavailable
+from waypost.sync.entries import SideEntry
+from waypost.sync.side import TIMEOUT_S, SingleWrites, for_each
+
+POLL_S: Final = 0.5
+_PAUSES_PER_READ: Final = 3
+
+
+class HttpSide(SingleWrites):
+    root = ""
+    """The path of the API, unless the URL has one."""
+    _http: httpx2.AsyncClient
+    headers: dict[str, str]
+
+    @abstractmethod
+    async def watch(self) -> None:
+        """Like ``follow``, once requests can be made."""
+
+    async def follow(self) -> None:
+        self.headers = {"Accept": "application/json"}
+        self._tls = self.location.tls_context()
+        async with self.new_client() as self._http:
+            await self.watch()
+
+    def new_client(self, wait_s: float = 0.0) -> httpx2.AsyncClient:
+        urls = self.location.urls
+        return httpx2.AsyncClient(
+            base_url=urls[self.attempts % len(urls)] + (self.location.path or self.root),
+            timeout=httpx2.Timeout(TIMEOUT_S + wait_s, connect=3),
+            verify=self._tls,
+            trust_env=False,
+        )
+
+    async def ask(
+        self,
+        method: str,
+        path: str,
+        *,
+        client: httpx2.AsyncClient | None = None,
+        accept: tuple[int, ...] = (),
+        **request: Any,
+    ) -> httpx2.Response:
+        """Make a request.  Any status but success and those in ``accept`` raises an error."""
+        answer = await (client or self._http).request(method, path, headers=self.headers, **request)
+        status = answer.status_code
+        if answer.is_success or status in accept:
+            return answer
+        said = f"{method} {path} was answered with {status} {answer.text[:200].strip()}"
+        if status == 401 or (status == 403 and method == "GET"):
+            raise Unauthenticated(f"{said}: check the token file")
+        # Consul and Nacos refuse an invalid instance with 500, too.
+        raise Unavailable(said) if status == 429 or status > 500 else Rejected(said)
+
+    async def keep_renewing(
+        self, renew: Callable[[SideEntry], Awaitable[None]], every_s: float
+    ) -> None:
+        """Renew the leases of the copies that this sync is responsible for."""
+
+        async def renew_present(place: tuple[str, str]) -> None:
+            entry = self.services.get(place[0], {}).get(place[1])
+            if entry is not None and entry.source == self.copies_from:
+                with suppress(Rejected):  # it is gone, which the next read will show
+                    await renew(entry)
+
+        while True:
+            next_s = time.monotonic() + (every_s if self.is_current else POLL_S)
+            if self.is_current:
+                places = [(name, key) for name, keys in self.services.items() for key in keys]
+                await for_each(places, renew_present)
+            await asyncio.sleep(next_s - time.monotonic())
+
+
+async def paced(read: Callable[[], Awaitable[object]]) -> None:
+    """Read once, and then pause: the longer, the more work it was for the registry."""
+    began_s = time.monotonic()
+    await read()
+    await asyncio.sleep(min(max(POLL_S, _PAUSES_PER_READ * (time.monotonic() - began_s)), 10))

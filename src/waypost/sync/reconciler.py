@@ -1,0 +1,281 @@
+"""What to write so that one registry has a copy of each instance of another.
+
+It compares states and keeps no queue of events, so a change that it missed does no harm.  Always
+true: it changes only copies that came from its own source, and nothing goes to a registry that it
+has come through.  It has no clock and no I/O.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal, Protocol
+
+import msgspec
+
+from waypost.errors import Invalid
+from waypost.model import ServiceName
+from waypost.sync.disappearances import DOUBT_S, Disappearances
+from waypost.sync.entries import UNREADABLE, Entries, Services, SideEntry, address_of, copy_of
+
+RETRY_S: Final = 10.0
+"""After how long a write that was refused is tried again."""
+_FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
+
+
+class SideView(Protocol):
+    """A registry as it was last seen."""
+
+    name: str
+    scheme: str
+    services: Services
+    lag_s: float
+    """How long a write may take to show in ``services``."""
+
+    def stored(self, copy: SideEntry) -> SideEntry | None:
+        """What would be read back if this were written.
+
+        None if the registry shows this health by absence.  Raises ``Invalid`` if it cannot hold it.
+        """
+        ...
+
+
+class SyncStep(msgspec.Struct, frozen=True, gc=False):
+    """One difference between the two registries."""
+
+    action: Literal["add", "update", "remove", "hold", "skip"]
+    entry: SideEntry
+    """As the target has it, or will have it."""
+    why: str
+    copy: SideEntry | None = None
+    """What to write, for ``add`` and ``update``."""
+
+    def __str__(self) -> str:
+        instance = self.entry.instance
+        return f"{self.action} {instance.service} at {address_of(instance)}: {self.why}"
+
+
+class _Prepared(msgspec.Struct, frozen=True, gc=False):
+    """What follows from an entry of the source alone; it is kept until that changes."""
+
+    original: SideEntry
+    copy: SideEntry
+    stored: SideEntry | None
+    refusal: str = ""
+
+
+class _Written(msgspec.Struct, frozen=True, gc=False):
+    """A write that the target does not show yet, or has refused."""
+
+    entry: SideEntry | None
+    until_s: float
+    refusal: str
+
+
+class _Gone(msgspec.Struct, gc=False):
+    """A copy that is kept although its original has disappeared."""
+
+    since_s: float
+    wait_s: float
+
+
+class _ServiceState(msgspec.Struct):
+    """What a reconciler remembers of a service; all by key."""
+
+    prepared: dict[str, _Prepared] = {}
+    written: dict[str, _Written] = {}
+    gone: dict[str, _Gone] = {}
+    copies: Entries = {}
+    """The entries of the target that came from the source."""
+    others: Entries = {}
+    """Its other entries."""
+    others_before: int | None = None
+    """How many of those it had when the source last grew.  Any more may have moved over."""
+
+
+class Reconciler:
+    """One direction of a sync."""
+
+    def __init__(self, source: SideView, target: SideView, hold_s: float) -> None:
+        self._source, self._target, self._hold_s = source, target, hold_s
+        self._services: dict[ServiceName, _ServiceState] = {}
+        self._waiting: set[ServiceName] = set()
+        self._disappearances = Disappearances()
+        self._is_first = True
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether time alone may lead to further steps."""
+        return bool(self._waiting)
+
+    def steps(
+        self, changed: Iterable[ServiceName], now_s: float
+    ) -> dict[ServiceName, list[SyncStep]]:
+        """Compare the services that have changed on either side; the first call names all."""
+        names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
+        for name in names:
+            self._read(name, now_s)
+        wait_s = self._wait_of_deletions(now_s)
+        if wait_s > DOUBT_S:  # those that were in doubt belong to this disappearance
+            for name in self._waiting:
+                for gone in self._services[name].gone.values():
+                    if gone.wait_s < wait_s:
+                        gone.wait_s = wait_s
+                        names.add(name)
+        found: dict[ServiceName, list[SyncStep]] = {}
+        for name in sorted(names):
+            service = self._services[name]
+            found[name] = [
+                _unless_refused(step, service) for step in self._compare(service, wait_s, now_s)
+            ]
+            self._waiting.discard(name)
+            if service.written or service.gone:
+                self._waiting.add(name)
+            elif not (service.prepared or service.copies or service.others):
+                del self._services[name]
+        return found
+
+    def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
+        """Note the target's answer, so that the step is not repeated at once."""
+        name = step.entry.instance.service
+        until_s = now_s + (RETRY_S if refusal else self._target.lag_s)
+        written = _Written(step.entry if step.copy else None, until_s, refusal)
+        self._services[name].written[step.entry.key] = written
+        self._waiting.add(name)
+
+    def note_outage(self) -> None:
+        """A side was away and may have lost data, so what is missing now has not moved."""
+        for service in self._services.values():
+            service.written.clear()
+            service.others_before = None
+
+    def _is_due(self, name: ServiceName, now_s: float) -> bool:
+        service = self._services[name]
+        ends = [each.until_s for each in service.written.values()]
+        ends += [each.since_s + each.wait_s for each in service.gone.values()]
+        return min(ends, default=now_s) <= now_s
+
+    def _read(self, name: ServiceName, now_s: float) -> None:
+        service = self._services.setdefault(name, _ServiceState())
+        before, service.prepared = service.prepared, {}
+        for key, entry in self._source.services.get(name, {}).items():
+            known = before.get(key)
+            if known is not None and (known.original is entry or known.original == entry):
+                service.prepared[key] = known
+            elif self._target.name not in entry.path:
+                service.prepared[key] = self._prepare(entry)
+        service.copies, service.others = {}, {}
+        for key, entry in self._target.services.get(name, {}).items():
+            is_ours = entry.source == self._source.name
+            (service.copies if is_ours else service.others)[key] = entry
+        if len(service.prepared) > len(before) or service.others_before is None:
+            service.others_before = len(service.others)
+        for key, written in list(service.written.items()):
+            is_shown = service.copies.get(key) == written.entry
+            if is_shown or written.until_s <= now_s or key in service.others:
+                del service.written[key]
+            elif written.refusal:
+                continue
+            elif written.entry is None:
+                del service.copies[key]
+            else:
+                service.copies[key] = written.entry
+
+    def _prepare(self, entry: SideEntry) -> _Prepared:
+        copy, scheme = copy_of(entry, self._source.name), self._target.scheme
+        try:
+            for name in entry.path:
+                if scheme != self._source.scheme and name.startswith(f"{scheme}-"):
+                    raise Invalid(
+                        f"it came from {name}, which may be this registry at another address: "
+                        f"if it is, add ?name={name} to its URL"
+                    )
+            stored = self._target.stored(copy)
+            if stored is not None and stored.instance.service != copy.instance.service:
+                raise Invalid(f"{scheme} cannot hold the name of its service")
+            if stored is not None and stored.path != copy.path:  # it would pass for an original
+                raise Invalid(f"{scheme} cannot hold its meta")
+        except UNREADABLE as error:
+            return _Prepared(entry, copy, None, str(error))
+        return _Prepared(entry, copy, stored)
+
+    def _wait_of_deletions(self, now_s: float) -> float:
+        services, counts = self._services.values(), self._disappearances
+        at_target = sum(len(each.others) for each in services)
+        if self._is_first:  # the copies tell what the source had when a sync last saw it
+            self._is_first = False
+            counts.note(sum(len(each.copies) for each in services), at_target, now_s)
+        counts.note(sum(len(each.prepared) for each in services), at_target, now_s)
+        if counts.is_mass(now_s):
+            return self._hold_s
+        return min(self._hold_s, DOUBT_S) if counts.is_in_doubt(now_s) else 0.0
+
+    def _compare(self, service: _ServiceState, wait_s: float, now_s: float) -> Iterator[SyncStep]:
+        source, wanted = self._source.name, _wanted(service)
+        for each in service.prepared.values():
+            if each.refusal:
+                yield SyncStep("skip", each.copy, each.refusal)
+        for key, (stored, copy) in wanted.items():
+            present = service.copies.get(key)
+            if present is None:
+                yield SyncStep("add", stored, f"only {source} has it", copy)
+            elif present != stored:
+                yield SyncStep("update", stored, _what_differs(present, stored), copy)
+        before, service.gone = service.gone, {}
+        unwanted = sorted(service.copies.keys() - wanted.keys())
+        ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
+        if len(service.others) - (service.others_before or 0) >= len(unwanted):
+            wait_s = 0.0  # the service has moved, and its old addresses will soon be dead
+        for key in unwanted:
+            entry, gone = service.copies[key], before.get(key) or _Gone(now_s, wait_s)
+            if entry.instance.id in ids:
+                yield SyncStep("remove", entry, f"it has changed in {source}, or is not healthy")
+            elif gone.since_s + gone.wait_s <= now_s:
+                yield SyncStep("remove", entry, f"{source} no longer has it")
+            else:
+                service.gone[key] = gone
+                if gone.wait_s == self._hold_s:
+                    yield SyncStep("hold", entry, f"most instances of {source} disappeared at once")
+
+
+def _wanted(service: _ServiceState) -> dict[str, tuple[SideEntry, SideEntry]]:
+    """The copies that the target should have, by key: as read back, and as written."""
+    # Where syncs form a ring, an instance arrives by two paths.  The shorter one wins.
+    rivals: dict[tuple[str, str], list[tuple[int, list[str]]]] = {}
+    for entry in service.others.values() if service.prepared else ():
+        if path := entry.path:
+            rivals.setdefault((path[0], address_of(entry.instance)), []).append((len(path), path))
+    wanted: dict[str, tuple[SideEntry, SideEntry]] = {}
+    for each in service.prepared.values():
+        stored, copy = each.stored, each.copy
+        if stored is None or stored.key in service.others:
+            continue
+        if rivals:
+            path = copy.path
+            paths = rivals.get((path[0], address_of(copy.instance)))
+            if paths and min(paths) < (len(path), path):
+                continue
+        # A registry without ids has one place for all instances with the same address.
+        if stored.key not in wanted or _rank(copy) > _rank(wanted[stored.key][1]):
+            wanted[stored.key] = stored, copy
+    return wanted
+
+
+def _rank(copy: SideEntry) -> tuple[bool, str]:
+    return copy.is_pickable, copy.key
+
+
+def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
+    written = service.written.get(step.entry.key)
+    if written and written.refusal and written.entry == (step.entry if step.copy else None):
+        return SyncStep("skip", step.entry, written.refusal)
+    return step
+
+
+def _what_differs(present: SideEntry, wanted: SideEntry) -> str:
+    old, new = present.instance, wanted.instance
+    pairs: list[tuple[str, object, object]] = [("health", present.health, wanted.health)]
+    pairs += [(name, getattr(old, name), getattr(new, name)) for name in _FIELDS]
+    pairs += [(f"meta {key}", old.meta.get(key), new.meta.get(key)) for key in old.meta | new.meta]
+    return "; ".join(
+        f"{name} is {has!r} and should be {should!r}"
+        for name, has, should in pairs
+        if has != should
+    )

@@ -1,0 +1,13 @@
+package undertest;
+
+import org.springframework.boot.SpringApplication;
+import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.cloud.netflix.eureka.server.EnableEurekaServer;
+
+@SpringBootApplication
+@EnableEurekaServer
+public class EurekaServer {
+    public static void main(String[] arguments) {
+        SpringApplication.run(EurekaServer.class, arguments);
+    }
+}

@@ -1,0 +1,40 @@
+from pathlib import Path
+
+import pytest
+
+from waypost.errors import Invalid
+from waypost.sync.location import parse_location
+from waypost.sync.side import open_side
+
+
+@pytest.mark.parametrize(
+    ("url", "remedy"),
+    [
+        ("127.0.0.1:8500", "consul://"),
+        ("consol://h", "consul"),
+        ("consul://h:99999", "65535"),
+        ("consul://h?token=hidden", "token-file"),
+        ("eureka://me:hidden@h", "token file"),
+        ("etcd://h?layout=gozero", "go-zero"),
+        ("nacos://h?name=a,b", "letters"),
+        ("consul://h?tls=yes", "tls=true"),
+        ("consul://h?ca=/dev/null", "PEM"),
+    ],
+)
+def test_a_wrong_url_is_refused_with_a_remedy_and_without_its_secret(url: str, remedy: str) -> None:
+    with pytest.raises(Invalid, match=remedy) as refusal:
+        open_side(parse_location(url))
+    assert "hidden" not in str(refusal.value)
+
+
+def test_a_token_leaves_the_machine_in_clear_only_if_that_is_asked_for(tmp_path: Path) -> None:
+    (file := tmp_path / "token").write_text("secret\n")
+    with pytest.raises(Invalid, match="in clear"):
+        parse_location("consul://localhost,far", str(file))
+    for url in ("consul://localhost", "consul://far?tls=true", "consul://far?insecure=true"):
+        assert parse_location(url, str(file)).token() == "secret"
+
+
+def test_a_registry_has_one_name_however_its_address_is_written() -> None:
+    urls = ("consul://", "consul://localhost/", "consul://127.0.0.2,127.0.0.1:8500?tls=true")
+    assert {parse_location(url).name for url in urls} == {"consul-127.0.0.1:8500"}
