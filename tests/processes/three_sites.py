@@ -116,8 +116,12 @@ class Trial:
             "port": 8080,
         }
         item |= {"host": HOSTS[runs_at or site], **fields}
-        answer = await self.http.post(f"{self.sites.api(site)}/batch", json={"items": [item]})
-        assert '"status":200' in answer.text, answer.text
+        while True:  # nine nodes on a busy machine have an election now and then
+            answer = await self.http.post(f"{self.sites.api(site)}/batch", json={"items": [item]})
+            if '"status":200' in answer.text:
+                return
+            assert '"retryable":true' in answer.text, answer.text
+            await asyncio.sleep(0.05)
 
     async def time_changes(self, site: str, count: int) -> list[float]:
         took_ms = []

@@ -1,5 +1,6 @@
 """What the client library gets at a node that watches other sites."""
 
+import asyncio
 import random
 
 import pytest
@@ -8,8 +9,10 @@ from tests.security.secured import administer, allow, bearer, line_of
 from tests.sites.world import World, ids, in_world, until
 
 from waypost.cluster.bootstrap import NodeConfig
+from waypost.commands import Register
 from waypost.errors import Denied
 from waypost.identities import Grants, sha256_of
+from waypost.model import Instance
 
 
 @in_world
@@ -240,3 +243,20 @@ async def test_a_consumer_keeps_what_a_restarted_node_cannot_know_yet(world: Wor
             way.lead_to(None)
             await until(lambda: view.source, "cache")
         link.lead_to(None)
+
+
+@in_world
+async def test_copying_a_large_site_does_not_stall_the_node(world: World) -> None:
+    b, link = await world.site("b"), await world.relay()
+    for service in range(60):
+        instances = (Instance(f"s{service}", f"i{n}", "127.0.0.1", 1) for n in range(1_000))
+        await b.registry.write([Register(each, "", "passing", "") for each in instances])
+    copy = (await world.site("a", b=link.address)).registry.at_site("b").catalog.services
+    counts = {0}
+
+    link.lead_to(b)
+    while 60_000 not in counts:
+        counts.add(copy.instance_count)
+        await asyncio.sleep(0)
+
+    assert len(counts) > 10

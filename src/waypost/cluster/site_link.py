@@ -4,14 +4,18 @@ Every node has its own links, so they need no leader.  Each connection begins wi
 because the grants of its token may have changed.  The other node is asked for its status a few
 times a second: the answer follows all changes that it has sent, and so tells how old the copy is.
 
-Invariant: the copy changes by whole revisions, and is never emptied because a link is down.
+Events wait in a queue and are applied in pieces.  All nodes of a site get a snapshot at once when
+a link returns, and if that stalled them, they would lose their leader.
+
+Invariant: a service changes by whole revisions, and is never emptied because a link is down.
 """
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
@@ -27,6 +31,7 @@ from waypost.client.live_views import HOLD_S
 from waypost.errors import Invalid, TooStale, WaypostError
 from waypost.model import Query, Record, Revision, validate_instance
 from waypost.registry.node import CUT_OFF_MS, Node
+from waypost.registry.pieces import in_pieces
 from waypost.registry.sites.all_sites import Sites
 from waypost.registry.sites.site import Site, Updates
 
@@ -40,6 +45,8 @@ CONFIRM_AFTER_S: Final = 0.1
 """A drain there waits for the confirmation.  This lets the change reach consumers here first."""
 CATCH_UP_S: Final = 3.0
 START_S: Final = 10.0
+QUEUED_MAX: Final = 20_000
+_ROWS_AT_ONCE: Final = 5_000
 _REFUSED: Final = -1
 """Stands for the id of the watch on a connection that must not have one."""
 
@@ -77,7 +84,9 @@ class SiteLinks:
         await asyncio.gather(*(link.close() for link in self._links))
 
     def _why_duplicate(self, site: Site, cluster: str) -> str:
-        taken = {each.cluster: f"site {each.name}" for each in self.sites if each is not site}
+        taken = {
+            link.cluster: f"site {link.site.name}" for link in self._links if link.site is not site
+        }
         owner = "this site" if cluster == self._own_cluster else taken.get(cluster)
         return f"its address leads to {owner}: correct --site" if owner else ""
 
@@ -88,6 +97,8 @@ class SiteLink:
     def __init__(self, name: str, address: str, why_duplicate: Callable[[Site, str], str]) -> None:
         registry = parse_connection_string(address)
         self.site = Site(name, ",".join(map(str, registry.addresses)), self._catch_up)
+        self.cluster = ""
+        """The id of the registry that it copies, from the moment that this begins."""
         self.was_tried = asyncio.Event()
         self._why_duplicate = why_duplicate
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
@@ -103,10 +114,12 @@ class SiteLink:
         """What a site that lost its data does not know.  Providers get time to register again."""
         self._held_until = 0.0
         self._changed_at_s = 0.0
+        self._queue: asyncio.Queue[Callable[[], Awaitable[None]] | asyncio.Event] = asyncio.Queue()
 
     def open(self) -> None:
         self._channel.open(self)
         self._tasks.add(asyncio.create_task(self._notice_silence()))
+        self._tasks.add(asyncio.create_task(self._work()))
 
     async def close(self) -> None:
         await self._channel.close()
@@ -118,7 +131,7 @@ class SiteLink:
 
     def connected(self, connection: Connection) -> None:
         self._watch_id, self._parts = 0, {}
-        connection.on_event = partial(self._take, connection)
+        connection.on_event = partial(self._enqueue, connection)
         task = asyncio.create_task(self._follow(connection))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -153,6 +166,7 @@ class SiteLink:
         """Find out how the other node is, and begin to watch there if that has not been done."""
         site, asked_s = self.site, time.monotonic()
         status = wire.decode_status(await connection.ask(wire.STATUS))
+        await self._applied()
         if connection is not self._channel.connection:
             return
         current_at_s = asked_s - status.age_ms / 1000
@@ -164,12 +178,11 @@ class SiteLink:
         if status.age_ms > CUT_OFF_MS:
             self._set_trouble(f"its node {status.node} has lost the majority there")
             self._channel.leave()
-        elif connection is self._watching:
+        elif connection is self._watching and not self._parts:
             site.current_at_s = max(site.current_at_s, current_at_s)
             self._set_trouble("")
             if self._held and time.monotonic() > self._held_until:
-                held, self._held = self._held, {}
-                site.update(site.revision, held)
+                self._queue.put_nowait(self._drop_held)
 
     def _set_trouble(self, trouble: str) -> None:
         is_news = bool(trouble) != bool(self.site.trouble) or not self.was_tried.is_set()
@@ -192,8 +205,10 @@ class SiteLink:
             async with asyncio.timeout(CATCH_UP_S):
                 await connection.ask(wire.RESOLVE, wire.encode(read))
                 await connection.fence()  # changes that waited for a full buffer come after it
+                await self._applied()
                 while self._parts:
                     await connection.fence()
+                await self._applied()
         except (TimeoutError, WaypostError):
             raise TooStale(
                 f"site {site.name} has not confirmed that the copy here is current: try again, or "
@@ -202,7 +217,32 @@ class SiteLink:
 
     # The watch
 
-    def _take(self, connection: Connection, kind: int, watch_id: int, body: bytes) -> None:
+    def _enqueue(self, connection: Connection, kind: int, watch_id: int, body: bytes) -> None:
+        if self._queue.qsize() >= QUEUED_MAX:
+            connection.abort("its changes come faster than this node can apply them")
+        else:
+            self._queue.put_nowait(partial(self._take, connection, kind, watch_id, body))
+
+    async def _applied(self) -> None:
+        """Wait until everything that has arrived so far is in the copy."""
+        self._queue.put_nowait(reached := asyncio.Event())
+        await reached.wait()
+
+    async def _work(self) -> None:
+        async for _ in in_pieces(itertools.count()):
+            step = await self._queue.get()
+            if isinstance(step, asyncio.Event):
+                step.set()
+                continue
+            try:
+                await step()
+            except Exception:
+                log.exception("site %s: an event could not be applied", self.site.name)
+                self._watch_id = _REFUSED
+                if self._channel.connection is not None:
+                    self._channel.connection.abort("a new snapshot is needed")
+
+    async def _take(self, connection: Connection, kind: int, watch_id: int, body: bytes) -> None:
         if watch_id != self._watch_id:
             return
         if kind == wire.SNAPSHOT:
@@ -210,17 +250,19 @@ class SiteLink:
             for record in snapshot.records:
                 self._note(self._parts, record)
             if not snapshot.more:
-                self._replace(connection, snapshot.revision)
+                await self._replace(connection, snapshot.revision)
         elif kind == wire.CHANGES:
             changes, updates = wire.decode_changes(body), Updates()
             for change in changes.changes:
                 self._note(updates, change.record, is_gone=change.kind == "down")
-            self._update(changes.revision, updates)
+            await self._update(changes.revision, updates)
         elif kind == wire.BOOKMARK:
-            self._update(wire.decode_number(body), {})
+            await self._update(wire.decode_number(body), {})
         elif kind == wire.FAULT:
             self._watch_id = 0
             self._set_trouble(str(error_of(wire.decode_fault(body))))
+        seen = wire.SEEN, watch_id, wire.encode(self.site.revision)
+        self._loop.call_later(CONFIRM_AFTER_S, connection.say, *seen)
 
     def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
         try:
@@ -232,7 +274,7 @@ class SiteLink:
         updates.setdefault(instance.service, {})[instance.id] = row
         self._held.get(instance.service, {}).pop(instance.id, None)
 
-    def _replace(self, connection: Connection, revision: Revision) -> None:
+    async def _replace(self, connection: Connection, revision: Revision) -> None:
         site, cluster = self.site, connection.welcome.cluster
         updates, self._parts = self._parts, {}
         if why := self._why_duplicate(site, cluster):
@@ -240,24 +282,33 @@ class SiteLink:
             self._watch_id = _REFUSED
             self._set_trouble(why)
             return
-        is_first = not site.cluster
+        is_first, self.cluster = not site.cluster, cluster
         if not is_first and cluster != site.cluster:
             self._held_until = time.monotonic() + HOLD_S
         gone = self._held if time.monotonic() < self._held_until else updates
-        for name, service in site.catalog.services.by_name.items():
+        async for name, service in in_pieces(site.catalog.services.by_name.items()):
             for instance_id in service.rows.keys() - updates.get(name, {}).keys():
                 gone.setdefault(name, {})[instance_id] = None
+        await self._update(revision, updates)
         site.cluster, self._watching = cluster, connection
         site.current_at_s = max(site.current_at_s, self._watched_at_s)
-        self._update(revision, updates)
         if site.age_ms <= CUT_OFF_MS:
             self._set_trouble("")
         if is_first:
             site.on_first_snapshot()
 
-    def _update(self, revision: Revision, updates: Updates) -> None:
+    async def _update(self, revision: Revision, updates: Updates) -> None:
         self._changed_at_s = time.monotonic()
-        self.site.update(revision, updates)
-        assert self._watching is not None, "a watch begins with a snapshot"
-        seen = wire.SEEN, self._watch_id, wire.encode(revision)
-        self._loop.call_later(CONFIRM_AFTER_S, self._watching.say, *seen)
+        piece, count = Updates(), 0
+        for name, rows in updates.items():
+            if count >= _ROWS_AT_ONCE:
+                self.site.update(self.site.revision, piece)
+                piece, count = Updates(), 0
+                await asyncio.sleep(0)
+            piece[name] = rows
+            count += len(rows)
+        self.site.update(revision, piece)
+
+    async def _drop_held(self) -> None:
+        held, self._held = self._held, {}
+        await self._update(self.site.revision, held)
