@@ -105,6 +105,7 @@ class Trial:
         self, sites: Triangle, registry: waypost.Registry, http: httpx.AsyncClient
     ) -> None:
         self.sites, self.registry, self.http = sites, registry, http
+        self.writes_ms: list[float] = []
 
     async def put(self, site: str, service: str, runs_at: str = "", **fields: Any) -> None:
         """Both sites use the same id, as two deployments of one manifest do."""
@@ -129,6 +130,7 @@ class Trial:
             for number in range(count + 1):
                 began = monotonic()
                 await self.put(site, "timed", version=str(began))
+                self.writes_ms.append(round((monotonic() - began) * 1000, 1))
                 while (await anext(watch)).record.instance.version != str(began):
                     pass
                 if number:
@@ -171,8 +173,9 @@ class Trial:
             await self.put("a", "ordinary", runs_at=site)
         await self.until_orders_are_at("bc")
         from_b, from_c = await asyncio.gather(*(self.time_changes(s, changes // 2) for s in "bc"))
-        took = sorted(from_b + from_c)
-        found["change_ms"] = {f"p{p}": took[(len(took) - 1) * p // 100] for p in (0, 50, 99, 100)}
+        for name, times in (("change_ms", from_b + from_c), ("write_alone_ms", self.writes_ms)):
+            took = sorted(times)
+            found[name] = {f"p{p}": took[(len(took) - 1) * p // 100] for p in (0, 50, 99, 100)}
 
         async with self.calling("orders") as found["link_cut"]:
             sites.cut("a", "c")

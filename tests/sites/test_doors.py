@@ -10,12 +10,14 @@ import grpc
 from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 from tests.doors.mounted import Mounted
+from tests.doors.nacos.peer import Peer, ports
 from tests.sites.world import World, in_world, until
 
 from waypost.doors.xds.resources import EDS
 from waypost.doors.xds.server import SERVICE
 
 SPILLING = (
+    "/nacos/v1/ns/instance/list?serviceName=orders",
     "/api/v1/services/orders",
     "/v1/health/service/orders?passing",
     "/v1/catalog/service/orders",
@@ -25,6 +27,7 @@ SPILLING = (
     "orders.service.waypost",
 )
 THERE = (
+    "/nacos/v1/ns/instance/list?serviceName=orders.b",
     "/api/v1/services/orders.b",
     "/api/v1/services/orders?site=b",
     "/v1/health/service/orders?dc=b&consistent",
@@ -37,6 +40,7 @@ THERE = (
     "orders.b.service.waypost",
 )
 HERE = (
+    "/nacos/v1/ns/instance/list?serviceName=orders.a",
     "/api/v1/services/orders.a",
     "/api/v1/services/orders?site=a",
     "/v1/health/service/orders?dc=a",
@@ -77,12 +81,14 @@ async def test_every_door_prefers_this_site_spills_over_and_comes_back(world: Wo
 
 
 @in_world
-async def test_no_door_says_that_a_site_it_never_reached_has_nothing(world: World) -> None:
+async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World) -> None:
     a = await world.site("a", b=(await world.relay()).address)
 
     for what in THERE:
         if what[0] == "/":
-            assert (await a.client.get(what)).status_code >= 500 or "eureka" in what, what
+            assert (await a.client.get(what)).status_code >= 500 or re.match(
+                "/eureka|/nacos", what
+            ), what
         else:
             assert (await dig(a, what)).rcode() == dns.rcode.SERVFAIL
     await a.ask("/api/v1/services?site=b", 503)
@@ -160,3 +166,22 @@ async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> N
         await until(read, {"orders": [("b", 1)], "orders.b": [("b", 1)]})
         await b.register("orders", "second", host="127.0.0.3")
         await until(read, {"orders": [("b", 2)], "orders.b": [("b", 2)]})
+
+
+@in_world
+async def test_a_subscriber_of_nacos_is_pushed_what_spills_over(world: World) -> None:
+    a, b, _ = await world.pair()
+    here, there = [await Peer.connect(each.standalone.nacos_address) for each in (a, b)]
+    for peer in (here, there):
+        world.callback(peer.transport.abort)
+
+    async def pushed() -> list[int]:
+        return ports(await here.pushed())
+
+    await here.subscribe("G@@Pay")
+    await there.register("G@@Pay", 2)
+    await until(pushed, [2])
+    await here.register("G@@Pay", 1)
+    await until(pushed, [1])
+    assert await here.find("G@@Pay.b") == [2]
+    assert await here.find("orders", namespace="b") == []

@@ -6,6 +6,7 @@ import random
 import pytest
 from tests.doors.mounted import mounted
 from tests.security.secured import administer, allow, bearer, line_of
+from tests.sites.test_doors import dig
 from tests.sites.world import World, ids, in_world, until
 
 from waypost.cluster.bootstrap import NodeConfig
@@ -196,6 +197,17 @@ async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> N
         refused = await a.client.get(path, headers=bearer(may_not))
         assert refused.status_code < 500
         assert "127.0.0.2" not in refused.text, path
+    for name, token in (("web", may), ("other", may_not)):
+        login = await a.ask(
+            "/nacos/v1/auth/login", method="POST", data={"username": name, "password": token}
+        )
+        asked = {"serviceName": "orders.b", "accessToken": login.json()["accessToken"]}
+        hosts = (await a.ask("/nacos/v1/ns/instance/list", params=asked)).json()["hosts"]
+        assert len(hosts) == (token == may)
+    for service, wanted in (("orders", True), ("b/*", False)):
+        await administer(a.standalone, "allow", "dns", Grants(resolve=(service,)), replaces=True)
+        for name in ("orders.service.b.waypost", "orders.b.service.waypost"):
+            assert bool((await dig(a, name)).answer) == wanted
     other = await world.client(line_of(a.standalone, may_not))
     assert (await other.services("b")).services == ()
     for asking in (other.resolve("orders.b"), other.service("orders.b").ready()):

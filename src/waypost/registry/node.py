@@ -16,7 +16,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from waypost import __version__, compiled
 from waypost.catalog.sessions import Session
@@ -324,6 +324,11 @@ class Node:
     def service_healths(self) -> ServiceHealths:
         """Of all services, also for a caller who may see only some."""
         return self.answers.healths
+
+    @property
+    def across_sites(self) -> "Node":
+        """This node for reading by name, with spill-over to other sites if there are any."""
+        return self if self.sites is None else cast("Node", self.sites.merged())
 
     @property
     def whole_catalog(self) -> Catalog:

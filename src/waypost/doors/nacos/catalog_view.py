@@ -19,7 +19,7 @@ from waypost.doors.nacos.payloads import ServiceQueryRequest, payload_of, succes
 from waypost.doors.nacos.registrations import owner_of
 from waypost.doors.web.cache import Cache
 from waypost.errors import Invalid
-from waypost.model import NACOS_NAME_KEY, Record, ServiceName
+from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, ServiceName
 from waypost.registry.callers import Caller
 from waypost.registry.node import Node
 from waypost.registry.pieces import in_pieces
@@ -48,6 +48,8 @@ class HostList:
         self._node = node
         self.name = name
         self.services = services
+        self._shown_node = node.across_sites
+        self._includes = name.includes
         self._catalog_revision: int = -1
         self._revisions: list[int | None] = []
         self._by_row: dict[Row, _EncodedHost | None] = {}
@@ -112,14 +114,14 @@ class HostList:
 
     def records(self) -> list[Record]:
         """All its instances, the draining ones included."""
-        return [each for each in map(unpack, self._rows()) if self.name.includes(each.instance)]
+        return [each for each in map(unpack, self._rows()) if self._includes(each.instance)]
 
     def _rows(self) -> list[Row]:
         found = map(self._node.catalog.services.by_name.get, self.services)
         return [row for service in found if service for row in service.rows.values()]
 
     def _refresh(self) -> None:
-        catalog = self._node.catalog
+        catalog = self._shown_node.catalog
         if catalog.revision == self._catalog_revision:
             return
         self._catalog_revision = catalog.revision
@@ -137,7 +139,7 @@ class HostList:
             self._stamp_ms += 1  # two changes may come within a millisecond
 
     def _encode(self, record: Record) -> _EncodedHost | None:
-        if record.health == "draining" or not self.name.includes(record.instance):
+        if record.health == "draining" or not self._includes(record.instance):
             return None
         host = host_of(self.name, record)
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
@@ -146,6 +148,33 @@ class HostList:
         # npm's client asks for DEFAULT by itself, and would miss all that other doors put in zones.
         clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
         return _EncodedHost(clusters, host.healthy, msgspec.json.encode(host))
+
+
+class _HostsAcrossSites(HostList):
+    """The same with spill-over.  ``orders.b`` is ``orders`` at site b, unless it exists itself."""
+
+    def __init__(self, node: Node, name: NacosName, services: tuple[ServiceName, ...]) -> None:
+        super().__init__(node, name, services)
+        self._without_site = _split(node, name)[0]
+
+    def _rows(self) -> list[Row]:
+        assert self._node.sites is not None
+        found = {each: self._node.sites.find(each) for each in self.services}
+        own = [
+            lookup for each, lookup in found.items() if lookup.service == each and lookup.instances
+        ]
+        at_site = [lookup for each, lookup in found.items() if AT_SITE in each]
+        self._includes = (self.name if own else self._without_site).includes
+        services = filter(None, (lookup.instances for lookup in own or at_site))
+        return [row for service in services for row in service.rows.values()]
+
+
+def _split(node: Node, name: NacosName) -> tuple[NacosName, str]:
+    """A name without the site at its end, and that site; empty if there is none."""
+    bare, _, site = name.name.rpartition(".")
+    if bare.strip() and node.sites and (site == node.sites.own_name or site in node.sites.others):
+        return read_name(name.namespace, name.group, bare), site
+    return name, ""
 
 
 class CatalogView:
@@ -158,14 +187,17 @@ class CatalogView:
 
     def host_list(self, name: NacosName, caller: Caller | None) -> HostList:
         """Raises ``Denied`` if the caller may not resolve the service."""
-        services = name.services
+        services, kind = name.services, HostList
+        if self._node.sites is not None:
+            kind, (bare, site) = _HostsAcrossSites, _split(self._node, name)
+            services += tuple(each + AT_SITE + site for each in bare.services if site)
         if caller is not None:
             services = tuple(each for each in services if _may_see(caller, each))
             if not services:
                 raise denied(caller.identity, f"resolve {name.plain or name.hashed!r}")
         key = name, services
         return self._recent.get(key, None) or self._recent.put(
-            key, None, self._in_use.setdefault(key, HostList(self._node, name, services))
+            key, None, self._in_use.setdefault(key, kind(self._node, name, services))
         )
 
     async def names(
@@ -193,4 +225,4 @@ def page_of(names: list[str], number: int, size: int) -> list[str]:
 def _may_see(caller: Caller | None, service: ServiceName) -> bool:
     if caller is None or not caller.is_limited:
         return True
-    return may_ask(caller.identity, wire.RESOLVE, service)
+    return may_ask(caller.identity, wire.RESOLVE, service.partition(AT_SITE)[0])

@@ -88,7 +88,7 @@ class ServiceSubscription(PushSubscription):
         self, client: "Subscriber", caller: Caller | None, hosts: HostList, clusters: str
     ) -> None:
         super().__init__(client, caller)
-        self._node = client.pusher.node
+        self._node = client.pusher.node.across_sites
         self._hosts = hosts
         self._clusters = clusters
         self._revision = self._node.revision

@@ -124,7 +124,7 @@ class NativeWatches:
             usage.take("watches", usage.limits.watches)
         native = NativeWatch(self._connection, watch_id)
         self._open[watch_id] = native
-        node, sites = self._watched_node(), self._node.sites
+        node, sites = self._node.across_sites, self._node.sites
         if limited is not None and (is_partial or sites is not None):
             node = cast("Node", VisibleNode(node, limited))
             native.grants = limited.identity.grants if is_partial else None
@@ -138,17 +138,14 @@ class NativeWatches:
             may_be_ahead=bool(self._node.native_addresses),
             **options,
         )
-        if watch.weights:
+        # Whoever may watch 'orders.b' for the sake of 'orders' must not see the load of 'b/orders'.
+        if watch.weights and (limited is None or may_ask(limited.identity, wire.WATCH, service)):
             self._node.load_rounds.listen(service, native.send_weights)
         if watch.consumer and service:
             said = caller.identity.name if caller and caller.has_token else watch.consumer[:128]
             ask = partial(self._connection.send, wire.WHICH, watch_id, b"")
             native.consumer = Consumer(lambda: self._own_service() or said, ask)
             self._node.consumers.add(service, native.consumer)
-
-    def _watched_node(self) -> Node:
-        sites = self._node.sites
-        return self._node if sites is None else cast("Node", sites.merged())
 
     def _own_service(self) -> str:
         """The first one that this client has registered."""
@@ -165,7 +162,7 @@ class NativeWatches:
         """Close one; one that is not open is closed already."""
         native = self._open.pop(watch_id, None)
         if native is not None:
-            self._watched_node().watches.end(native.watcher)
+            self._node.across_sites.watches.end(native.watcher)
             if native.consumer is not None:
                 self._node.consumers.remove(native.watcher.service, native.consumer)
             self._node.load_rounds.forget(native.watcher.service, native.send_weights)
@@ -195,7 +192,7 @@ class NativeWatches:
 def require_reading(node: Node, caller: Caller | None, what: str, name: str) -> None:
     """Raise ``Denied`` unless the caller may resolve the service that a name stands for."""
     if caller is not None and caller.is_limited:
-        catalog = node.catalog if node.sites is None else node.sites.merged().catalog
+        catalog = node.across_sites.catalog
         if not any(
             may_ask(caller.identity, wire.RESOLVE, each) for each in catalog.granted_as(name)
         ):

@@ -52,8 +52,7 @@ class XdsStreams:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        shown = node if node.sites is None else node.sites.merged()
-        self.cache = ResourceCache(lambda: shown.catalog)
+        self.cache = ResourceCache(lambda: node.across_sites.catalog)
         if node.sites is not None:
             node.sites.on_change.append(self._touch)
         self._open: dict[OpenStream, None] = {}
