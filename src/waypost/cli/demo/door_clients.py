@@ -15,6 +15,7 @@ import json
 import os
 import signal
 import sys
+import tempfile
 import threading
 import time
 from collections import deque
@@ -100,6 +101,21 @@ def eureka(address: str, service: str) -> Sees:
         time.sleep(LOOK_EVERY_S)
 
 
+def nacos(address: str, service: str) -> Sees:
+    """nacos-sdk-python, with a subscription by gRPC."""
+    library: Any = importlib.import_module("v2.nacos")
+    home = tempfile.mkdtemp()
+    config = library.ClientConfigBuilder().server_address(address).log_dir(home).cache_dir(home)
+    told: asyncio.Queue[list[Any]] = asyncio.Queue()
+    asked = library.SubscribeServiceParam(service_name=service, subscribe_callback=told.put)
+    with asyncio.Runner() as runner:
+        naming = runner.run(library.NacosNamingService.create_naming_service(config.build()))
+        runner.run(naming.subscribe(asked))
+        yield set()  # it does not report an empty list
+        while True:
+            yield {f"{each.ip}:{each.port}" for each in runner.run(told.get()) if each.healthy}
+
+
 def xds(address: str, service: str) -> Sees:
     """Proxyless gRPC: who answers when ``xds:///NAME`` is called, again and again."""
     from waypost.cli.xds_bootstrap import bootstrap_of
@@ -120,7 +136,7 @@ def xds(address: str, service: str) -> Sees:
 
 
 CLIENTS: Final[dict[str, Callable[[str, str], Sees]]] = {
-    each.__name__: each for each in (native, http, dns, consul, eureka, http_sd, xds)
+    each.__name__: each for each in (native, http, dns, consul, eureka, nacos, http_sd, xds)
 }
 
 

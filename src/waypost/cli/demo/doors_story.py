@@ -39,11 +39,14 @@ Next:
   curl 'http://127.0.0.1:8500/v1/health/service/orders?passing'      as Consul
   curl http://127.0.0.1:8500/v0.1/servers                            as an MCP registry
   curl http://127.0.0.1:8500/eureka/apps/ORDERS                      as Eureka
+  curl '127.0.0.1:8500/nacos/v1/ns/instance/list?serviceName=orders' as Nacos
   curl 'http://127.0.0.1:8500/prometheus/sd?service=orders'          as Prometheus
   waypost serve --xds-port 8502            gRPC and Envoy too; waypost xds-bootstrap"""
 PACKAGES: Final = {
     "py-consul": "py-consul",
     "py-eureka-client": "py-eureka-client",
+    "nacos-sdk-python": "nacos-sdk-python",
+    "ngh2": "ngh2",
     "dnspython": "dnspython",
     "mcp": "mcp",
     "grpcio": "grpcio",
@@ -76,6 +79,7 @@ DOORS: Final = (
     Door("DNS", "dns", "dns", "", "dnspython", "asks: 0.1 s"),
     Door("Consul", "consul", "http", "/v1", "py-consul", "told"),
     Door("Eureka", "eureka", "http", "/eureka", "py-eureka-client", "asks: 1 s"),
+    Door("Nacos", "nacos", "http", "/nacos", "nacos-sdk-python", "told"),
     Door("Prometheus", "http_sd", "http", "/prometheus", "httpx2: http_sd", "asks: 0.1 s"),
     Door("xDS", "xds", "xds", "", "grpcio", "told"),
 )

@@ -6,6 +6,7 @@ needs no event loop, so it works wherever an interruption hits.
 
 import asyncio
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -93,6 +94,7 @@ class DemoProcesses:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=errors,
+                env=os.environ | {"TMPDIR": str(self._directory)},  # so that it leaves nothing
             )
         started = self._running[name] = DemoProcess(name, process)
         try:
