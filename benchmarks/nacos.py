@@ -24,7 +24,7 @@ from waypost.transport.files import raise_files_max
 from waypost.transport.frames import encode_frame
 
 ROUNDS = 5
-SECONDS = 3
+SECONDS = 4
 SUBSCRIBERS = 1_000
 CHANGES = 200
 CLIENTS = 10_000

@@ -1,6 +1,7 @@
 """Nacos' own clients, unmodified, on three nodes."""
 
 import asyncio
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -77,6 +78,40 @@ def test_a_client_follows_a_service_and_survives_the_leader(
         other.sees(one.port, other.port, 9)
         other.process.kill()
         one.sees(one.port, 9)
+
+
+@pytest.mark.parametrize("end", ["kill", "stop"])
+def test_an_instance_outlives_its_node_by_15_s_if_its_client_finds_no_other(
+    end: str, cluster: ClusterProcesses, api: Api, tmp_path: Path
+) -> None:
+    leader = asyncio.run(cluster.leader())
+    with Client("go", tmp_path, leader.http, 8001) as client:
+        client.say("register")
+        began = time.monotonic()
+        getattr(leader, end)()
+
+        eventually(lambda: not api.instances("shop"))
+
+    assert time.monotonic() - began >= 15
+
+
+def test_a_client_keeps_its_instance_while_there_is_no_majority(
+    cluster: ClusterProcesses, api: Api, tmp_path: Path
+) -> None:
+    last, *others = cluster.running
+    with Client("go", tmp_path, last.http, 8001) as client:
+        client.say("register")
+        (before,) = api.instances("shop").values()
+        for node in others:
+            node.kill()
+        eventually(lambda: last.log.read_text().count("tells its clients to move") > 7, str, 60)
+        others[0].begin()
+        others[0].wait_ready()
+
+        api.register("shop", "later", port=9)
+        client.sees(8001, 9)
+        eventually(lambda: api.instances("shop")[before["id"]]["revision"] > before["revision"])
+        assert api.instances("shop")[before["id"]]["incarnation"] == before["incarnation"]
 
 
 @pytest.mark.parametrize("mode", ["instance", "interface"])

@@ -62,7 +62,7 @@ def console() -> int:
 
 @demo.command("doors")
 def doors() -> int:
-    """One service through every door: native, HTTP, DNS, Consul, Eureka, Nacos, Prometheus and gRPC.
+    """One service through every door: native, HTTP, DNS, Consul, Eureka, Nacos, Prometheus, gRPC.
 
     Real clients register it and look on while an instance gets ill, is drained and is killed.
     Takes less than a minute, free ports and a temporary directory, and leaves nothing behind.

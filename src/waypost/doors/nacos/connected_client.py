@@ -64,7 +64,7 @@ class ConnectedClient(GrpcConnection):
     """One client's connection."""
 
     def __init__(self, server: "NacosServer") -> None:
-        super().__init__(server.node.clock)
+        super().__init__(server.node.clock, server.stages)
         self._server = server
         self._node = server.node
         self._id = f"nacos-{secrets.token_hex(8)}"
@@ -133,10 +133,7 @@ class ConnectedClient(GrpcConnection):
             self._subscriber.repeat_pushes(now_ns)
 
     def message_received(self, message: bytes) -> None:
-        try:
-            header, body = payloads.split_payload(message)
-        except payloads.NotServed:
-            return
+        header, body = payloads.split_payload(message)
         received = header.read(body)
         if self._subscriber is not None:
             if type(received) is payloads.Acknowledgement and received.result_code == 200:

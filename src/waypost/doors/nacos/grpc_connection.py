@@ -23,6 +23,7 @@ log = logging.getLogger("waypost.nacos")
 
 CALLS_MAX: Final = 128
 UNSENT_BYTES_MAX: Final = 256 << 10
+_TOGETHER: Final = 64
 _UNARY: Final = (b":path", b"/Request/request")
 _STREAM: Final = (b":path", b"/BiRequestStream/requestBiStream")
 _HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -33,10 +34,49 @@ _PREFIX_BYTES: Final = 5
 _CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
 
 
+class Stages:
+    """Takes all connections of one turn of the event loop through each stage of the work together.
+
+    The code of a stage then stays in the processor's caches, which a system call between any two
+    requests would empty.  Under load that saves about a third of the time.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._received: list[tuple[GrpcConnection, bytes]] = []
+        self._sending: dict[GrpcConnection, None] = {}
+
+    def receive(self, connection: "GrpcConnection", data: bytes) -> None:
+        if not self._received:
+            self._loop.call_soon(self._answer_all)
+        self._received.append((connection, data))
+
+    def send(self, connection: "GrpcConnection") -> None:
+        if not self._sending:
+            self._loop.call_soon(self._send_all)
+        self._sending[connection] = None
+
+    def _answer_all(self) -> None:
+        received, self._received = self._received, []
+        for start in range(0, len(received), _TOGETHER):
+            group = received[start : start + _TOGETHER]
+            for connection, data in group:
+                connection.parse(data)
+            for connection, _ in group:
+                connection.take_events()
+            self._send_all()
+
+    def _send_all(self) -> None:
+        sending, self._sending = self._sending, {}
+        for connection, data in [(each, each.serialize()) for each in sending]:
+            connection.write(data)
+
+
 class GrpcConnection(asyncio.Protocol, ABC):
     """The server's side.  A subclass gives the messages their meaning."""
 
-    def __init__(self, clock: Callable[[], int]) -> None:
+    def __init__(self, clock: Callable[[], int], stages: Stages) -> None:
+        self._stages = stages
         self._clock = clock
         self.heard_ns = clock()
         self.is_closed = False
@@ -46,7 +86,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         """The calls that may still bring a message."""
         self._unread: dict[int, bytearray] = {}
         """By call, the bytes of messages that are not whole yet, or have to wait."""
-        self._is_paused = self._is_reading = False
+        self._is_paused = False
 
     @abstractmethod
     def call_received(self, call: int, message: bytes) -> None:
@@ -63,7 +103,12 @@ class GrpcConnection(asyncio.Protocol, ABC):
     # Sending
 
     def is_slow(self) -> bool:
-        return self._is_paused or self._http2.queued_body_size() > UNSENT_BYTES_MAX
+        """Whether the client should read what it was sent before it gets more."""
+        if not self._is_paused and self._http2.queued_body_size() > UNSENT_BYTES_MAX:
+            self.write(self.serialize())
+            if self._http2.queued_body_size() > UNSENT_BYTES_MAX:
+                return True
+        return self._is_paused
 
     def respond(self, call: int, message: bytes) -> None:
         http2 = self._http2
@@ -73,7 +118,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
             http2.send_trailers(call, _OK)
         except ngh2.NGH2Error:
             return  # the client has cancelled the call
-        self._flush()
+        self._stages.send(self)
 
     def push(self, message: bytes) -> None:
         """Send a message on the stream."""
@@ -81,33 +126,45 @@ class GrpcConnection(asyncio.Protocol, ABC):
             self._http2.send_data(self._stream, len(message).to_bytes(_PREFIX_BYTES) + message)
         except ngh2.NGH2Error:
             self.close()
-        self._flush()
+        self._stages.send(self)
 
     def ping(self) -> None:
         try:
             self._http2.ping()
         except ngh2.NGH2Error:
             self.close()
-        self._flush()
+        self._stages.send(self)
 
     def close(self) -> None:
-        self.is_closed = True
-        self._transport.abort()
+        if not self.is_closed:
+            self.is_closed = True
+            self.write(self.serialize())
+            self._transport.abort()
 
-    def _flush(self) -> None:
-        if self._is_reading or self._transport.is_closing():
-            return
+    def serialize(self) -> bytes:
         try:
-            self._transport.write(self._http2.data_to_send())
-        except ngh2.NGH2Error:
-            self.close()
+            return self._http2.data_to_send()
+        except ngh2.NGH2Error as error:
+            self._fail(error)
+            return b""
+
+    def write(self, data: bytes) -> None:
+        if data and not self._transport.is_closing():
+            self._transport.write(data)
+
+    def _fail(self, error: Exception) -> None:
+        if isinstance(error, ngh2.NGH2Error | WaypostError):
+            log.debug("closing %s: %s", self._transport.get_extra_info("peername"), error)
+        else:
+            log.error("a connection failed by our own mistake", exc_info=error)
+        self.close()
 
     # Receiving
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         self._http2.initiate_connection({ngh2.Setting.MAX_CONCURRENT_STREAMS: CALLS_MAX})
-        self._flush()
+        self._stages.send(self)
 
     def pause_writing(self) -> None:
         self._is_paused = True
@@ -116,23 +173,27 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def resume_writing(self) -> None:
         self._is_paused = False
         self._transport.resume_reading()
-        asyncio.get_running_loop().call_soon(self.data_received, b"")
+        self.data_received(b"")
 
     def data_received(self, data: bytes) -> None:
-        if self.is_closed:
-            return
         self.heard_ns = self._clock()
+        self._stages.receive(self, data)
+
+    def parse(self, data: bytes) -> None:
         try:
             self._http2.receive_data(data)
-            self._is_reading = True  # so that all answers leave in one write
+        except ngh2.NGH2Error as error:
+            self._fail(error)
+        if self._http2.want_write:
+            self._stages.send(self)
+
+    def take_events(self) -> None:
+        try:
             self._take_events()
-            self._is_reading = False
-            self._flush()
-            if self._unread:
+            if self._unread and not self.is_closed:
                 self._take_unread()
-        except (ngh2.NGH2Error, WaypostError) as error:
-            log.info("closing %s: %s", self._transport.get_extra_info("peername"), error)
-            self.close()
+        except Exception as error:  # noqa: BLE001 - the other connections must go on
+            self._fail(error)
 
     def _take_events(self) -> None:
         for event in self._http2.events():
@@ -154,6 +215,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
                 self.close()
 
     def _open_stream(self, request: ngh2.RequestReceived) -> None:
+        self._stages.send(self)
         if _STREAM not in request.headers:
             self._http2.send_response(request.stream_id, _UNIMPLEMENTED, end_stream=True)
             return

@@ -61,7 +61,7 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
         service = name.name if name.namespace == PUBLIC else f"{name.namespace}/{name.name}"
     zone = "" if host.cluster_name == DEFAULT_CLUSTER else host.cluster_name or ""
     return validate_instance(
-        Instance(service, id_of(name, host), host.ip, host.port, host.weight, zone, meta=meta)
+        Instance(service, id_of(name, host), host.ip, host.port, host.weight, zone, "", (), meta)
     )
 
 

@@ -67,10 +67,11 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
 @functools.lru_cache(16_384)
 def read_name(namespace: str | None, group: str | None, name: str | None) -> NacosName:
     """Read what a client sent, where ``name`` may be ``GROUP@@name``; raises ``Invalid``."""
-    if name and "@@" in name:
-        group, _, name = name.partition("@@")
     namespace = read_part("namespace", namespace or PUBLIC, 64)
     group = read_part("groupName", group or DEFAULT_GROUP, 128)
+    if name and "@@" in name:
+        group, _, name = name.partition("@@")
+        group = read_part("groupName", group, 128)
     name = read_part("serviceName", name, 512)
     digest = sha256(f"{namespace}\n{group}\n{name}".encode()).hexdigest()[:_DIGEST_CHARS]
     stem = "-".join(re.findall("[a-z0-9]+", name.lower()))[:_STEM_CHARS].rstrip("-") or "nacos"

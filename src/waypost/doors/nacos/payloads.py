@@ -165,6 +165,8 @@ _RESPONSES: Final[dict[type[Message], str]] = {
 _TYPES: Final[dict[str, type[Message]]] = {
     **{each.__name__: each for each in _RESPONSES},
     "ConnectionSetupRequest": ConnectionSetupRequest,
+    "ErrorResponse": Acknowledgement,
+    "SetupAckResponse": Acknowledgement,
     "NotifySubscriberResponse": Acknowledgement,
     "ConfigChangeNotifyResponse": Acknowledgement,
 }

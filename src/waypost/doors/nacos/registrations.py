@@ -28,6 +28,7 @@ from waypost.registry.verbs import NodeRegistry
 LEASE_MS: Final = 15_000
 BEAT_MS: Final = 5_000
 BATCH_MAX: Final = 2_000
+_PACKED_DISABLED: Final = pack(WHY_DISABLED)
 _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 
 
@@ -71,6 +72,13 @@ class Registrations:
 
     def settled_commands(self, name: NacosName, host: Host, session: SessionId) -> list[Command]:
         """What registers an ephemeral host; empty if that takes more than one write."""
+        usual = self._node.catalog.services.by_name.get(name.plain or name.hashed)
+        if usual is not None:  # most instances are new or its own, and that shows without decoding
+            instance = instance_of(name, host, usual.name)
+            row = usual.rows.get(instance.id)
+            is_own = row and session.encode() in row and _PACKED_DISABLED not in row
+            if is_own or (row is None and self._service_of(name) == usual.name):
+                return [Register(instance, session, *health_of(host))]
         before = self.find(name, host)
         service = self._service_of(name) if before is None else before.instance.service
         return _commands(name, host, service, before, session) if service else []

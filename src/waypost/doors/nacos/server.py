@@ -9,6 +9,7 @@ from typing import Final
 
 from waypost.doors.nacos.catalog_view import CatalogView
 from waypost.doors.nacos.connected_client import NACOS, ConnectedClient
+from waypost.doors.nacos.grpc_connection import Stages
 from waypost.doors.nacos.registrations import Registrations
 from waypost.doors.nacos.subscriptions import Pusher
 from waypost.errors import Unavailable
@@ -33,6 +34,7 @@ class NacosServer:
         self.registry = registry
         self.view = CatalogView(node)
         self.registrations = Registrations(node, registry)
+        self.stages = Stages()
         self.pusher = Pusher(node)
         self.clients: set[ConnectedClient] = set()
         self._host = host
