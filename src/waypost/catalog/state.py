@@ -135,6 +135,9 @@ class Catalog:
     and no attachment is above ``serial``; the lock session that holds a key is open.
     """
 
+    spans_sites = False
+    """Whether a name may stand for another service than itself: see ``granted_as``."""
+
     def __init__(self, history: History | None = None) -> None:
         self.revision: Revision = 0
         """Index of the last entry applied."""

@@ -44,7 +44,7 @@ class VisibleCatalog(Catalog):
     def __init__(self, whole: Catalog, identity: Identity) -> None:
         self._whole = whole
         self._identity = identity
-        self._may_resolve = partial(may_ask, identity, wire.RESOLVE)
+        self._spans_sites = whole.spans_sites
         self._shows_all = may_ask(identity, wire.WATCH)
         self.revision, self.now_ms, self.serial = whole.revision, whole.now_ms, whole.serial
         self.services = _VisibleServices(whole.services)
@@ -59,7 +59,11 @@ class VisibleCatalog(Catalog):
     def shows(self, name: ServiceName) -> bool:
         # Every client is told the nodes of the registry anyway.
         is_shown = self._shows_all or name == OWN_SERVICE
-        return is_shown or any(map(self._may_resolve, self._whole.granted_as(name)))
+        if is_shown or not self._spans_sites:
+            return is_shown or may_ask(self._identity, wire.RESOLVE, name)
+        return any(
+            map(partial(may_ask, self._identity, wire.RESOLVE), self._whole.granted_as(name))
+        )
 
     def shows_checks(self, name: ServiceName) -> bool:
         return may_ask(self._identity, wire.CHECKS, name)

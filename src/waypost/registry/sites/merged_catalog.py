@@ -18,6 +18,8 @@ from waypost.registry.sites.lookup import Lookups
 class MergedCatalog(Catalog):
     """For reading only.  All but the instances is this site's own."""
 
+    spans_sites = True
+
     def __init__(self, node: Node, lookups: Lookups) -> None:
         self._node = node
         self._lookups = lookups
