@@ -27,7 +27,7 @@ class World:
         # These never change, so their copies must never be touched.
         self.steady = range(7001, 7025)
         for port in self.steady:
-            self.register(self.sides[port % 2], Provider(self.services[port % 3], port))
+            self.register(self.sides[port % 2], Provider(self.services[port // 2 % 8], port))
 
     def register(self, side: Server, provider: Provider) -> None:
         side.register(provider)

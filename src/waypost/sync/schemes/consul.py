@@ -15,7 +15,7 @@ import httpx2
 import msgspec
 from msgspec.structs import replace
 
-from waypost.errors import Invalid, Unavailable
+from waypost.errors import Invalid, Unauthenticated, Unavailable
 from waypost.model import NO_PORT, Health, dotted_name
 from waypost.sync.entries import MARK, SideEntry, digest, flat_meta, read_instance
 from waypost.sync.http_side import HttpSide, paced
@@ -197,6 +197,10 @@ class ConsulSide(HttpSide):
         answer = await self.ask("GET", f"/v1/{path}", params=self._scope | query, client=client)
         if "X-Consul-Index" not in answer.headers:
             raise Unavailable("it does not answer like a Consul: check the address")
+        denies = answer.headers.get("X-Consul-Default-Acl-Policy") == "deny"
+        if denies and "X-Consul-Token" not in self.headers and answer.content.strip() == b"{}":
+            # Consul 1.14 does not refuse such a request, but lists no service.
+            raise Unauthenticated("it shows nothing without an ACL token: name a token file")
         return answer.headers["X-Consul-Index"], answer.content
 
     def stored(self, copy: SideEntry) -> SideEntry:

@@ -160,11 +160,12 @@ class NacosSide(HttpSide):
             zone=re.sub(r"[^0-9A-Za-z-]", "-", instance.zone)[:64],
             weight=weight and min(max(weight, 0.01), 10_000.0),
         )
-        host = host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
-        return name, replace(host, enabled=True)  # or Nacos would hide it from the sync, too
+        return name, host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
 
-    def stored(self, copy: SideEntry) -> SideEntry:
-        return _entry_of(*self._translate(copy))
+    def stored(self, copy: SideEntry) -> SideEntry | None:
+        # Nacos would hide a disabled copy from the sync, too, and may offer an unhealthy one to
+        # consumers if there is no other.
+        return None if copy.health == "draining" else _entry_of(*self._translate(copy))
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         async with self._writing:
