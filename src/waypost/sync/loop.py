@@ -7,10 +7,10 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
-from typing import Final, cast
+from typing import Final, TypeVar, cast
 
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
 from waypost.model import ServiceName, dotted_name
@@ -28,6 +28,7 @@ TICK_S: Final = 0.5
 PROGRESS_S: Final = 5.0
 WARNING_CHARS_MAX: Final = 600
 STEPS_PER_WRITE: Final = 2_000
+_T = TypeVar("_T")
 
 
 class Sync:
@@ -118,7 +119,7 @@ class Sync:
         pause_s = RECONNECT_S
         while True:
             try:
-                await side.follow()
+                await _in_own_task(side.follow())
             except Exception as error:  # each library has errors of its own
                 log.debug("%s failed", side.name, exc_info=True)
                 self._warn("away", side, f"{_failure(side, error)}; all copies stay as they are")
@@ -187,7 +188,7 @@ class Sync:
     ) -> list[SyncStep]:
         try:
             async with asyncio.timeout(None) as self._writes[target]:
-                return await _carry_out(reconciler, steps, target)
+                return await _in_own_task(_carry_out(reconciler, steps, target))
         finally:
             self._writes.pop(target, None)
 
@@ -260,7 +261,7 @@ async def connected(side: Side) -> AsyncGenerator[None]:
     async def follow() -> WaypostError:
         while True:
             try:
-                await side.follow()
+                await _in_own_task(side.follow())
             except Exception as error:  # noqa: BLE001 - each library has errors of its own
                 side.attempts += 1
                 if side.attempts >= len(side.location.addresses):
@@ -277,6 +278,15 @@ async def connected(side: Side) -> AsyncGenerator[None]:
     finally:
         following.cancel()
         await asyncio.wait([following])
+
+
+async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
+    """Await work that may fail within a ``TaskGroup``, for a caller that goes on afterwards.
+
+    In Python 3.11.2, such a failure leaves its task marked as being cancelled, and the next
+    ``asyncio.timeout`` that expires there raises ``CancelledError``.
+    """
+    return await asyncio.create_task(work)
 
 
 def _require_two(source: Side, target: Side) -> None:

@@ -105,7 +105,8 @@ class ConsulSide(HttpSide):
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._poll_unwatched(has_changed))
             for path in ("health/state/critical", "catalog/nodes"):
-                tasks.create_task(self._poll_table(path, has_changed))
+                first, _ = await self._get(path, _NO_NODE)
+                tasks.create_task(self._poll_table(path, first, has_changed))
             while True:
                 before = index
                 index, body = await self._get("catalog/services", _after(index, LIST_WAIT_S))
@@ -137,11 +138,10 @@ class ConsulSide(HttpSide):
         # A client of its own, since each request costs a pool as much as it has connections.
         async with self.new_client(WAIT_S) as client:
             while True:
-                await asyncio.sleep(PAUSE_S)
                 await self._read(name, known, _after(known.index, WAIT_S), client)
+                await asyncio.sleep(PAUSE_S)
 
-    async def _poll_table(self, path: str, has_changed: asyncio.Event) -> None:
-        index = ""
+    async def _poll_table(self, path: str, index: str, has_changed: asyncio.Event) -> None:
         while True:
             if self.is_current and len(self._known) > self._watches_max:
                 before = index

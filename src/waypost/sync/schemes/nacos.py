@@ -164,8 +164,11 @@ class NacosSide(HttpSide):
 
     def stored(self, copy: SideEntry) -> SideEntry | None:
         # Nacos would hide a disabled copy from the sync, too, and may offer an unhealthy one to
-        # consumers if there is no other.
-        return None if copy.health == "draining" else _entry_of(*self._translate(copy))
+        # consumers if there is no other.  Dubbo calls unhealthy instances in any case.
+        is_dubbo = not copy.instance.meta.keys().isdisjoint(("dubbo", "dubbo.endpoints"))
+        if copy.health == "draining" or (is_dubbo and not copy.is_pickable):
+            return None
+        return _entry_of(*self._translate(copy))
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         async with self._writing:

@@ -1,0 +1,47 @@
+import asyncio
+
+from waypost.model import Instance
+from waypost.sync.entries import SideEntry
+from waypost.sync.location import parse_location
+from waypost.sync.loop import Sync
+from waypost.sync.side import SingleWrites
+
+
+class Forgetful(SingleWrites):
+    """It fails at its first write, and loses the later ones."""
+
+    lag_s = 0.1
+
+    def __init__(self, url: str, *entries: SideEntry) -> None:
+        super().__init__(parse_location(url))
+        self.entries, self.writes, self.has_three = entries, 0, asyncio.Event()
+
+    async def follow(self) -> None:
+        self.show_all(self.entries)
+        await asyncio.Event().wait()
+
+    def stored(self, copy: SideEntry) -> SideEntry:
+        return copy
+
+    async def put(self, copy: SideEntry) -> None:
+        self.writes += 1
+        if self.writes == 1:
+            raise ConnectionError
+        if self.writes == 3:
+            self.has_three.set()
+
+    async def delete(self, entry: SideEntry) -> None:
+        raise AssertionError
+
+
+def test_a_sync_goes_on_after_a_write_has_failed() -> None:
+    """With Python 3.11.2, the first timeout after a failed TaskGroup once ended it in silence."""
+
+    async def run() -> None:
+        source = Forgetful("consul://a", SideEntry("i", Instance("s", "i", "h", 80)))
+        target = Forgetful("consul://b")
+        running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
+        await asyncio.wait_for(target.has_three.wait(), 20)
+        running.cancel()
+
+    asyncio.run(run())
