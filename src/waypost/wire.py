@@ -135,6 +135,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The name of the leader, as far as this node knows; empty if there is none."""
     token_left_ms: int = 0
     """How long the token of this connection still works; 0 if it does not end."""
+    sites: tuple[str, ...] = ()
+    """The names of this site and of those that the node watches; empty if it watches none."""
 
 
 class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -517,11 +519,13 @@ def resolved_head(revision: Revision, age_ms: int, source: Source) -> bytes:
 
 
 def without_empty_end(value: Change | Welcome) -> tuple[object, ...]:
-    """The fields of a struct, without the last if it says nothing.
+    """The fields of a struct, without the last ones if they say nothing.
 
-    That one came with tokens, and clients from before them may count the fields.
+    Those came with tokens and sites, and clients from before them may count the fields.
     """
     fields = msgspec.structs.astuple(value)
+    if isinstance(value, Welcome) and not value.sites:
+        fields = fields[:-1]
     return fields if fields[-1] else fields[:-1]
 
 

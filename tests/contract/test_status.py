@@ -1,6 +1,6 @@
 """What every node says of itself, and of the registry that it belongs to."""
 
-from tests.contract.clusters import Cluster
+from tests.contract.clusters import Cluster, until
 from tests.contract.engines import ELECTING, on
 from tests.contract.telling import told, watched
 
@@ -24,10 +24,17 @@ async def test_status_names_the_engine_and_what_it_keeps(cluster: Cluster, servi
 async def test_all_nodes_are_of_one_registry_and_hold_the_same(
     cluster: Cluster, service: str
 ) -> None:
+    def has_settled() -> bool:
+        # On an etcd, nodes learn of each other by leases, for which no read of the log waits.
+        now = [cluster.status(name) for name in cluster.names]
+        seen = {(len(each.members), each.revision, each.leader) for each in now}
+        return seen == {(len(now), now[0].revision, now[0].leader)}
+
     async with cluster.client() as client:
         await client.register(service, port=80)
         for name in cluster.names:
             await cluster.state(name)
+        await until(has_settled)
         told_by = [cluster.status(name) for name in cluster.names]
 
     assert [status.node for status in told_by] == list(cluster.names)

@@ -133,6 +133,35 @@ async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: W
 
 
 @in_world
+async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(
+    world: World,
+) -> None:
+    first, b, link = await world.pair()
+    for port in range(1, 10):
+        await b.register("pay", "p", port=port)
+    await first.ask("/v1/health/service/pay?dc=b&consistent")
+    anew = await world.site("b")
+    await anew.register("pay", "p", host="127.0.0.3")
+    link.lead_to(anew)
+    await until(lambda: hosts(first, "/v1/health/service/pay"), "3")
+    second = await world.site("a", b=link.address)
+
+    for path in ("/v1/health/service/pay?dc=b", "/v1/health/service/pay?passing"):
+        for one, other in ((first, second), (second, first)):
+            index = (await one.ask(path)).headers["x-consul-index"]
+            moved = await other.ask(f"{path}&index={index}&wait=10ms")
+            assert moved.headers["x-consul-index"] == index
+
+
+@in_world
+async def test_an_event_stream_of_several_services_may_name_a_site(world: World) -> None:
+    a, _, _ = await world.pair()
+    async with a.client.stream("GET", "/api/v1/watch?service=orders.b&service=pay") as stream:
+        events = (line async for line in stream.aiter_lines() if line.startswith("data:"))
+        assert '"far"' in await anext(events)
+
+
+@in_world
 async def test_an_event_stream_of_several_services_spills_over(world: World) -> None:
     a, b, _ = await world.pair()
     async with a.client.stream("GET", "/api/v1/watch?service=orders&service=pay") as stream:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import sys
 
 import pytest
 from tests.doors.mounted import mounted
@@ -11,7 +12,7 @@ from tests.sites.world import World, ids, in_world, until
 
 from waypost.cluster.bootstrap import NodeConfig
 from waypost.commands import Register
-from waypost.errors import Denied
+from waypost.errors import Denied, UnknownInstance
 from waypost.identities import Grants, sha256_of
 from waypost.model import Instance
 
@@ -157,6 +158,31 @@ async def test_a_drain_waits_until_consumers_at_other_sites_were_told(world: Wor
 
 
 @in_world
+async def test_the_last_instance_here_can_be_undrained_during_a_cut(world: World) -> None:
+    a, _, link = await world.pair()
+    await a.registry.drain("orders", "near", 1_000)
+    link.lead_to(None)
+    await until(lambda: a.registry.status().sites[0].up, False)
+    client = await world.client(a)
+
+    with pytest.raises(UnknownInstance):
+        await client.undrain("orders", "far")
+    await client.undrain("orders", "near")
+
+    assert ids((await client.resolve("orders")).records) == ["near"]
+
+
+@in_world
+async def test_a_command_for_an_instance_elsewhere_names_its_site(world: World) -> None:
+    a, _, _ = await world.pair()
+    command = f"-m waypost drain orders.b far --server {a.standalone.native_address}"
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, *command.split(), stderr=asyncio.subprocess.PIPE
+    )
+    assert b"registered at site b" in (await process.communicate())[1]
+
+
+@in_world
 async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World) -> None:
     b = await world.site("b", secured=True)
     admin = await world.client(
@@ -197,6 +223,9 @@ async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> N
         refused = await a.client.get(path, headers=bearer(may_not))
         assert refused.status_code < 500
         assert "127.0.0.2" not in refused.text, path
+    there = "/v1/health/service/orders?dc=b"
+    index = (await a.ask(there, headers=bearer(may))).headers["x-consul-index"]
+    await a.ask(f"{there}&index={index}&wait=10ms", headers=bearer(may))
     for name, token in (("web", may), ("other", may_not)):
         login = await a.ask(
             "/nacos/v1/auth/login", method="POST", data={"username": name, "password": token}

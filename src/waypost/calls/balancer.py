@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from waypost.balance import DEFAULT_POLICY
 from waypost.balance.pool import validate_policy
-from waypost.calls.route import Route
+from waypost.calls.route import Route, is_machine
 from waypost.client.blocking import BlockingRegistry
 from waypost.client.connect import ADDRESS_VARIABLE, connect
 from waypost.client.registry import Registry
@@ -24,6 +24,10 @@ SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE"))
 IDEMPOTENT_METHODS: Final = SAFE_METHODS | {"PUT", "DELETE"}
 """RFC 9110, section 9.2.2."""
 _SINGLE_LABEL: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}")
+_MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
+"""``orders.b`` or ``orders.team-a.west``.  Two or three letters may be a country or ``com``: with a
+site called ``eu``, whoever may register ``europa`` would get the calls for ``europa.eu``."""
+_SITE_NAMES_WAIT_S: Final = 2.0
 
 
 class Balancer:
@@ -105,28 +109,54 @@ class Balancer:
 
         The first call for a host blocks until the registry has answered.
         """
-        if (route := self.routes.get(host)) or not (route := self._candidate(host)):
+        if route := self.routes.get(host):
             return route
+        if not (route := self._candidate(host)):
+            return self._find_at_site(host) if self._may_name_site(host) else None
         if _must_look(route):
             route.look(self._for_resolver(host))
         return self._decide(host, route)
 
     async def find_async(self, host: str) -> Route | None:
         """The same without blocking the event loop."""
-        if (route := self.routes.get(host)) or not (route := self._candidate(host)):
+        if route := self.routes.get(host):
             return route
+        if not (route := self._candidate(host)):
+            if self._may_name_site(host):
+                return await asyncio.to_thread(self._find_at_site, host)
+            return None
         if _must_look(route):
             await asyncio.to_thread(route.look, self._for_resolver(host))
         return self._decide(host, route)
 
     def route_to(self, name: str) -> Route:
         """Return the route to a service, of which nothing may be known yet."""
+        return _shared.route(self._client().service(name, **self._view))
+
+    def _client(self) -> Registry:
         registry = self._registry
         if registry is None or isinstance(registry, str):
             registry = _shared.client(registry or os.environ.get(ADDRESS_VARIABLE, ""))
-        if isinstance(registry, BlockingRegistry):
-            registry = registry.wrapped()
-        return _shared.route(registry.service(name, **self._view))
+        return registry.wrapped() if isinstance(registry, BlockingRegistry) else registry
+
+    def _may_name_site(self, host: str) -> bool:
+        found = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
+        if found is None:
+            return False
+        names = self._client().site_names
+        return names is None or found[1] in names
+
+    def _find_at_site(self, host: str) -> Route | None:
+        """A name that the system's resolver knows is never taken for a service.  This blocks."""
+        client = self._client()
+        if client.site_names is None:
+            client.client_loop.wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
+        if not self._may_name_site(host) or is_machine(host):
+            return None
+        route = self.route_to(host)
+        if _must_look(route):
+            route.look("")
+        return self._decide(host, route)
 
     def _candidate(self, host: str) -> Route | None:
         is_name = (

@@ -21,6 +21,14 @@ HEDGE_S_MIN: Final = 1.0
 _LOOKUP_LASTS_S: Final = 5.0
 
 
+def is_machine(host: str) -> bool:
+    """Whether the system's resolver knows a name.  This blocks."""
+    try:
+        return bool(socket.getaddrinfo(host, None))
+    except OSError:
+        return False
+
+
 class Route:
     """The way to one service."""
 
@@ -49,10 +57,7 @@ class Route:
         except WaypostError as error:
             self.error = error
         if host and not self.service.records:
-            try:
-                self.is_host = bool(socket.getaddrinfo(host, None))
-            except OSError:
-                self.is_host = False
+            self.is_host = is_machine(host)
         self.looks_again_s = float("inf") if self.is_host else monotonic() + _LOOKUP_LASTS_S
 
     def age(self, now_s: float) -> None:

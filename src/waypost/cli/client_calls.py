@@ -59,6 +59,10 @@ async def _connected(
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:
     """The service or the instance that was probably meant, as the end of a sentence."""
+    if instance_id and registry.site_names:
+        for record in (await registry.resolve(service, health="any")).records:
+            if record.site and record.instance.id == instance_id:
+                return f"; it is registered at site {record.site}: name a node there with --server"
     services = {each.shown_service for each in (await registry.services()).services}
     if service not in services:
         return did_you_mean(service, services)

@@ -105,6 +105,8 @@ class Registry:
         while it stands still, and this client is closed when it is closed.
         """
         self.client_loop = client_loop or ClientLoop(asyncio.get_running_loop())
+        self.site_names: tuple[str, ...] | None = None
+        """The registry's site, then those that it watches; None while that is not known."""
         self._timeout_s = options.timeout_s
         self._services: dict[tuple[object, ...], Service] = {}
         name = ",".join(sorted(map(str, options.addresses)))
@@ -240,8 +242,7 @@ class Registry:
 
         Raises ``UnknownInstance`` if there is none.
         """
-        answer = await self.resolve(service, health="any", consistency="linearizable")
-        found = [record for record in answer.records if record.instance.id == id]
+        found = [each for each in await self._records_here(service) if each.instance.id == id]
         if not found:
             raise UnknownInstance(f"{service} has no instance {id!r}")
         if found[0].health != "draining":
@@ -251,6 +252,17 @@ class Registry:
             await Registration(self._session, desired).set_health("passing")
         else:
             await self._write(SetHealth(service, id, "passing"))
+
+    async def _records_here(self, service: ServiceName) -> Sequence[Record]:
+        """Read the instances at this site linearizably, without needing any other site."""
+        if self.site_names is None:
+            await self.learn_site_names(self._timeout_s)
+        if not self.site_names:
+            return (await self.resolve(service, health="any", consistency="linearizable")).records
+        # Another service may really have this name, so its answer only makes the next one current.
+        await self.resolve(f"{service}.{self.site_names[0]}", consistency="linearizable")
+        records = (await self.resolve(service, health="any")).records
+        return [record for record in records if not record.site]
 
     @on_client_loop
     async def report_load(self, measure: Callable[[], LoadReport | None]) -> None:
@@ -406,6 +418,15 @@ class Registry:
         return wire.decode_status(await self._requests.ask(wire.STATUS))
 
     @on_client_loop
+    async def learn_site_names(self, wait_s: float) -> None:
+        """Wait so long for the first connection.  Until there is one, no sites are assumed."""
+        try:
+            async with asyncio.timeout(wait_s):
+                await self._channel.connected(patient=False)
+        except (TimeoutError, Unavailable):
+            self.site_names = self.site_names or ()
+
+    @on_client_loop
     async def inspect(self, ask: wire.Inspect) -> bytes:
         """Ask for the history or an overview; the answer is JSON, as in ``docs/console.md``."""
         return wire.decode_bytes(await self._requests.ask(wire.INSPECT, lambda: ask))
@@ -468,6 +489,7 @@ class Registry:
 
     def connected(self, connection: Connection) -> None:
         """A connection stands: attach, register and watch, all in one breath."""
+        self.site_names = connection.welcome.sites
         self._writes.connected(connection)
         self._session.connected(connection)
         self._views.connected(connection)

@@ -115,7 +115,7 @@ class Call:
         """The same for a name.  Also returns its service, and the doors of its sites."""
         door, sites, query = self.door, self.registry.sites, self.query
         if sites is None or query.datacenter or name == OWN_SERVICE:
-            return await self.read(door.topic(name)), name, [door]
+            return await self.read(door.topic_at_site(name, query.index)), name, [door]
         topic = door.topic_across_sites(name, query.index)
         if query.consistency == "consistent":
             await sites.catch_up(name)

@@ -34,7 +34,7 @@ from waypost.doors.web.cache import Cache
 from waypost.doors.web.door import Answer, HttpDoor, WholeAnswer
 from waypost.doors.web.router import Route, Router
 from waypost.health_checks import NodeName
-from waypost.model import Record, Revision, ServiceName, is_pickable
+from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 from waypost.registry.instance_index import InstanceIndex
 from waypost.registry.own_service import OWN_SERVICE
 from waypost.registry.verbs import NodeRegistry
@@ -249,6 +249,16 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
             return CONSTANT
         self.registry.catalog.service(service)
         return self._services.topic(service)
+
+    def topic_at_site(self, service: ServiceName, since: Revision) -> Topic:
+        """The same where this door may be that of another site.
+
+        Nodes number their copies differently once that site was restored or has lost its data.
+        """
+        topic = self.topic(service)
+        if not self._is_elsewhere or service == OWN_SERVICE:
+            return topic
+        return SpillTopic(self, service + AT_SITE + self.datacenter, topic, since)
 
     def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
         """The same for a name that may stand for instances of other sites."""

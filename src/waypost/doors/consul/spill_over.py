@@ -1,4 +1,4 @@
-"""Answers for one service where there are several sites and the request names no datacenter.
+"""Answers for one service that may have instances of other sites in them.
 
 Until a service spills over, its index is a revision as everywhere else.  From then on no single log
 orders its changes, so the index is made of the time of the change and, in its last bits, a checksum
@@ -49,6 +49,8 @@ class SpillTopic:
             if len(kept) >= _KEPT_MAX:
                 kept.clear()
             kept[self._name] = state, index
+        if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
+            return self._since  # another node has told the same, at another time
         return _next_with(index, max(index, self._since))
 
     def has_changed(self, since: Revision) -> bool:

@@ -416,6 +416,7 @@ class Conversation:
             self._node.native_addresses,
             self._node.leader,
             0 if self._caller is None else self._node.left_ms(self._caller.until_ms),
+            () if self._node.sites is None else self._node.sites.names,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 

@@ -72,6 +72,7 @@ class Sites:
         self._node = node
         self.own_name = own_name
         self.others = {site.name: site for site in others}
+        self.names = (own_name, *self.others)
         self._merged: dict[frozenset[str], MergedNode] = {}
         self.find = self.merged().lookups.find
         """Tell what a name stands for, whoever asks."""
@@ -99,7 +100,7 @@ class Sites:
         if name == self.own_name:
             return self._node
         if name not in self.others:
-            known = ", ".join([self.own_name, *self.others])
+            known = ", ".join(self.names)
             raise Invalid(
                 f"site: {name[:80]!r} is not known here: use one of {known}", field="site"
             )
