@@ -8,15 +8,25 @@ import itertools
 import json
 import math
 import random
-import signal
+import subprocess
 import sys
-import time
 from typing import Any
 
 import httpx2
 
 from tests.adapters.replicas import until
 from tests.deploy.fleet import Fleet, fleet
+
+KILL_AND_TIME = """
+import os, signal, sys, time, urllib.request
+pid, url, name = sys.argv[1:]
+assert name.encode() in urllib.request.urlopen(url).read()
+began = time.monotonic()
+os.killpg(int(pid), signal.SIGKILL)
+while name.encode() in urllib.request.urlopen(url).read():
+    time.sleep(0.002)
+print((time.monotonic() - began) * 1000)
+"""
 
 
 class DoorKills:
@@ -55,11 +65,11 @@ class DoorKills:
                 await asyncio.sleep(0.05)
             await until(lambda: str(port) in self.answers[-5:])
             await asyncio.sleep(random.uniform(0, 0.2))  # at any moment of a call
-            began = time.monotonic()
-            self._there.signal_all(port, signal.SIGKILL)
-            while name in await self._listed():
-                await asyncio.sleep(0.002)
-        self.left_ms.append((time.monotonic() - began) * 1000)
+        # A process of its own takes the time, or it would include the wait for this event loop.
+        pid, url = self._there.processes[port].pid, f"{self._there.url}/v0.1/servers"
+        command = [sys.executable, "-c", KILL_AND_TIME, str(pid), url, name]
+        took = await asyncio.to_thread(subprocess.check_output, command, timeout=60)
+        self.left_ms.append(float(took))
         self._there.kill(port)
         await self._there.start(port)
 
