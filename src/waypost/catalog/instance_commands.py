@@ -127,7 +127,7 @@ def _register_again(
         since_ms = before.since_ms
         if is_unchanged and is_same_session and why == before.why and not before.suspect:
             return life
-    if not is_same_session and before.session and life != held.incarnation:
+    if not is_same_session and before.session:
         catalog.applied.superseded.append((before, life))
     record = Record(given, health, since_ms, why, False, session_id, catalog.revision)
     catalog.services.put(service, before, record)

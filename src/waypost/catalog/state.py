@@ -115,7 +115,7 @@ class Applied(msgspec.Struct):
     reattached: list[SessionId] = []
     """Sessions that are attached anew, wherever that is, or have ended."""
     superseded: list[tuple[Record, int]] = []
-    """Instances that another session took over: as they were, and their new incarnation."""
+    """Instances that another session took over: as they were, and their present incarnation."""
     attributed: list[tuple[ActFor, list[Command], list[Outcome]]] = []
     """The writes that say for whom they are, with what came of them."""
     has_new_access: bool = False

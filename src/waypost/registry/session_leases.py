@@ -21,7 +21,7 @@ from typing import Final, Protocol
 
 from waypost.catalog.sessions import Session
 from waypost.commands import Command, Expire, Suspect
-from waypost.model import Attachment, Instance, Record, SessionId
+from waypost.model import Attachment, Record, SessionId
 
 PINGS_PER_LEASE: Final = 3
 DOOR_ANSWER_NS: Final = 1_000_000_000
@@ -55,8 +55,8 @@ class SessionConnection(Protocol):
         """The session has ended, because its client was silent for a whole lease."""
         ...
 
-    def superseded(self, instance: Instance, by: int) -> None:
-        """A newer incarnation has taken over an instance of this session."""
+    def superseded(self, record: Record, by: int) -> None:
+        """This session has lost a record to the incarnation ``by``, which may be the same one."""
         ...
 
 
@@ -185,7 +185,7 @@ class OwnedSessions:
         """An instance was taken over: tell the connection that registered it here."""
         held = self._held.get(record.session)
         if held is not None and held.connection is not None:
-            held.connection.superseded(record.instance, by)
+            held.connection.superseded(record, by)
 
     def moved(self, session: str) -> None:
         """The session belongs to another node or has ended: tell the connection that held it."""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from waypost.catalog.state import Applied
 from waypost.consensus.core import Ns
-from waypost.model import Attachment, Instance, SessionId
+from waypost.model import Attachment, Record, SessionId
 from waypost.registry.liveness import Liveness, SessionOwner
 from waypost.simulator.marks import Marks
 from waypost.simulator.violation import Violation
@@ -43,7 +43,7 @@ class SimulatedConnection:
         """Its session has expired."""
         self.is_told = True
 
-    def superseded(self, instance: Instance, by: int) -> None:
+    def superseded(self, record: Record, by: int) -> None:
         """Another session took over an instance of its session."""
 
 

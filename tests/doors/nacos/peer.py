@@ -75,6 +75,12 @@ class Peer(asyncio.Protocol):
             "InstanceRequest", code, type="registerInstance", serviceName=name, instance=host
         )
 
+    async def deregister(self, name: str, port: int, **fields: Any) -> None:
+        host = {"ip": "127.0.0.1", "port": port, **fields}
+        await self.ask(
+            "InstanceRequest", type="deregisterInstance", serviceName=name, instance=host
+        )
+
     async def find(self, name: str, **fields: Any) -> list[int]:
         return ports(await self.ask("ServiceQueryRequest", serviceName=name, **fields))
 

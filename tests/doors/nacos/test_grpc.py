@@ -1,7 +1,10 @@
 """Naming and configuration over gRPC."""
 
 import asyncio
+import itertools
+import tracemalloc
 from hashlib import md5
+from unittest.mock import patch
 
 from tests.doors.nacos.peer import ports
 from tests.doors.nacos.world import World, in_world, until
@@ -178,3 +181,22 @@ async def test_one_of_two_who_compare_and_set_wins_and_listeners_are_told(world:
     assert (await peer.ask("ConfigBatchListenRequest", **listen))["changedConfigs"] == [config]
     await peer.ask("ConfigRemoveRequest", **config)
     await peer.ask("ConfigQueryRequest", 300, **config)
+
+
+@in_world
+async def test_spellings_and_clusters_do_not_fill_the_memory_and_no_push_is_lost(world: World):
+    await world.there.register("orders", "a", meta={f"k{n}": "v" * 500 for n in range(60)})
+    first, greedy = await world.connect(), await world.connect()
+    await first.subscribe("orders")
+    with patch("waypost.doors.nacos.catalog_view.CACHE_BYTES_MAX", 300_000):
+        tracemalloc.start()
+        try:
+            for name in map("".join, itertools.product("oO", "rR", "dD", "eE", "rR", "sS")):
+                await greedy.subscribe(name)
+                assert await greedy.find(name, cluster=f"DEFAULT,{name}") == [8000]
+            assert tracemalloc.get_traced_memory()[0] < 2_000_000  # of 6 MB that were encoded
+        finally:
+            tracemalloc.stop()
+
+    await world.there.registry.deregister("orders", "a")
+    assert ports(await first.pushed()) == []

@@ -5,6 +5,7 @@ hosts that changed are encoded again.  Draining instances are left out, like Nac
 """
 
 import itertools
+from collections import OrderedDict
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -17,7 +18,6 @@ from waypost.doors.nacos.instances import DEFAULT_CLUSTER, host_of
 from waypost.doors.nacos.names import NacosName, name_of, read_name, read_part
 from waypost.doors.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost.doors.nacos.registrations import owner_of
-from waypost.doors.web.cache import Cache
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, ServiceName
 from waypost.registry.callers import Caller
@@ -29,7 +29,10 @@ POLL_MS: Final = 3_000
 _CHECK_MS: Final = 10_000
 """The same for the others, who only make sure."""
 _RESTAMP_MS: Final = 1_000
-_KEPT_MAX: Final = 4_096
+CACHE_BYTES_MAX: Final = 48 << 20
+_PAYLOADS_MAX: Final = 16
+_LIST_BYTES, _ROW_BYTES = 4_096, 300
+"""About what Python's objects take for a list and for each of its rows, besides the texts."""
 _DUBBO_KEYS: Final = frozenset(("dubbo", "dubbo.endpoints"))
 push_ids: Final = map(str, itertools.count(1))
 
@@ -41,22 +44,48 @@ class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
     json: bytes
 
 
+class _Budget:
+    """Bounds what all lists keep, since a reader can ask for one service in countless spellings."""
+
+    def __init__(self) -> None:
+        self._sizes: OrderedDict[HostList, int] = OrderedDict()
+        self._total = 0
+
+    def keep(self, hosts: "HostList", size: int) -> None:
+        """Note a list's new size in bytes, and clear the oldest others to make room."""
+        self._total += size - self._sizes.pop(hosts, 0)
+        while self._sizes and self._total > CACHE_BYTES_MAX:
+            oldest, freed = self._sizes.popitem(last=False)
+            oldest.clear()
+            self._total -= freed
+        self._sizes[hosts] = size
+
+
 class HostList:
     """The hosts of one service."""
 
-    def __init__(self, node: Node, name: NacosName, services: tuple[ServiceName, ...]) -> None:
+    def __init__(
+        self, node: Node, name: NacosName, services: tuple[ServiceName, ...], budget: _Budget
+    ) -> None:
         self._node = node
         self.name = name
         self.services = services
         self._shown_node = node.across_sites
         self._includes = name.includes
+        self._budget = budget
+        self._stamp_ms = 0
+        self._push_id = next(push_ids)
+        self.clear()
+
+    def clear(self) -> None:
+        """Drop all that is encoded; the next request encodes it again."""
         self._catalog_revision: int = -1
         self._revisions: list[int | None] = []
         self._by_row: dict[Row, _EncodedHost | None] = {}
-        self._hosts: list[_EncodedHost] = []
-        self._stamp_ms = 0
-        self._push_id = next(push_ids)
-        self._payloads: Cache[bytes] = Cache(lambda: 16)
+        self._hosts: list[_EncodedHost] | None = None
+        self._hosts_bytes = 0
+        self._payloads: dict[object, tuple[int, bytes]] = {}
+        """Those with the present hosts, each with the time for which it is valid."""
 
     def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
         """A JSON array; ``clusters`` has commas between them, and is empty for all."""
@@ -64,7 +93,7 @@ class HostList:
         wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
         found = [
             host.json
-            for host in self._hosts
+            for host in self._hosts or ()
             if (not wanted or wanted.intersection(host.clusters))
             and (host.healthy or not healthy_only)
         ]
@@ -89,19 +118,20 @@ class HostList:
 
     def query_response(self, clusters: str, healthy_only: bool) -> bytes:
         self._refresh()
-        key, state = (clusters, healthy_only), (self._push_id, self._node.wall_ms() // _RESTAMP_MS)
-        payload = self._payloads.get(key, state)
-        if payload is None:
+        key, period = (clusters, healthy_only), self._node.wall_ms() // _RESTAMP_MS
+        made_in, payload = self._payloads.get(key, (-1, b""))
+        if made_in != period:
             info = self.service_info(clusters, healthy_only)
-            payload = self._payloads.put(key, state, success(ServiceQueryRequest, serviceInfo=info))
+            payload = success(ServiceQueryRequest, serviceInfo=info)
+            self._keep(key, period, payload)
         return payload
 
     def push(self, clusters: str) -> tuple[str, bytes]:
         """The id and the payload of a push.  The id stays as long as the hosts do."""
         self._refresh()
-        push_id, state = f"{self._push_id}:{clusters}", (self._push_id, self._stamp_ms)
-        payload = self._payloads.get(clusters, state)
-        if payload is None:
+        push_id = f"{self._push_id}:{clusters}"
+        stamp_ms, payload = self._payloads.get(clusters, (-1, b""))
+        if stamp_ms != self._stamp_ms:
             body = {
                 "requestId": push_id,
                 "module": "naming",
@@ -109,12 +139,22 @@ class HostList:
                 "serviceInfo": self.service_info(clusters),
             }
             payload = payload_of("NotifySubscriberRequest", body)
-            self._payloads.put(clusters, (self._push_id, self._stamp_ms), payload)
+            self._keep(clusters, self._stamp_ms, payload)
         return push_id, payload
 
     def records(self) -> list[Record]:
         """All its instances, the draining ones included."""
         return [each for each in map(unpack, self._rows()) if self._includes(each.instance)]
+
+    def _keep(self, key: object, time: int, payload: bytes) -> None:
+        if len(self._payloads) >= _PAYLOADS_MAX:
+            self._payloads.clear()
+        self._payloads[key] = time, payload
+        self._report_size()
+
+    def _report_size(self) -> None:
+        payloads_bytes = sum(len(payload) for _, payload in self._payloads.values())
+        self._budget.keep(self, _LIST_BYTES + self._hosts_bytes + payloads_bytes)
 
     def _rows(self) -> list[Row]:
         found = map(self._node.catalog.services.by_name.get, self.services)
@@ -137,6 +177,10 @@ class HostList:
         if hosts != self._hosts:
             self._hosts, self._push_id = hosts, next(push_ids)
             self._stamp_ms += 1  # two changes may come within a millisecond
+            self._payloads.clear()
+        rows_bytes = sum(map(len, self._by_row)) + _ROW_BYTES * len(self._by_row)
+        self._hosts_bytes = rows_bytes + sum(len(host.json) for host in hosts)
+        self._report_size()
 
     def _encode(self, record: Record) -> _EncodedHost | None:
         if record.health == "draining" or not self._includes(record.instance):
@@ -153,8 +197,10 @@ class HostList:
 class _HostsAcrossSites(HostList):
     """The same with spill-over.  ``orders.b`` is ``orders`` at site b, unless it exists itself."""
 
-    def __init__(self, node: Node, name: NacosName, services: tuple[ServiceName, ...]) -> None:
-        super().__init__(node, name, services)
+    def __init__(
+        self, node: Node, name: NacosName, services: tuple[ServiceName, ...], budget: _Budget
+    ) -> None:
+        super().__init__(node, name, services, budget)
         self._without_site = _split(node, name)[0]
 
     def _rows(self) -> list[Row]:
@@ -183,7 +229,7 @@ class CatalogView:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._in_use: WeakValueDictionary[object, HostList] = WeakValueDictionary()
-        self._recent: Cache[HostList] = Cache(lambda: _KEPT_MAX)
+        self._budget = _Budget()
 
     def host_list(self, name: NacosName, caller: Caller | None) -> HostList:
         """Raises ``Denied`` if the caller may not resolve the service."""
@@ -196,9 +242,10 @@ class CatalogView:
             if not services:
                 raise denied(caller.identity, f"resolve {name.plain or name.hashed!r}")
         key = name, services
-        return self._recent.get(key, None) or self._recent.put(
-            key, None, self._in_use.setdefault(key, kind(self._node, name, services))
-        )
+        hosts = self._in_use.get(key)
+        if hosts is None:
+            hosts = self._in_use[key] = kind(self._node, name, services, self._budget)
+        return hosts
 
     async def names(
         self, namespace: str | None, group: str | None, caller: Caller | None

@@ -10,19 +10,23 @@ import asyncio
 import contextlib
 import logging
 import secrets
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
-
-from msgspec.structs import replace
 
 from waypost.access import session_of
 from waypost.commands import Attach, Detach, Outcome, encode_part
 from waypost.doors.nacos import configs, payloads
 from waypost.doors.nacos.catalog_view import page_of
 from waypost.doors.nacos.grpc_connection import CALLS_MAX, GrpcConnection
+from waypost.doors.nacos.instances import Host, id_of, is_ephemeral
 from waypost.doors.nacos.logins import proof_of
+from waypost.doors.nacos.names import NacosName
 from waypost.doors.nacos.payloads import InstanceRequest, Message, success
 from waypost.doors.nacos.registrations import LEASE_MS
+from waypost.doors.nacos.standby import Standby
 from waypost.doors.nacos.subscriptions import ConfigSubscription, ServiceSubscription, Subscriber
+from waypost.doors.nacos.write_queue import WriteQueue
 from waypost.errors import (
     CutOff,
     Denied,
@@ -34,7 +38,7 @@ from waypost.errors import (
     UnknownSession,
     WaypostError,
 )
-from waypost.model import Attachment, Instance, SessionId
+from waypost.model import Attachment, Record, SessionId
 from waypost.registry.callers import CALLER, DOOR, Caller
 from waypost.registry.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost.registry.log_errors import unwrap
@@ -57,6 +61,7 @@ _ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 _SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
 _REGISTERED: Final = success(InstanceRequest, type="registerInstance")
+_NAMING_WRITES: Final = (InstanceRequest, payloads.BatchInstanceRequest)
 _OF_THIS_NODE: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
 
 
@@ -76,6 +81,8 @@ class ConnectedClient(GrpcConnection):
         self._callers: dict[bytes | None, Caller | None] = {}
         """All for whom it has asked, by their proofs.  A client may log in late."""
         self._sessions: dict[Caller | None, SessionId] = {}
+        self._writes = WriteQueue()
+        self._standby: Standby | None = None
         self._lease_ms = LEASE_MS
         self._keeps_instances = False
         self._unanswered = self._unread_bytes = 0
@@ -102,6 +109,8 @@ class ConnectedClient(GrpcConnection):
         if self._subscriber is not None:
             self._subscriber.close()
             self._subscriber = None
+        if self._standby is not None:
+            self._standby.close()
         # A client that leaves a node without a majority is probably looking for a better one.
         if self._sessions and not self._keeps_instances and not self._node.is_cut_off:
             self._server.run(self._end_sessions())
@@ -209,8 +218,10 @@ class ConnectedClient(GrpcConnection):
             return success(kind, **configs.query(self._server.registry, request, caller))
         if self._unanswered >= CALLS_MAX:  # HTTP/2 does not count the calls that were cancelled
             raise Overloaded(f"requests: {CALLS_MAX} are unanswered: wait for them")
-        if type(request) is not InstanceRequest or not self._offer(call, request, caller):
+        if not isinstance(request, _NAMING_WRITES):
             self._server.run(self._answer_later(call, request, caller))
+        elif self._writes.waiting or not self._offer(call, request, caller):
+            self._enqueue(partial(self._write_in_turn, call, request, caller))
         self._unanswered += 1
         return None
 
@@ -220,8 +231,7 @@ class ConnectedClient(GrpcConnection):
         elif isinstance(error, Denied):
             self._visitor.note("denied", kind.__name__)
         self.respond(call, payloads.failure(kind, error))
-        is_registration = kind in (InstanceRequest, payloads.BatchInstanceRequest)
-        if is_registration and type(error) in _OF_THIS_NODE:
+        if kind in _NAMING_WRITES and type(error) in _OF_THIS_NODE:
             self.send_away()  # Go's client repeats a registration only on a new connection
 
     async def _answer_later(self, call: int, request: Message, caller: Caller | None) -> None:
@@ -242,18 +252,18 @@ class ConnectedClient(GrpcConnection):
         server = self._server
         match request:
             case InstanceRequest(type="deregisterInstance"):
-                await server.registrations.deregister(request.name(), request.instance)
+                await self._deregister(request.name(), request.host())
                 return {"type": request.type}
             case InstanceRequest():
-                name, host = request.name(), request.instance
-                if type(request) is payloads.PersistentInstanceRequest:
-                    host = replace(host, ephemeral=False)
+                name, host = request.name(), request.host()
                 session = await self._session_of(caller) if host.ephemeral else ""
                 await server.registrations.register(name, host, session, self._visitor.address)
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
                 name, hosts = request.name(), request.instances or []
                 await server.registrations.replace_all(name, hosts, await self._session_of(caller))
+                if self._standby is not None:
+                    self._standby.forget_service(name, but={id_of(name, each) for each in hosts})
                 return {"type": "batchRegisterInstance"}
             case payloads.ServiceListRequest():
                 names = await server.view.names(request.namespace, request.group_name, caller)
@@ -299,9 +309,51 @@ class ConnectedClient(GrpcConnection):
                 changed.append(known.as_sent())
         return changed
 
+    # Writes that wait for their turn
+
+    def _enqueue(self, write: Callable[[], Awaitable[None]]) -> None:
+        self._writes.waiting.append(write)
+        if len(self._writes.waiting) == 1:
+            self._server.run(self._writes.run())
+
+    async def _write_in_turn(self, call: int, request: Message, caller: Caller | None) -> None:
+        with contextlib.suppress(WaypostError):  # the slow way meets it again, and reports it
+            if not self.is_closed and self._offer(call, request, caller):
+                return
+        await self._writes.wait_for_offers()
+        await self._answer_later(call, request, caller)
+
+    async def _deregister(self, name: NacosName, host: Host) -> None:
+        registrations = self._server.registrations
+        record = await registrations.find_latest(name, host)
+        stood_by = host.ephemeral and self._standby and self._standby.forget(id_of(name, host))
+        if record is None or is_ephemeral(record) != host.ephemeral:
+            return
+        owned = self._node.owned(record.session)
+        holder = None if owned is None else owned.connection
+        if holder is self:
+            await registrations.remove(record)
+        elif not stood_by and holder not in self._server.clients:
+            await registrations.remove_unless_alive(record)
+
+    async def _register_again(self) -> None:
+        assert self._standby is not None
+        DOOR.set(NACOS)
+        await self._writes.wait_for_offers()
+        due = self._standby.take_due()
+        try:
+            for caller, session in list(self._sessions.items()):
+                if commands := [each for each in due if each.session == session]:
+                    for outcome in (await write_for(self._node, caller, [*commands])).outcomes:
+                        unwrap(outcome)
+        except WaypostError:
+            self.send_away()  # on a new connection, the client registers everything itself
+
     # Registrations without a task: the log tells ``answered`` or ``failed``
 
-    def _offer(self, call: int, request: InstanceRequest, caller: Caller | None) -> bool:
+    def _offer(self, call: int, request: Message, caller: Caller | None) -> bool:
+        if type(request) is not InstanceRequest:
+            return False
         session, host = self._sessions.get(caller), request.instance
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
@@ -314,6 +366,7 @@ class ConnectedClient(GrpcConnection):
         else:
             caller.require(commands)
             caller.offer(commands, self, call)
+        self._writes.offers += 1
         return True
 
     def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
@@ -323,10 +376,12 @@ class ConnectedClient(GrpcConnection):
             self.failed(ticket, error)
         else:
             self._unanswered -= 1
+            self._writes.offer_answered()
             self.respond(ticket, _REGISTERED)
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         self._unanswered -= 1
+        self._writes.offer_answered()
         self._refuse(ticket, InstanceRequest, error)
 
     # Sessions
@@ -356,5 +411,10 @@ class ConnectedClient(GrpcConnection):
     def session_expired(self) -> None:
         self.send_away()
 
-    def superseded(self, instance: Instance, by: int) -> None:
-        """Nacos has no message for this."""
+    def superseded(self, record: Record, by: int) -> None:  # noqa: ARG002
+        if self.is_closed:
+            return
+        if self._standby is None:
+            on_change = partial(self._enqueue, self._register_again)
+            self._standby = Standby(self._server.registry, on_change)
+        self._standby.add(record)

@@ -72,6 +72,11 @@ def health_of(host: Host) -> tuple[Health, str]:
     return ("passing", "") if host.healthy else ("critical", WHY_UNHEALTHY)
 
 
+def is_ephemeral(record: Record) -> bool:
+    """One that waits for its eviction has lost its session, and is suspect."""
+    return bool(record.session) or record.suspect
+
+
 def host_of(name: NacosName, record: Record) -> Host:
     """A record as Nacos' clients see it, whichever door it came by."""
     instance = record.instance
@@ -82,7 +87,7 @@ def host_of(name: NacosName, record: Record) -> Host:
         weight=1.0 if instance.weight is None else instance.weight,
         healthy=record.health in ("passing", "warning") and not record.suspect,
         enabled=record.health != "draining",
-        ephemeral=bool(record.session) or record.suspect,
+        ephemeral=is_ephemeral(record),
         cluster_name=cluster,
         metadata={k: v for k, v in instance.meta.items() if k not in NAME_KEYS and k != NOTES_KEY},
         instance_id=f"{instance.host}#{instance.port}#{cluster}#{name.grouped}",

@@ -87,9 +87,13 @@ class InstanceRequest(NamingRequest, frozen=True):
     type: Literal["registerInstance", "deregisterInstance"]
     instance: Host
 
+    def host(self) -> Host:
+        return self.instance
+
 
 class PersistentInstanceRequest(InstanceRequest, frozen=True):
-    pass
+    def host(self) -> Host:
+        return msgspec.structs.replace(self.instance, ephemeral=False)
 
 
 class BatchInstanceRequest(NamingRequest, frozen=True):

@@ -15,7 +15,14 @@ from msgspec.structs import replace
 from waypost.catalog.rows import pack, unpack
 from waypost.catalog.service_records import ServiceEntry, key_of
 from waypost.commands import Command, Deregister, Register, RegisterChecked, SetHealth
-from waypost.doors.nacos.instances import WHY_DISABLED, Host, health_of, id_of, instance_of
+from waypost.doors.nacos.instances import (
+    WHY_DISABLED,
+    Host,
+    health_of,
+    id_of,
+    instance_of,
+    is_ephemeral,
+)
 from waypost.doors.nacos.names import NacosName, name_of
 from waypost.errors import Invalid, UnknownInstance, UnknownService
 from waypost.health_checks import Check
@@ -116,10 +123,27 @@ class Registrations:
             await self._write(commands)
 
     async def deregister(self, name: NacosName, host: Host) -> None:
-        """As in Nacos, it is no error if the host is not there."""
-        if record := await self.find_latest(name, host):
-            with contextlib.suppress(UnknownInstance, UnknownService):
-                await self._registry.deregister(record.instance.service, record.instance.id)
+        """As in Nacos, it is no error if the host is not there, or is of the other kind."""
+        record = await self.find_latest(name, host)
+        if record is not None and is_ephemeral(record) == host.ephemeral:
+            await self.remove(record)
+
+    async def remove(self, record: Record) -> None:
+        with contextlib.suppress(UnknownInstance, UnknownService):
+            await self._registry.deregister(*key_of(record))
+
+    async def remove_unless_alive(self, record: Record) -> None:
+        """Remove a record that may be left from a client's former connection to another node.
+
+        Only that node knows whether the connection lives.  The record is taken from its session
+        first, so that a living connection stands by and registers it again.
+        """
+        if not self._registry.is_connected(*key_of(record)):
+            await self.remove(record)
+            return
+        take_over = Register(record.instance, "", record.health, record.why)
+        remove = Deregister(*key_of(record), record.instance.incarnation)
+        await self._registry.write([take_over, remove])
 
     async def update(self, name: NacosName, before: Record, host: Host) -> None:
         """Change weight, metadata and whether it is enabled; what keeps it registered stays."""

@@ -24,7 +24,7 @@ from waypost.errors import (
     Unauthenticated,
     WaypostError,
 )
-from waypost.model import Instance
+from waypost.model import Record
 from waypost.registry.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost.registry.node import Node
 from waypost.registry.verbs import NodeRegistry
@@ -313,9 +313,11 @@ class NativeConnection(asyncio.Protocol):
         """Its session was silent for a whole lease."""
         self._conversation.session_expired()
 
-    def superseded(self, instance: Instance, by: int) -> None:
+    def superseded(self, record: Record, by: int) -> None:
         """Another session took over what its own had registered."""
-        self.send(wire.SUPERSEDED, 0, wire.encode(wire.Holding(instance.service, instance.id, by)))
+        if by != record.instance.incarnation:  # or it is the same provider, in a new session
+            holding = wire.Holding(record.instance.service, record.instance.id, by)
+            self.send(wire.SUPERSEDED, 0, wire.encode(holding))
 
     # Out
 
