@@ -42,6 +42,7 @@ from waypost.errors import Denied, Invalid
 from waypost.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
 from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service
 
+NEEDS_TOKEN: Final = "this needs a token: give one in $WAYPOST, as 'wpt_...@host:port'"
 _OWNED_SESSION: Final = "by:"
 _LEASE: Final = "lease:"
 _LOCK_SESSION: Final = "holder:"
@@ -102,7 +103,7 @@ def may_ask(identity: Identity, kind: int, service: ServiceName = "") -> bool:
 def denied(identity: Identity, what: str) -> Denied:
     """The error for something that an identity may not do."""
     if identity.name in WITHOUT_TOKEN:
-        return Denied(f"{what}: this needs a token: give one in $WAYPOST, as 'wpt_...@host:port'")
+        return Denied(f"{what}: {NEEDS_TOKEN}")
     return Denied(
         f"{what}: {identity.name!r} may not do this: an admin can allow it, with 'waypost allow "
         f"{identity.name} --replace' and all that it may do"

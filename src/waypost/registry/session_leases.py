@@ -23,6 +23,9 @@ from waypost.catalog.sessions import Session
 from waypost.commands import Command, Expire, Suspect
 from waypost.model import Attachment, Record, SessionId
 
+LEASE_PREFIX: Final = "lease:"
+"""Of the sessions that renewals keep alive.  Such a one is suspect while it has been silent for
+longer than its grace period, if that is shorter than its lease."""
 PINGS_PER_LEASE: Final = 3
 DOOR_ANSWER_NS: Final = 1_000_000_000
 """A door that attaches or ends a session learns the outcome within this time, and handles it
@@ -132,7 +135,8 @@ class OwnedSessions:
             before.connection.session_moved()
         self._held[session] = held
         self._unchecked.append(session)  # later entries may have changed it before this call
-        self._push(held, held.heard_ns + held.ttl_ns // PINGS_PER_LEASE)
+        first_ns = min(held.ttl_ns // PINGS_PER_LEASE, _trusted_ns(held))
+        self._push(held, held.heard_ns + first_ns)
         return held
 
     def renewed(self, held: OwnedSession, now_ns: int) -> None:
@@ -260,7 +264,11 @@ class OwnedSessions:
         step = held.ttl_ns // PINGS_PER_LEASE
         if held.connection is not None and silent_ns >= step:
             held.connection.ping()
-        self._push(held, held.heard_ns + min((silent_ns // step + 1) * step, held.ttl_ns))
+        until_ns = _trusted_ns(held)
+        if silent_ns >= until_ns:
+            self._propose(Suspect(held.id, held.attachment))
+            until_ns = held.ttl_ns
+        self._push(held, held.heard_ns + min((silent_ns // step + 1) * step, until_ns))
 
     def _expire(self, held: OwnedSession, why: str) -> None:
         held.is_expiring = True
@@ -281,6 +289,12 @@ class OwnedSessions:
             if entry[2] in held and held[entry[2]].attachment == entry[3]
         ]
         heapq.heapify(self._heap)
+
+
+def _trusted_ns(held: OwnedSession) -> int:
+    """How long a session may be silent without any consequence."""
+    is_suspected_first = 0 < held.grace_ns < held.ttl_ns and held.id.startswith(LEASE_PREFIX)
+    return held.grace_ns if is_suspected_first else held.ttl_ns
 
 
 def _heard(held: OwnedSession) -> int:

@@ -55,6 +55,7 @@ from waypost.registry.node import Node
 from waypost.registry.pieces import in_pieces
 from waypost.registry.pull_watch import FEEDS_MAX, Feed, FeedItem
 from waypost.registry.reachability import Reachability
+from waypost.registry.session_leases import LEASE_PREFIX
 from waypost.registry.visible_node import VisibleNode
 from waypost.registry.watches import Reader
 from waypost.storage.snapshots import backup
@@ -165,6 +166,7 @@ class NodeRegistry:
         instance: Instance,
         *,
         ttl_ms: int,
+        suspect_ms: int = 0,
         health: Health = "passing",
         why: str = "",
         checks: tuple[Check, ...] | None = None,
@@ -172,6 +174,7 @@ class NodeRegistry:
         """Register an instance that no connection keeps alive: its client renews it with ``renew``.
 
         With a ``ttl_ms`` of 0 the instance is permanent, and only a deregistration removes it.
+        With a shorter ``suspect_ms``, it is suspect after that long without a renewal.
         ``checks`` replace those that the instance has; None keeps them.
         """
         validate_incarnation(self.catalog, instance.service, instance.id, instance.incarnation)
@@ -181,14 +184,15 @@ class NodeRegistry:
         require(register)
         commands: list[Command] = [with_new_incarnation(self._node.whole_catalog, register)]
         held = self._node.owned(session)
-        if held is not None and held.ttl_ns == ttl_ms * 1_000_000:
+        grace_ms = min(suspect_ms or ttl_ms, ttl_ms)
+        if held is not None and (held.ttl_ns, held.grace_ns) == (ttl_ms * 10**6, grace_ms * 10**6):
             self._node.sessions.renewed(held, self._node.clock())
         elif session:
-            commands.insert(0, Attach(session, self._node.name, ttl_ms, ttl_ms))
+            commands.insert(0, Attach(session, self._node.name, ttl_ms, grace_ms))
         done = await self.write(commands)
         if len(commands) == 2:  # the session exists even if the registration was refused
             self._node.own_session(
-                session, Attachment(unwrap(done.outcomes[0])), ttl_ms, ttl_ms, None
+                session, Attachment(unwrap(done.outcomes[0])), ttl_ms, grace_ms, None
             )
         try:
             return Registered(done.revision, unwrap(done.outcomes[-1]))
@@ -198,7 +202,9 @@ class NodeRegistry:
             if instance.incarnation:
                 raise
             await self._node.barrier()  # another copy has just registered at another node
-        return await self.register(instance, ttl_ms=ttl_ms, health=health, why=why, checks=checks)
+        return await self.register(
+            instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
+        )
 
     async def renew(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
         """Renew the lease of an instance that was registered with ``register``."""
@@ -218,19 +224,22 @@ class NodeRegistry:
                 "renewals: register it over HTTP to renew it over HTTP"
             )
         held = self._node.owned(record.session)
-        if held is not None:
+        if held is not None and not record.suspect:
             self._node.sessions.renewed(held, self._node.clock())
         else:
-            await self._renew_elsewhere(record.session)
+            await self._renew_elsewhere(record.session, is_suspect=record.suspect)
         return self._node.revision
 
-    async def _renew_elsewhere(self, lease: str) -> None:
-        """Tell the node that owns the session; if that node is lost, take the session over."""
+    async def _renew_elsewhere(self, lease: str, *, is_suspect: bool) -> None:
+        """Tell the node that owns the session; if that node is lost, take the session over.
+
+        A suspect one is always attached anew, because that ends the suspicion.
+        """
         node = self._node
         session = node.catalog.sessions.find(lease)
         if session is None:
             raise UnknownSession("session: its lease has expired: register the instance again")
-        if session.node != node.name and node.peers is not None:
+        if session.node != node.name and node.peers is not None and not is_suspect:
             with contextlib.suppress(Unavailable):
                 await node.peers.call_owner(session.node, lease)
                 return
@@ -573,4 +582,4 @@ async def write_for(node: Node, caller: Caller | None, commands: list[Command]) 
 
 
 def _lease_of(service: str, instance_id: str) -> str:
-    return f"lease:{service}/{instance_id}"
+    return f"{LEASE_PREFIX}{service}/{instance_id}"

@@ -73,3 +73,37 @@ async def test_the_writes_of_a_connection_take_effect_in_their_order(world: Worl
     await peer.register("web", 1)
     await asyncio.gather(peer.deregister("web", 1), peer.register("web", 1))
     assert await peer.find("web") == [1, 9]
+
+
+@in_world
+async def test_a_registration_by_http_ends_its_own_drain_but_not_an_operators(world: World):
+    peer = await world.connect()
+    await peer.register("web", 1)
+    for method, found in (("POST", [1]), ("PUT", [])):
+        await world.http(f"{method} /v1/ns/instance", **WEB, enabled=False)
+        await world.http("POST /v1/ns/instance", **WEB)
+        assert await peer.find("web") == found
+
+
+@in_world
+async def test_a_write_for_the_other_kind_of_instance_removes_nothing(world: World):
+    peer = await world.connect()
+    await peer.register("web", 1, ephemeral=False)
+    await peer.register("web", 2)
+
+    await peer.register("web", 1, 400)
+    await world.http("POST /v1/ns/instance", 400, **WEB)
+    await peer.deregister("web", 1)
+    await world.http("DELETE /v1/ns/instance", **WEB | {"port": 2}, ephemeral=False)
+    assert await peer.find("web") == [1, 2]
+    await peer.deregister("web", 1, ephemeral=False)
+    assert await peer.find("web") == [2]
+
+
+@in_world
+async def test_a_living_connection_at_another_node_undoes_a_foreign_deregistration(world: World):
+    holder, other = await world.connect(), await world.connect()
+    await holder.register("web", 1)
+    world.there.standalone.node.owned = lambda _: None  # as every other node answers
+    await other.deregister("web", 1)
+    await until(lambda: weights(world) == [1])

@@ -27,7 +27,7 @@ async def test_beats_keep_an_instance_and_one_with_its_data_registers_it(world: 
         world.ahead_s += 6
         world.there.standalone.node.tick()
         assert (await world.http("PUT /v1/ns/instance/beat", **WEB))["code"] == 10200
-    world.ahead_s += 15
+    world.ahead_s += 30
     await until(lambda: not world.records("web"))
 
 
@@ -64,3 +64,31 @@ async def test_a_script_drains_a_connected_instance_which_keeps_its_session(worl
     host = await world.http("GET /v1/ns/instance", **WEB)
     assert (host["enabled"], host["weight"], host["metadata"]) == (True, 5, {"k": "v"})
     assert world.records("web")[0].session == before.session
+
+
+@in_world
+async def test_without_beats_an_instance_is_ill_at_one_timeout_and_gone_at_the_other(world: World):
+    async def health_after(seconds: int) -> list[bool]:
+        for _ in range(seconds):
+            world.ahead_s += 1
+            world.there.standalone.node.tick()
+        await world.there.register("other", "after-any-expiry")
+        found = await world.http("GET /v3/admin/ns/instance/list", serviceName="web")
+        return [host["healthy"] for host in found["data"]]
+
+    await world.http("POST /v1/ns/instance", **WEB)
+    assert [await health_after(each) for each in (10, 6)] == [[True], [False]]
+    await world.http("PUT /v1/ns/instance/beat", **WEB)
+    assert [await health_after(each) for each in (10, 15, 6)] == [[True], [False], []]
+    timeouts = "preserved.heart.beat.timeout=3000,preserved.ip.delete.timeout=90000"
+    await world.http("POST /v1/ns/instance", **WEB, metadata=timeouts)
+    assert [await health_after(each) for each in (4, 80, 7)] == [[False], [False], []]
+
+
+@in_world
+async def test_version_3_lists_services_in_pages(world: World):
+    for name in ("G@@web-a", "G@@web-b", "G@@pay", "web"):
+        await world.http("POST /v1/ns/instance", **WEB | {"serviceName": name})
+    asked = {"groupNameParam": "G", "serviceNameParam": "web", "pageNo": 2, "pageSize": 1}
+    page = (await world.http("GET /v3/admin/ns/service/list", **asked))["data"]
+    assert (page["totalCount"], page["pageItems"]) == (2, [{"name": "web-b", "groupName": "G"}])

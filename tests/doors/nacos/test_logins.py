@@ -1,13 +1,15 @@
 """The door of a secured registry."""
 
 import ssl
+from unittest.mock import patch
 
 from tests.doors.nacos.peer import Peer
-from tests.doors.nacos.world import World, in_secured_world
+from tests.doors.nacos.world import World, in_secured_world, in_world
 from tests.security.secured import administer, allow, bearer
 
+from waypost.doors.nacos import logins
 from waypost.doors.nacos.names import read_name
-from waypost.identities import Grants
+from waypost.identities import Grants, sha256_of
 
 LIST = "GET /v1/ns/instance/list"
 SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}
@@ -56,6 +58,7 @@ async def test_without_a_login_a_client_sees_what_anyone_may(world: World):
     assert await peer.find("shop") == [1]
     assert (await world.http(LIST, **SHOP))["hosts"]
     await peer.register("shop", 2, 403)
+    assert "log in" in (await peer.ask("ServiceQueryRequest", 403, serviceName="pay"))["message"]
 
 
 @in_secured_world
@@ -119,3 +122,42 @@ async def test_other_machines_are_served_by_tls_alone(world: World):
     refusal = await plain.ask("ServiceQueryRequest", 403, serviceName="shop")
 
     assert f"port {node.https_port}" in refusal["message"]
+
+
+@in_secured_world
+async def test_a_login_token_may_stand_in_a_header(world: World):
+    token = (await logged_in(world, "shop")).token
+    for sent, status in ((token, 200), (token.replace(".", ".9", 1), 403)):
+        for headers in (bearer(sent), {"accessToken": sent}):
+            await world.there.ask(
+                "/nacos/v1/ns/instance/list", status, params=SHOP, headers=headers
+            )
+
+
+@in_world
+async def test_a_hash_from_a_backup_makes_no_login_token_even_without_a_secret(world: World):
+    node, proof = world.there.standalone.node, sha256_of(await allow(world.there.standalone, "ann"))
+    with patch.object(logins, "_keys", return_value=[b""]):
+        forged = logins.login_token(node, "ann", proof)
+
+    assert logins.proof_of(node, forged)[0] == logins.UNKNOWN_PROOF
+    assert logins.proof_of(node, logins.login_token(node, "ann", proof))[0] == proof
+
+
+@in_secured_world
+async def test_a_grant_stays_within_its_namespace_even_if_that_is_no_dns_label(world: World):
+    peer = await logged_in(world, "shop", register=("shop*", "prod-1-*"))
+    for namespace, status in (("prod_1", 200), ("prod_2", 403)):
+        asked = SHOP | {"namespaceId": namespace, "accessToken": peer.token}
+        await world.http("POST /v1/ns/instance", status, **asked)
+
+
+@in_secured_world
+async def test_a_grant_to_resolve_a_name_covers_its_second_spelling(world: World):
+    provider = await logged_in(world, "vault", register=("vault*",))
+    await provider.register("Vault", 1)
+    await provider.register("vault", 2)
+    reader = await logged_in(world, "reader", resolve=("vault",))
+
+    assert await reader.find("vault") == [2]
+    assert (await reader.ask("ServiceListRequest"))["serviceNames"] == ["Vault", "vault"]

@@ -47,3 +47,8 @@ def test_all_metadata_that_nacos_takes_is_kept_as_it_is(metadata):
 def test_metadata_has_a_limit_all_the_same():
     with pytest.raises(Invalid, match="at most 32768"):
         instance_of(read_name("", "", "a"), Host("::1", 80, metadata={"k": "v" * 40_000}), "a")
+
+
+def test_a_client_cannot_set_the_metadata_that_waypost_keeps_for_itself():
+    host = Host("::1", 80, metadata={"consul": "{}", "waypost-site": "b"})
+    assert instance_of(read_name("", "", "a"), host, "a").meta == {"nacos.service": "a"}

@@ -233,14 +233,12 @@ class CatalogView:
 
     def host_list(self, name: NacosName, caller: Caller | None) -> HostList:
         """Raises ``Denied`` if the caller may not resolve the service."""
-        services, kind = name.services, HostList
+        services, kind = _visible(caller, name), HostList
         if self._node.sites is not None:
             kind, (bare, site) = _HostsAcrossSites, _split(self._node, name)
-            services += tuple(each + AT_SITE + site for each in bare.services if site)
-        if caller is not None:
-            services = tuple(each for each in services if _may_see(caller, each))
-            if not services:
-                raise denied(caller.identity, f"resolve {name.plain or name.hashed!r}")
+            services += tuple(each + AT_SITE + site for each in _visible(caller, bare) if site)
+        if caller is not None and not services:
+            raise denied(caller.identity, f"resolve {name.plain or name.hashed!r}")
         key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:
@@ -254,10 +252,12 @@ class CatalogView:
         self._node.admit("list")
         asked, found = read_name(namespace, group, "any"), set[str]()
         async for service in in_pieces(list(self._node.catalog.services.by_name.values())):
-            if service and _may_see(caller, service.name):
-                name = owner_of(service) or name_of(service[next(iter(service))].instance)
-                if name and (name.namespace, name.group) == (asked.namespace, asked.group):
-                    found.add(name.name)
+            if not service:
+                continue
+            name = owner_of(service) or name_of(service[next(iter(service))].instance)
+            is_in_group = name and (name.namespace, name.group) == (asked.namespace, asked.group)
+            if name and is_in_group and service.name in _visible(caller, name):
+                found.add(name.name)
         return sorted(found)
 
 
@@ -269,7 +269,9 @@ def page_of(names: list[str], number: int, size: int) -> list[str]:
     return names[start : start + size]
 
 
-def _may_see(caller: Caller | None, service: ServiceName) -> bool:
+def _visible(caller: Caller | None, name: NacosName) -> tuple[ServiceName, ...]:
+    """The services of a name that a caller may see.  A grant for its plain form covers both."""
     if caller is None or not caller.is_limited:
-        return True
-    return may_ask(caller.identity, wire.RESOLVE, service.partition(AT_SITE)[0])
+        return name.services
+    found = tuple(each for each in name.services if may_ask(caller.identity, wire.RESOLVE, each))
+    return name.services if name.plain in found else found

@@ -5,6 +5,7 @@ Version 1 answers with ``ok`` or bare JSON.  Version 3 puts the same into an env
 Source: nacos.io, "Open API" of 1.x and "Client API" of 3.x.
 """
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import Final, Self
 
@@ -16,13 +17,15 @@ from starlette.types import Scope
 from waypost.catalog.service_records import is_orphan, key_of
 from waypost.doors.nacos.catalog_view import POLL_MS, CatalogView, HostList, page_of
 from waypost.doors.nacos.instances import Host, host_of, id_of
-from waypost.doors.nacos.logins import LOGIN_S, UNKNOWN_PROOF, login_token, proof_of
+from waypost.doors.nacos.logins import LOGIN_S, UNKNOWN_PROOF, is_login_token, login_token, proof_of
+from waypost.doors.nacos.names import DEFAULT_GROUP
 from waypost.doors.nacos.parameters import NacosParameters, read_parameters
 from waypost.doors.nacos.payloads import message_of
 from waypost.doors.nacos.registrations import BEAT_MS, Registrations, setting_ms
 from waypost.doors.web.door import Answer, HttpDoor, WholeAnswer
 from waypost.doors.web.errors import UnknownRoute, headers_of, status_of
 from waypost.doors.web.router import Route, Router
+from waypost.doors.web.tokens import sent_token
 from waypost.errors import (
     Unauthenticated,
     Unavailable,
@@ -65,6 +68,7 @@ class NacosDoor(HttpDoor[_Route]):
             Route("GET", "/v1/console/health/readiness", self._readiness),
             Route("GET", "/v3/client/ns/instance/list", self._hosts),
             Route("GET", "/v3/admin/ns/instance/list", self._all_hosts),
+            Route("GET", "/v3/admin/ns/service/list", self._service_page),
             Route("GET", "/v3/admin/core/state/readiness", self._readiness),
         ]
         for path in ("/v1/ns/instance", "/v3/client/ns/instance", "/v3/admin/ns/instance"):
@@ -92,7 +96,13 @@ class NacosDoor(HttpDoor[_Route]):
             proof = sha256_of(given.password)
             is_right = self._node.catalog.identities.by_proof.get(proof) == given.username
             return [proof if is_right else UNKNOWN_PROOF]
-        return [proof_of(self._node, given.access_token)[0]] if given.access_token else []
+        token = given.access_token or request.headers.get("accesstoken")
+        if is_login_token(bearer := sent_token(request.headers)):
+            token = bearer
+            # Otherwise the header would also be read as an access token, and refused.
+            others = [each for each in request.headers.raw if each[0] != b"authorization"]
+            request.scope["headers"] = others
+        return [proof_of(self._node, token)[0]] if token else []
 
     async def call(self, route: _Route, request: Request, parameters: dict[str, str]) -> Answer:  # noqa: ARG002
         result = await route.handler(await read_parameters(request))
@@ -156,6 +166,18 @@ class NacosDoor(HttpDoor[_Route]):
     async def _service_names(self, given: NacosParameters) -> object:
         names = await self._view.names(given.namespace_id, given.group_name, CALLER.get())
         return {"count": len(names), "doms": page_of(names, given.page_no, given.page_size)}
+
+    async def _service_page(self, given: NacosParameters) -> object:
+        group = given.group_name_param or given.group_name or DEFAULT_GROUP
+        names = await self._view.names(given.namespace_id, group, CALLER.get())
+        names = [name for name in names if given.service_name_param in name]
+        page = page_of(names, given.page_no, given.page_size)
+        return {
+            "totalCount": len(names),
+            "pageNumber": given.page_no,
+            "pagesAvailable": math.ceil(len(names) / max(given.page_size, 1)),
+            "pageItems": [{"name": name, "groupName": group} for name in page],
+        }
 
     async def _status(self, _: NacosParameters) -> object:
         return {"status": "DOWN" if self._node.trouble else "UP"}

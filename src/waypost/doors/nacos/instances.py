@@ -12,7 +12,9 @@ import msgspec
 
 from waypost.doors.nacos.names import NAME_KEYS, PUBLIC, NacosName
 from waypost.model import (
+    AS_OF_KEY,
     NOTES_KEY,
+    SITE_KEY,
     Health,
     Instance,
     InstanceId,
@@ -24,6 +26,7 @@ from waypost.model import (
 DEFAULT_CLUSTER: Final = "DEFAULT"
 WHY_DISABLED: Final = "its Nacos client registered it as not enabled"
 WHY_UNHEALTHY: Final = "its Nacos client registered it as not healthy"
+_RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY}
 _READABLE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{,110}")
 
 
@@ -55,7 +58,7 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
     """A host as an instance of ``name.plain`` or ``name.hashed``; raises ``Invalid``."""
     meta = name.meta_in(service)
     for key, value in (host.metadata or {}).items():
-        if value is not None and key not in NAME_KEYS:
+        if value is not None and key not in _RESERVED_KEYS:
             meta[key] = value
     if service == name.plain:  # other doors show its capitals
         service = name.name if name.namespace == PUBLIC else f"{name.namespace}/{name.name}"

@@ -27,6 +27,11 @@ def login_token(node: Node, identity: str, proof: bytes) -> str:
     return f"{claim}.{_signature(_keys(node)[0], proof, claim)}"
 
 
+def is_login_token(token: str) -> bool:
+    """Whether it has the form of one."""
+    return _FORM.fullmatch(token) is not None
+
+
 def proof_of(node: Node, token: str) -> tuple[bytes, int]:
     """The hash of the access token that a login token stands for, and its end in Unix ms."""
     if found := _FORM.fullmatch(token):
@@ -40,9 +45,12 @@ def proof_of(node: Node, token: str) -> tuple[bytes, int]:
 
 
 def _keys(node: Node) -> list[bytes]:
-    """Most clients do not log in again when refused, so the previous secret counts, too."""
-    secrets = filter(None, (node.keys.present, node.keys.previous))
-    return [each.operator_key for each in secrets] or [b""]
+    """Most clients do not log in again when refused, so the previous secret counts, too.
+
+    A node without a secret has a random key: the hashes alone would not do, as backups have them.
+    """
+    previous = node.keys.previous
+    return node.operator_keys + ([] if previous is None else [previous.operator_key])
 
 
 def _signature(key: bytes, proof: bytes, claim: str) -> str:

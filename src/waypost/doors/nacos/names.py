@@ -73,10 +73,12 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
         group, _, name = name.partition("@@")
         group = read_part("groupName", group, 128)
     name = read_part("serviceName", name, 512)
-    digest = sha256(f"{namespace}\n{group}\n{name}".encode()).hexdigest()[:_DIGEST_CHARS]
-    stem = "-".join(re.findall("[a-z0-9]+", name.lower()))[:_STEM_CHARS].rstrip("-") or "nacos"
+    digest = _digest(f"{namespace}\n{group}\n{name}")
     prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
-    hashed = f"{prefix if _LABEL.fullmatch(namespace) else ''}{stem}-{digest}"
+    if _LABEL.fullmatch(namespace):
+        hashed = f"{prefix}{_stem(name)}-{digest}"
+    else:  # it needs a prefix all the same, or grants for the public namespace would cover it
+        hashed = f"{_stem(namespace)}-{_digest(namespace)}/{_stem(name)}-{digest}"
     if group != DEFAULT_GROUP:
         return NacosName(namespace, group, name, digest, "", hashed, (hashed,))
     literal = validate_service(prefix + name)
@@ -86,6 +88,14 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
         is_plain = bool(_DNS_NAME.fullmatch(name))
     plain = literal if is_plain else ""
     return NacosName(namespace, group, name, digest, plain, hashed, (literal, hashed))
+
+
+def _stem(text: str) -> str:
+    return "-".join(re.findall("[a-z0-9]+", text.lower()))[:_STEM_CHARS].rstrip("-") or "nacos"
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:_DIGEST_CHARS]
 
 
 def name_of(instance: Instance) -> NacosName | None:

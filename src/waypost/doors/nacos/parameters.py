@@ -38,6 +38,8 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     namespace_id: str = ""
     group_name: str = ""
     service_name: str = ""
+    group_name_param: str = ""
+    service_name_param: str = ""
     cluster_name: str = ""
     cluster: str = ""
     clusters: str = ""

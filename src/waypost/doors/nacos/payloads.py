@@ -1,8 +1,8 @@
 """The messages of Nacos' gRPC protocol.
 
 Each is a protobuf ``Payload``, with the name of a Java class and some headers in its metadata, and
-JSON as its body.  Errors are such messages, too: gRPC's own status is always OK.  Clients send null
-and leave a field out with the same meaning, and send many fields that are not read here.
+JSON as its body.  Errors are such messages, too: gRPC's own status is always OK.  For a text or a
+list, null means the same as leaving it out.  Clients send many fields that are not read here.
 
 Source: ``nacos_grpc_service.proto`` and ``com.alibaba.nacos.api.remote`` of Nacos 3.1.
 """
@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost.access import NEEDS_TOKEN
 from waypost.doors.nacos.instances import Host
 from waypost.doors.nacos.names import NacosName, read_name
 from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable, WaypostError
@@ -238,7 +239,7 @@ def success(request: type[Message], **fields: object) -> bytes:
 
 def message_of(error: WaypostError) -> str:
     """What an error says, with the remedy that fits Nacos' clients."""
-    if isinstance(error, Unauthenticated):
+    if isinstance(error, Unauthenticated) or error.message.endswith(NEEDS_TOKEN):
         return (
             "accessToken: the login is missing, wrong or has ended: log in with the name of an "
             "identity as the user name, and its token from 'waypost allow' as the password"

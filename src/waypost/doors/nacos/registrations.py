@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from waypost.catalog.rows import pack, unpack
 from waypost.catalog.service_records import ServiceEntry, key_of
-from waypost.commands import Command, Deregister, Register, RegisterChecked, SetHealth
+from waypost.commands import Command, Deregister, Register, SetHealth
 from waypost.doors.nacos.instances import (
     WHY_DISABLED,
     Host,
@@ -33,6 +33,7 @@ from waypost.registry.node import Node
 from waypost.registry.verbs import NodeRegistry
 
 LEASE_MS: Final = 15_000
+DELETE_MS: Final = 30_000
 BEAT_MS: Final = 5_000
 BATCH_MAX: Final = 2_000
 _PACKED_DISABLED: Final = pack(WHY_DISABLED)
@@ -145,7 +146,9 @@ class Registrations:
         remove = Deregister(*key_of(record), record.instance.incarnation)
         await self._registry.write([take_over, remove])
 
-    async def update(self, name: NacosName, before: Record, host: Host) -> None:
+    async def update(
+        self, name: NacosName, before: Record, host: Host, *, is_by_operator: bool = True
+    ) -> None:
         """Change weight, metadata and whether it is enabled; what keeps it registered stays."""
         held = before.instance
         require(SetHealth(held.service, held.id, "passing"))  # also if nothing changes
@@ -154,10 +157,11 @@ class Registrations:
         commands: list[Command] = []
         if instance != held:
             commands.append(Register(instance, before.session, health, why))
-        if host.enabled and health == "draining":
+        if host.enabled and health == "draining" and (is_by_operator or why == WHY_DISABLED):
             commands.append(SetHealth(held.service, held.id, "passing"))
-        elif not host.enabled:
-            commands.append(SetHealth(held.service, held.id, "draining", "disabled by Nacos' API"))
+        elif not host.enabled and (is_by_operator or health != "draining"):
+            why = "disabled by Nacos' API" if is_by_operator else WHY_DISABLED
+            commands.append(SetHealth(held.service, held.id, "draining", why))
         if commands:
             await self._write(commands)
 
@@ -180,18 +184,23 @@ class Registrations:
             await self._write(_commands(name, host, service, before, session))
             return
         if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
-            await self.update(name, before, host)  # its client would send no beats for a lease
+            # Its client would send no beats for a lease, so it stays with its connection.
+            await self.update(name, before, host, is_by_operator=False)
             return
-        checks: tuple[Check, ...] | None
+        checks: tuple[Check, ...] | None = None
+        suspect_ms = setting_ms(host, "preserved.heart.beat.timeout", LEASE_MS)
         if host.ephemeral:
-            ttl_ms = setting_ms(host, "preserved.heart.beat.timeout", LEASE_MS)
+            _refuse_if_persistent(before)
+            ttl_ms = setting_ms(host, "preserved.ip.delete.timeout", max(DELETE_MS, suspect_ms))
+            validate_ttl(suspect_ms)
             validate_ttl(ttl_ms)
-            checks = () if before is not None and not before.session else None
         else:
             host = replace(host, healthy=True)  # that is for the check to say
             ttl_ms, checks = 0, registry.checks_from(sender, [_check_of(name, host)])
         instance, (health, why) = instance_of(name, host, service), health_of(host)
-        await registry.register(instance, ttl_ms=ttl_ms, health=health, why=why, checks=checks)
+        await registry.register(
+            instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
+        )
         if before is not None and before.why == WHY_DISABLED and host.enabled:
             await registry.set_health(service, instance.id, health, why)
 
@@ -207,14 +216,22 @@ def _commands(
     health, why = health_of(host)
     if before is None:
         return [Register(instance, session, health, why)]
+    _refuse_if_persistent(before)
     if before.session != session:
         instance = replace(instance, incarnation=before.instance.incarnation)
-    register = Register(instance, session, health, why)
-    # One that was persistent loses its check.
-    commands: list[Command] = [register if before.session else RegisterChecked(register, ())]
+    commands: list[Command] = [Register(instance, session, health, why)]
     if before.why == WHY_DISABLED and host.enabled:
         commands.append(SetHealth(service, instance.id, health, why))
     return commands
+
+
+def _refuse_if_persistent(before: Record | None) -> None:
+    if before is not None and not is_ephemeral(before):
+        raise Invalid(
+            f"ephemeral: {before.instance.host}:{before.instance.port} is registered as "
+            "persistent: deregister that first, with ephemeral=false",
+            field="ephemeral",
+        )
 
 
 def _check_of(name: NacosName, host: Host) -> Check:
