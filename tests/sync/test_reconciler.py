@@ -211,3 +211,34 @@ def test_copies_do_not_return_to_a_registry_that_has_another_address_now() -> No
     (step,) = Syncs((waypost, consul)).turn()
     assert step.action == "skip"
     assert "?name=consul-old:8500" in step.why
+
+
+def test_a_copy_that_cannot_be_marked_critical_is_removed() -> None:
+    source, target, syncs = copied(1)
+    source.register(1, "s1", "critical")
+    (reconciler,) = syncs.reconcilers
+    (step,) = reconciler.steps(source.refresh(), syncs.now_s)["s1"]
+    reconciler.wrote(step, syncs.now_s, "too much meta")
+    syncs.turn()
+    assert target.ports() == []
+
+
+@pytest.mark.parametrize(("instances", "was_away"), [(30, False), (3, True)])
+def test_a_loss_is_held_although_other_services_grow(instances: int, was_away: bool) -> None:
+    source, target, syncs = copied(instances)
+    source.truth.clear()
+    for port in range(100, 140):
+        target.register(port, "unrelated")
+    if was_away:
+        syncs.reconcilers[0].note_outage(of_source=True)
+    assert [step.action for step in syncs.turn()] == ["hold"] * instances
+
+
+@pytest.mark.parametrize(
+    ("url", "service", "action"),
+    [("consul://h?", "http://x", "skip"), ("nacos://h?", "rpc/user", "add")],
+)
+def test_a_name_is_copied_only_if_it_can_be_read_back(url: str, service: str, action: str) -> None:
+    source = Model()
+    source.register(1, service)
+    assert [step.action for step in Syncs((source, Model(url))).turn()] == [action]

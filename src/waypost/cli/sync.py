@@ -99,8 +99,12 @@ def sync(
         return exits.REFUSED if any(step.action == "skip" for _, step in steps) else exits.OK
     if verb == "diff" or dry_run:
         steps = asyncio.run(work.differences())
-        _print_steps(steps, "Nothing differs.")
-        return exits.NOT_AS_WANTED if steps and verb else exits.OK
+        # A wrong layout must not look like a finished sync.
+        is_blind = source.unreadable and all(
+            entry.source for each in source.services.values() for entry in each.values()
+        )
+        _print_steps(steps, "No instance could be read." if is_blind else "Nothing differs.")
+        return exits.NOT_AS_WANTED if verb and (steps or is_blind) else exits.OK
     asyncio.run(run_until_stopped(work))
     return exits.OK
 

@@ -17,31 +17,32 @@ DOUBT_S: Final = 2.0
 class Disappearances:
     def __init__(self) -> None:
         self._earlier: deque[tuple[float, int, int]] = deque()
-        """Until when the source and the target had how many instances of their own."""
+        """Until when the source had how many instances, and how many had moved to the target."""
         self._counts: tuple[int, int] = (0, 0)
 
-    def note(self, at_source: int, at_target: int, now_s: float) -> None:
-        if (at_source, at_target) != self._counts:
+    def note(self, at_source: int, moved: int, now_s: float) -> None:
+        if (at_source, moved) != self._counts:
             self._earlier.append((now_s, *self._counts))
-            self._counts = (at_source, at_target)
+            self._counts = (at_source, moved)
         while self._earlier and self._earlier[0][0] < now_s - WINDOW_S:
             self._earlier.popleft()
 
-    def is_mass(self, now_s: float) -> bool:
+    def is_mass(self, now_s: float, *, after_outage: bool) -> bool:
         """Whether more than half are gone and they are many, or several at once that were all."""
         left = self._counts[0]
         lost = self._lost_since(now_s - WINDOW_S)
-        return (lost >= MANY and lost > left) or (left == 0 and self.is_in_doubt(now_s))
+        many = 2 if after_outage else MANY  # it has probably started again without its data
+        return (lost >= many and lost > left) or (left == 0 and self.is_in_doubt(now_s))
 
     def is_in_doubt(self, now_s: float) -> bool:
         return self._lost_since(now_s - DOUBT_S) >= SEVERAL
 
     def _lost_since(self, since_s: float) -> int:
-        at_source, at_target = self._counts
+        at_source, moved = self._counts
         return max(
             (
-                source_had - at_source - max(0, at_target - target_had)
-                for until_s, source_had, target_had in self._earlier
+                source_had - at_source - max(0, moved - had_moved)
+                for until_s, source_had, had_moved in self._earlier
                 if until_s >= since_s
             ),
             default=0,

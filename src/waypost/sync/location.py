@@ -23,6 +23,15 @@ SCHEMES: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
     "zookeeper": (2181, (*_ACCESS, "layout")),
 }
 """The usual port of each, and its options besides ``name`` and ``token-file``."""
+_SCOPE: Final = {
+    "dc": "",
+    "namespace": "public",
+    "groups": "DEFAULT_GROUP",
+    "context": "",
+    "layout": "grpc",
+    "port": "",
+}
+"""The options that choose which instances a sync sees, with their defaults."""
 _URL: Final = re.compile(r"(\w+)://([^/?]*)([^?]*)\??(.*)")
 _ADDRESS: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9a-fA-F:.]+\])(?::([0-9]{1,5}))?")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
@@ -39,7 +48,10 @@ class Location(msgspec.Struct, frozen=True):
     def name(self) -> str:
         """What the registry is called in the marks of copies."""
         parts = [self.scheme, min(self.addresses, default=""), self.path.strip("/")]
-        parts += [self.options.get(each, "") for each in ("dc", "namespace", "groups", "context")]
+        scope = {key: text for key, text in self.options.items() if text != _SCOPE.get(key)}
+        if self.scheme == "zookeeper":  # a path has only one layout
+            scope.pop("layout", None)
+        parts += [scope.get(key, "") for key in _SCOPE]
         name = "-".join(dict.fromkeys(filter(None, parts))).replace("localhost:", "127.0.0.1:")
         name = re.sub(r"[^A-Za-z0-9._:-]", "_", name)
         short = name if len(name) <= 64 else f"{name[:47]}-{digest(name)}"

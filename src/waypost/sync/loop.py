@@ -75,6 +75,7 @@ class Sync:
                 steps |= reconciler.steps((), DOUBT_S)
                 found += [(target, step) for each in steps.values() for step in each]
                 self._warn_of_unreadable(source)
+                _warn_of_other_names(source, target)
         return found
 
     async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Side, SyncStep]]:
@@ -85,6 +86,7 @@ class Sync:
                 async with connected(source):
                     pass
             async with connected(target):
+                _warn_of_other_names(source, target)
                 steps = [
                     SyncStep("remove", entry, f"it is a copy from {source.name}")
                     for name in self._chosen(target.services)
@@ -137,7 +139,7 @@ class Sync:
             asyncio.Event(),
         )
         undone: dict[ServiceName, list[SyncStep]] = {}
-        attempts, is_ready = 0, False
+        attempts, is_ready = (0, 0), False
 
         def note(names: Iterable[ServiceName]) -> None:
             changed.update(names)
@@ -155,9 +157,9 @@ class Sync:
             if not (source.is_current and target.is_current):
                 continue
             _require_two(source, target)
-            if attempts != source.attempts + target.attempts:
-                attempts = source.attempts + target.attempts
-                reconciler.note_outage()
+            if attempts != (source.attempts, target.attempts):
+                reconciler.note_outage(of_source=attempts[0] != source.attempts)
+                attempts = source.attempts, target.attempts
                 changed.update(source.services, target.services)
             found = reconciler.steps(self._chosen(changed), time.monotonic())
             changed.clear()
@@ -180,6 +182,7 @@ class Sync:
                 self._warn_of_undone(target, [s for name in sorted(undone) for s in undone[name]])
             if not is_ready:
                 is_ready = True
+                _warn_of_other_names(source, target)
                 log.info("%s now follows %s", target.name, source.name)
                 self.on_ready(source, target)
 
@@ -287,6 +290,15 @@ async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
     ``asyncio.timeout`` that expires there raises ``CancelledError``.
     """
     return await asyncio.create_task(work)
+
+
+def _warn_of_other_names(source: Side, target: Side) -> None:
+    """After an edit of its URL, a registry may have another name, and nobody owns its copies."""
+    names = {entry.source for each in target.services.values() for entry in each.values()}
+    for name in sorted(names - {source.name}):
+        if name.startswith(f"{source.scheme}-"):
+            text = "%s has copies from %s, too: if that is %s, add ?name=%s to its URL"
+            log.warning(text, target.name, name, source.name, name)
 
 
 def _require_two(source: Side, target: Side) -> None:

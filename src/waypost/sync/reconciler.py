@@ -88,6 +88,12 @@ class _ServiceState(msgspec.Struct):
     """Its other entries."""
     others_before: int | None = None
     """How many of those it had when the source last grew.  Any more may have moved over."""
+    prepared_before: int = 0
+    """How many entries the source had then."""
+
+    @property
+    def arrivals(self) -> int:
+        return max(0, len(self.others) - (self.others_before or 0))
 
 
 class Reconciler:
@@ -97,8 +103,10 @@ class Reconciler:
         self._source, self._target, self._hold_s = source, target, hold_s
         self._services: dict[ServiceName, _ServiceState] = {}
         self._waiting: set[ServiceName] = set()
+        self._outdated: set[ServiceName] = set()
+        """The services in which an update has just been refused."""
         self._disappearances = Disappearances()
-        self._is_first = True
+        self._is_first, self._source_was_away = True, False
 
     @property
     def is_waiting(self) -> bool:
@@ -110,6 +118,7 @@ class Reconciler:
     ) -> dict[ServiceName, list[SyncStep]]:
         """Compare the services that have changed on either side; the first call names all."""
         names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
+        names, self._outdated = names | self._outdated, set()
         for name in names:
             self._read(name, now_s)
         wait_s = self._wait_of_deletions(now_s)
@@ -139,9 +148,12 @@ class Reconciler:
         written = _Written(step.entry if step.copy else None, until_s, refusal)
         self._services[name].written[step.entry.key] = written
         self._waiting.add(name)
+        if refusal and step.action == "update":
+            self._outdated.add(name)
 
-    def note_outage(self) -> None:
+    def note_outage(self, *, of_source: bool) -> None:
         """A side was away and may have lost data, so what is missing now has not moved."""
+        self._source_was_away = of_source
         for service in self._services.values():
             service.written.clear()
             service.others_before = None
@@ -167,6 +179,7 @@ class Reconciler:
             (service.copies if is_ours else service.others)[key] = entry
         if len(service.prepared) > len(before) or service.others_before is None:
             service.others_before = len(service.others)
+            service.prepared_before = len(service.prepared)
         for key, written in list(service.written.items()):
             is_shown = service.copies.get(key) == written.entry
             if is_shown or written.until_s <= now_s or key in service.others:
@@ -198,12 +211,13 @@ class Reconciler:
 
     def _wait_of_deletions(self, now_s: float) -> float:
         services, counts = self._services.values(), self._disappearances
-        at_target = sum(len(each.others) for each in services)
+        moved = sum(min(s.arrivals, s.prepared_before - len(s.prepared)) for s in services)
         if self._is_first:  # the copies tell what the source had when a sync last saw it
             self._is_first = False
-            counts.note(sum(len(each.copies) for each in services), at_target, now_s)
-        counts.note(sum(len(each.prepared) for each in services), at_target, now_s)
-        if counts.is_mass(now_s):
+            counts.note(sum(len(each.copies) for each in services), moved, now_s)
+        counts.note(sum(len(each.prepared) for each in services), moved, now_s)
+        was_away, self._source_was_away = self._source_was_away, False
+        if counts.is_mass(now_s, after_outage=was_away):
             return self._hold_s
         return min(self._hold_s, DOUBT_S) if counts.is_in_doubt(now_s) else 0.0
 
@@ -221,7 +235,7 @@ class Reconciler:
         before, service.gone = service.gone, {}
         unwanted = sorted(service.copies.keys() - wanted.keys())
         ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
-        if len(service.others) - (service.others_before or 0) >= len(unwanted):
+        if service.arrivals >= len(unwanted):
             wait_s = 0.0  # the service has moved, and its old addresses will soon be dead
         for key in unwanted:
             entry, gone = service.copies[key], before.get(key) or _Gone(now_s, wait_s)
@@ -264,9 +278,16 @@ def _rank(copy: SideEntry) -> tuple[bool, str]:
 
 def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
     written = service.written.get(step.entry.key)
-    if written and written.refusal and written.entry == (step.entry if step.copy else None):
+    if written and written.refusal and written.entry in (None, step.copy and step.entry):
+        present = service.copies.get(step.entry.key)
+        if written.entry and present and _called_at(present) not in ("", _called_at(step.entry)):
+            return SyncStep("remove", present, f"it cannot be updated: {written.refusal}")
         return SyncStep("skip", step.entry, written.refusal)
     return step
+
+
+def _called_at(entry: SideEntry) -> str:
+    return address_of(entry.instance) if entry.is_pickable else ""
 
 
 def _what_differs(present: SideEntry, wanted: SideEntry) -> str:

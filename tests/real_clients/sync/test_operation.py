@@ -14,6 +14,7 @@ from tests.real_clients.sync.servers import (
     WAYPOST,
     Consul,
     Etcd,
+    NacosDoor,
     Provider,
     Waypost,
     run_sync,
@@ -131,3 +132,13 @@ def test_a_sync_uses_the_credentials_of_each_side_and_obeys_their_grants(tmp_pat
         new.arguments += ("--sync-from", f"{door.url}&ca={tmp_path}/ca&token-file={tmp_path}/from")
         new.start()
         eventually(lambda: new.resolve("pay") == [82], new.program.log)
+
+
+def test_a_provider_that_returns_to_nacos_at_its_address_is_not_removed(tmp_path: Path) -> None:
+    with NacosDoor(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
+        new.register(provider := Provider("orders", 81))
+        with sync_of(old, new, "--both-ways"):
+            eventually(lambda: old.resolve("orders") == [81])
+            old.register(provider)
+            new.deregister(provider)
+            eventually(lambda: new.resolve("orders") == old.resolve("orders") == [81])

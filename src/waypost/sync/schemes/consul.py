@@ -31,6 +31,8 @@ PAUSE_S: Final = 0.05
 _NO_NODE: Final = {"node-meta": f"{NODE}:none"}
 """Matches nothing, so that an answer has only its index."""
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
+_NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
+_ODD_NAME: Final = "the name of its service cannot be part of a URL's path"
 _NOT_IN_KEY: Final = re.compile(r"[^A-Za-z0-9_-]|(?<=^consul)-")
 
 
@@ -113,6 +115,8 @@ class ConsulSide(HttpSide):
                 # Consul lists each spelling of a name, and answers for all of them together.
                 names = {name.lower(): name for name in sorted(_decode_names(body))}
                 names.pop("consul", None)
+                for name in list(filter(_NOT_IN_PATH.search, names)):
+                    self.unreadable[names.pop(name)] = _ODD_NAME
                 await self._follow_names(set(names.values()), tasks)
                 if before and index != before:
                     has_changed.set()
@@ -206,6 +210,8 @@ class ConsulSide(HttpSide):
     def stored(self, copy: SideEntry) -> SideEntry:
         if copy.instance.service == "consul":
             raise Invalid("Consul keeps the name 'consul' for its own servers")
+        if _NOT_IN_PATH.search(copy.instance.service):
+            raise Invalid(_ODD_NAME)
         return _entry_of(_Row(_Node(NODE), _service_of(copy), (_check_of(copy),)))
 
     async def put(self, copy: SideEntry) -> None:

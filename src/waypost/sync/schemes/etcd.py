@@ -84,6 +84,7 @@ class EtcdSide(SingleWrites):
         prefix = self._prefix.encode()
         start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")  # "0" follows "/"
         known: dict[bytes, list[SideEntry]] = {}
+        self._known = known
         after, revision = start, 0
         while True:
             request = rpc.range_request(after, end, limit=KEYS_PER_PAGE, revision=revision)
@@ -119,6 +120,8 @@ class EtcdSide(SingleWrites):
 
     async def put(self, copy: SideEntry) -> None:
         key, value = self._encode(copy.instance)
+        if self._known.get((self._prefix + key).encode()) == []:
+            raise Rejected("its key holds something else")
         await self._change(rpc.put((self._prefix + key).encode(), value))
 
     async def delete(self, entry: SideEntry) -> None:

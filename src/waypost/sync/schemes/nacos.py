@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from waypost.doors.nacos.instances import Host, health_of, host_of, instance_of
 from waypost.doors.nacos.names import DEFAULT_GROUP, PUBLIC, NacosName, name_of, read_name
-from waypost.errors import Invalid, Unauthenticated
-from waypost.model import Record
+from waypost.errors import Invalid, Rejected, Unauthenticated
+from waypost.model import NACOS_NAME_KEY, Record, dotted_name
 from waypost.sync.entries import ID_KEY, MARK, SideEntry, address_of, flat_meta, read_tags
 from waypost.sync.http_side import HttpSide, paced
 from waypost.sync.location import Location
@@ -74,6 +74,7 @@ class NacosSide(HttpSide):
         self._namespace = location.options.get("namespace") or PUBLIC
         self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
         self._api = _V1
+        self._owners: dict[str, NacosName] = {}
         self._writing = asyncio.Lock()
         self._written_s: dict[tuple[str, str], float] = {}
 
@@ -106,19 +107,35 @@ class NacosSide(HttpSide):
         entries: list[SideEntry] = []
 
         async def read_service(name: NacosName) -> None:
-            for host in await self._hosts(name):
+            try:
+                hosts = await self._hosts(name)
+            except (Rejected, msgspec.ValidationError) as error:
+                self.unreadable[name.grouped] = str(error)
+                entries.extend(known.get(name, ()))
+                return
+            self.unreadable.pop(name.grouped, None)
+            for host in hosts:
                 with self.reading(f"{host.ip}:{host.port} of {name.grouped}"):
-                    entries.append(_entry_of(name, host))
+                    entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
 
         # Known services are always asked for: one can slip between two pages of a changing list.
-        names = {
-            name_of(entry.instance) for each in self.services.values() for entry in each.values()
-        }
+        known: dict[NacosName, list[SideEntry]] = {}
+        owners: dict[str, NacosName] = {}
+        for service, each in self.services.items():
+            for entry in each.values():
+                if found := name_of(entry.instance):
+                    known.setdefault(found, []).append(entry)
+                    owners[service] = found
+        names = set(known)
         for group in self._groups:
             for name in await self._names(group):
                 with self.reading(name):
                     names.add(read_name(self._namespace, group, name))
-        await for_each(filter(None, names), read_service)
+        # Of names that differ only in capitals, one has the plain form.
+        for found in sorted(names, key=lambda each: each.name, reverse=True):
+            owners.setdefault(found.plain, found)
+        self._owners = owners
+        await for_each(names, read_service)
         # Of several at one address the last one counts: an original, and a healthy one.
         self.show_all(sorted(entries, key=lambda e: (not e.source, e.is_pickable, e.instance.id)))
         recent_s = time.monotonic() - RENEW_S
@@ -151,6 +168,10 @@ class NacosSide(HttpSide):
 
     def _translate(self, copy: SideEntry) -> tuple[NacosName, Host]:
         name = name_of(copy.instance)
+        if NACOS_NAME_KEY not in copy.instance.meta:
+            if self._namespace == PUBLIC:  # "user.rpc" is a name here, and has no namespace
+                name = read_name(PUBLIC, DEFAULT_GROUP, dotted_name(copy.instance.shown_service))
+            name = self._owners.get(copy.instance.service, name)
         if name is None or name.namespace != self._namespace or name.group not in self._groups:
             raise Invalid("its service is outside the namespace and the groups of this sync")
         instance, weight = copy.instance, copy.instance.weight
@@ -168,7 +189,8 @@ class NacosSide(HttpSide):
         is_dubbo = not copy.instance.meta.keys().isdisjoint(("dubbo", "dubbo.endpoints"))
         if copy.health == "draining" or (is_dubbo and not copy.is_pickable):
             return None
-        return _entry_of(*self._translate(copy))
+        name, host = self._translate(copy)
+        return _entry_of(name, host, is_plain=self._owners.get(name.plain, name) == name)
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         async with self._writing:
@@ -183,12 +205,31 @@ class NacosSide(HttpSide):
 
     async def put(self, copy: SideEntry) -> None:
         name, host = self._translate(copy)
+        present = await self._hosts_at(name, host)
+        if not all(map(_is_copy, present)):
+            return
+        for other in present:
+            if other.cluster_name != host.cluster_name:
+                await self.ask("DELETE", f"{self._api}/instance", params=_place(name, other))
         metadata = msgspec.json.encode(host.metadata).decode()
         form = {"weight": host.weight, "healthy": host.healthy, "metadata": metadata}
         await self.ask("POST", f"{self._api}/instance", data=_place(name, host) | form)
 
     async def delete(self, entry: SideEntry) -> None:
-        await self.ask("DELETE", f"{self._api}/instance", params=_place(*self._translate(entry)))
+        name, host = self._translate(entry)
+        present = await self._hosts_at(name, host)
+        if not present or any(map(_is_copy, present)):
+            await self.ask("DELETE", f"{self._api}/instance", params=_place(name, host))
+
+    async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
+        """Nacos writes by address, and a provider may have taken this one since the last poll."""
+        return [
+            each for each in await self._hosts(name) if (each.ip, each.port) == (host.ip, host.port)
+        ]
+
+
+def _is_copy(host: Host) -> bool:
+    return MARK in (host.metadata or {})
 
 
 def _query(name: NacosName) -> dict[str, object]:
@@ -200,8 +241,8 @@ def _place(name: NacosName, host: Host) -> dict[str, object]:
     return {**_query(name), **where, "ephemeral": True}
 
 
-def _entry_of(name: NacosName, host: Host) -> SideEntry:
-    instance = instance_of(name, host, name.plain or name.hashed)
+def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> SideEntry:
+    instance = instance_of(name, host, name.plain if name.plain and is_plain else name.hashed)
     meta = dict(instance.meta)
     if MARK in meta:
         instance = replace(instance, id=meta.pop(ID_KEY, instance.id))

@@ -28,6 +28,7 @@ from waypost.sync.entries import (
     ID_KEY,
     SideEntry,
     address_of,
+    digest,
     flat_meta,
     read_instance,
     split_address,
@@ -107,6 +108,15 @@ class ZookeeperSide(SingleWrites):
         raise Unavailable("the connection was lost")
 
     async def _read(self, path: str) -> None:
+        try:
+            await self._read_node(path)
+        except Rejected as error:  # its ACL concerns no other node
+            if path == self._root:
+                raise
+            self._take(path, None)
+            self.unreadable[path] = error.message
+
+    async def _read_node(self, path: str) -> None:
         depth = path.removeprefix(self._root).count("/")
         if depth == 2 and not self._is_dubbo:
             data = None
@@ -135,7 +145,7 @@ class ZookeeperSide(SingleWrites):
 
     def _take(self, path: str, data: bytes | None) -> None:
         old = [self._entries.pop(path)] if path in self._entries else []
-        with self.reading(path):
+        with self.reading(_shown(path)):
             if data is not None:
                 self._entries[path] = self._entry_of(path, data)
         if self.is_current:
@@ -187,7 +197,13 @@ async def _call(method: Callable[..., Any], path: str, *more: object, **options:
     try:
         return result.get()
     except (errors.NoAuthError, errors.BadArgumentsError, errors.NotEmptyError) as error:
-        raise Rejected(f"{type(error).__name__} at {path[:200]}") from None
+        raise Rejected(f"{type(error).__name__} at {_shown(path)}") from None
+
+
+def _shown(path: str) -> str:
+    """A path without a Dubbo URL, which may hold credentials."""
+    parent, providers, url = path.partition("/providers/")
+    return f"{parent}{providers}{url and digest(url)}"
 
 
 def _from_curator(path: str, data: bytes) -> SideEntry:
