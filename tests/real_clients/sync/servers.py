@@ -160,7 +160,7 @@ class Consul(Server):
         name = f"p{provider.port}"
         self.client.agent.service.register(
             provider.service, name, provider.host, provider.port,
-            meta={"version": provider.version}, check=consul.Check.ttl("1h"),
+            meta={"version": provider.version}, check={"TTL": "1h", "Status": "passing"},
         )  # fmt: skip
         checks = self.client.agent.check
         (checks.ttl_pass if provider.is_healthy else checks.ttl_fail)(f"service:{name}")
@@ -191,6 +191,7 @@ class Eureka(Server):
         options = (
             f"--server.port={self.port} --server.address=127.0.0.1 "
             "--eureka.client.register-with-eureka=false --eureka.client.fetch-registry=false "
+            "--eureka.server.response-cache-auto-expiration-in-seconds=5 "
             "--eureka.instance.hostname=localhost "
             f"--eureka.client.service-url.defaultZone=http://localhost:{self.port}/eureka/ "
             f"--eureka.server.response-cache-update-interval-ms={self.cache_ms}"

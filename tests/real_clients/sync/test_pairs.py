@@ -58,6 +58,9 @@ class World:
         return sorted(port for name in names for port in side.resolve(name))
 
     def wait_until_equal(self) -> None:
+        for side, provider in self.providers.values():
+            if isinstance(side, real.Nacos):  # its heartbeat, which also registers it again
+                side.register(provider)
         wanted = sorted(port for port, (_, each) in self.providers.items() if each.is_healthy)
         eventually(
             lambda: all(self.seen(side) == wanted for side in self.sides),
