@@ -298,6 +298,7 @@ async def test_a_check_that_is_critical_is_looked_at_when_it_is_registered_again
         async with target(ok(), held) as there:
             await world.put(check)
             await world.until(lambda: world.record().health == "passing")
+            world.runner._scan()  # the roster now says "passing", until its next scan
             await world.registry.report_check("orders", "o-1", "http", "critical", "killed")
             asked = there.asked
             await world.put(check)

@@ -349,10 +349,12 @@ class CheckRunner:
             check = entry.state.check
             if check.kind == "ttl":
                 self._renew(entry)
-            elif is_again and check.kind != "manual" and entry.state.status == "critical":
-                # Its program was started again and may not listen yet.
-                entry.appears_by_s = self._loop.time() + check.interval_ms / 1000
-                self._probe_in(entry, 0)
+            elif is_again and check.kind != "manual":
+                state = self._state(entry)  # the roster's copy is as old as the last scan
+                if state is not None and state.status == "critical":
+                    # Its program was started again and may not listen yet.
+                    entry.appears_by_s = self._loop.time() + check.interval_ms / 1000
+                    self._probe_in(entry, 0)
 
     async def renew_ttl(self, state: CheckState) -> bool:
         """Renew a TTL check whose status is the same; False if its owner did not hear of it."""
