@@ -18,13 +18,17 @@ CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
 
 
 def described() -> dict[str, Any]:
-    """Tell all that the description does, but of checks.
+    """The description without the inputs whose rules it does not have, and that have own tests.
 
-    What the target of which kind is, a schema of flat fields does not say: see test_checks.
+    These are the target of each kind of check, the descriptions of agents, and the known sites.
     """
     told: dict[str, Any] = msgspec.json.decode(document(OPERATIONS))
     for body in ("Registration", "RegisterItem"):
-        del told["components"]["schemas"][body]["properties"]["checks"]
+        for field in ("checks", "mcp", "a2a"):
+            del told["components"]["schemas"][body]["properties"][field]
+    for path in ("/api/v1/services", "/api/v1/services/{service}"):
+        parameters = told["paths"][path]["get"]["parameters"]
+        parameters[:] = [each for each in parameters if each["name"] != "site"]
     return told
 
 
