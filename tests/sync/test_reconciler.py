@@ -242,3 +242,15 @@ def test_a_name_is_copied_only_if_it_can_be_read_back(url: str, service: str, ac
     source = Model()
     source.register(1, service)
     assert [step.action for step in Syncs((source, Model(url))).turn()] == [action]
+
+
+def test_services_that_move_in_and_back_are_never_held() -> None:
+    old, new, _ = copied(30)
+    syncs = Syncs((old, new), (new, old))
+    syncs.turn()
+    for here, there in ((old, new), (new, old)):
+        for port in range(1, 31):
+            there.register(port, f"s{port}")
+            syncs.turn(0.1)
+            del here.truth[f"s{port}", f"p{port}"]
+            assert [step.action for step in syncs.turn(0.1)] == ["remove"]

@@ -87,9 +87,9 @@ class _ServiceState(msgspec.Struct):
     others: Entries = {}
     """Its other entries."""
     others_before: int | None = None
-    """How many of those it had when the source last grew.  Any more may have moved over."""
+    """The fewest that it has had since the source last grew.  Any more may have moved over."""
     prepared_before: int = 0
-    """How many entries the source had then."""
+    """How many entries the source had when it last grew."""
 
     @property
     def arrivals(self) -> int:
@@ -180,6 +180,7 @@ class Reconciler:
         if len(service.prepared) > len(before) or service.others_before is None:
             service.others_before = len(service.others)
             service.prepared_before = len(service.prepared)
+        service.others_before = min(service.others_before, len(service.others))
         for key, written in list(service.written.items()):
             is_shown = service.copies.get(key) == written.entry
             if is_shown or written.until_s <= now_s or key in service.others:
