@@ -195,6 +195,16 @@ def while_it_runs(m: Machines) -> None:
     m.use(line)
 
 
+def side_by_side(m: Machines) -> None:
+    """Two registries have the same address and the same /tmp, as two containers may."""
+    for name in "ab":
+        options = ["serve", "--name", name, "--data-dir", str(m.directory / name)]
+        command = [*m.network.at(name), *WAYPOST]
+        m.enter_context(m.world.running(*options, command=command)).line()
+    for name in "ab":
+        assert m.type_on(name, "allow", SERVICE).startswith("WAYPOST=")
+
+
 if __name__ == "__main__":
     with Machines(Path(sys.argv[2])) as machines:
         globals()[sys.argv[1]](machines)

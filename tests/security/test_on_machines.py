@@ -25,3 +25,9 @@ def test_one_file_secures_three_machines_twice_although_their_clocks_are_decades
 
 def test_a_running_cluster_is_secured_and_old_options_do_not_open_it_again(tmp_path: Path) -> None:
     tell("while_it_runs", tmp_path)
+
+
+def test_a_command_finds_the_node_of_its_own_network_beside_one_with_the_same_address(
+    tmp_path: Path,
+) -> None:
+    tell("side_by_side", tmp_path)

@@ -52,7 +52,7 @@ def link_socket(data_dir: str, host: str) -> Path | None:
     with contextlib.suppress(OSError):
         _links().mkdir(0o700, exist_ok=True)
         if _is_private(_links()):
-            link = _links() / host
+            link = _links() / f"{_network()}-{host}"
             link.unlink(missing_ok=True)
             link.symlink_to(Path(data_dir).absolute())
             return link
@@ -72,8 +72,8 @@ def operator_line(data_dir: Path) -> str:
 
 def find_operator_line() -> str:
     """The same for the node on this machine; empty if there is none that lets this user in."""
-    links = sorted(_links().iterdir()) if _is_private(_links()) else []
-    for data_dir in (*(link for link in links if _is_own_address(link.name)), _USUAL_DATA_DIR):
+    links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []
+    for data_dir in (*links, _USUAL_DATA_DIR):
         with contextlib.suppress(OSError):
             return operator_line(data_dir)
     return ""
@@ -93,13 +93,15 @@ def _is_private(folder: Path) -> bool:
     return stat.S_ISDIR(found.st_mode) and found.st_uid == os.geteuid() and not found.st_mode & 0o77
 
 
-def _is_own_address(host: str) -> bool:
-    """Containers may share a folder and not their network."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with contextlib.suppress(OSError), socket.socket(family) as trial:
-        trial.bind((host, 0))
-        return True
-    return False
+def _network() -> int:
+    """The number of this process's network namespace; 0 where there are none.
+
+    Containers may share a folder and not their network, and may even use the same addresses.
+    """
+    try:
+        return Path("/proc/self/ns/net").stat().st_ino
+    except OSError:
+        return 0
 
 
 @contextlib.contextmanager
