@@ -108,16 +108,18 @@ def test_prometheus_discovers_what_its_token_may_see(registry: Secured, tmp_path
 
 
 def test_netflix_client_of_eureka_has_its_token_in_the_url(
-    registry: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    registry: Secured, tmp_path: Path
 ) -> None:
     store = ["-keystore", str(tmp_path / "trust.p12"), "-storepass", "changeit"]
     subprocess.run(
         ["keytool", "-importcert", "-noprompt", "-file", registry.ca, *store], check=True
     )
     trust = "-Djavax.net.ssl.trustStore"
-    monkeypatch.setenv("JDK_JAVA_OPTIONS", f"{trust}={store[1]} {trust}Password=changeit")
+    options = [f"{trust}={store[1]}", f"{trust}Password=changeit"]
     url = f"https://shop:{registry.token}@{registry.https}/eureka"
-    with java_client(tmp_path / "java", url, "shop", "shop-host", "9000") as client:
+    with java_client(
+        tmp_path / "java", url, "shop", "shop-host", "9000", options=options
+    ) as client:
         eventually(lambda: client.see("shop") == {"shop-host": "UP"}, client.log)
         assert (client.see("web"), client.see("vault")) == ({"web-1": "UP"}, {})
 

@@ -76,8 +76,8 @@ def js_client(directory: Path, *arguments: str) -> Client:
     return Client(directory, [node, str(program), *arguments])
 
 
-def java_client(directory: Path, *arguments: str) -> Client:
-    """Netflix's own, that of Spring Cloud."""
+def java_client(directory: Path, *arguments: str, options: Sequence[str] = ()) -> Client:
+    """Netflix's own, that of Spring Cloud.  ``options`` are for its JVM, and not for Maven's."""
     java, javac, mvn = shutil.which("java"), shutil.which("javac"), shutil.which("mvn")
     assert java is not None, "Java is not installed: apt-get install default-jdk-headless"
     assert javac is not None, "its compiler is not: apt-get install default-jdk-headless"
@@ -94,5 +94,6 @@ def java_client(directory: Path, *arguments: str) -> Client:
     opened = [word for each in OPENED for word in ("--add-opens", f"java.base/{each}=ALL-UNNAMED")]
     small = ["-Xmx64m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
     return Client(
-        directory, [java, *small, *opened, "-cp", f"{place}/*:{place}", "JavaClient", *arguments]
+        directory,
+        [java, *small, *opened, *options, "-cp", f"{place}/*:{place}", "JavaClient", *arguments],
     )
