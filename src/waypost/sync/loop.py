@@ -14,6 +14,7 @@ from typing import Final, TypeVar, cast
 
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
 from waypost.model import ServiceName, dotted_name
+from waypost.registry.pieces import in_pieces
 from waypost.sync.disappearances import DOUBT_S
 from waypost.sync.reconciler import Reconciler, SyncStep
 from waypost.sync.side import Side
@@ -161,8 +162,13 @@ class Sync:
                 reconciler.note_outage(of_source=attempts[0] != source.attempts)
                 attempts = source.attempts, target.attempts
                 changed.update(source.services, target.services)
-            found = reconciler.steps(self._chosen(changed), time.monotonic())
+            comparing = reconciler.steps_by_service(self._chosen(changed), time.monotonic())
             changed.clear()
+            # Comparing a large registry takes seconds, in which connections would time out.
+            found = dict([each async for each in in_pieces(comparing) if each])
+            if attempts != (source.attempts, target.attempts):
+                note(found)
+                continue
             steps = [step for each in found.values() for step in each]
             try:
                 steps += await self._write(reconciler, steps, target)

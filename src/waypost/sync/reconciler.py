@@ -117,10 +117,20 @@ class Reconciler:
         self, changed: Iterable[ServiceName], now_s: float
     ) -> dict[ServiceName, list[SyncStep]]:
         """Compare the services that have changed on either side; the first call names all."""
+        return dict(filter(None, self.steps_by_service(changed, now_s)))
+
+    def steps_by_service(
+        self, changed: Iterable[ServiceName], now_s: float
+    ) -> Iterator[tuple[ServiceName, list[SyncStep]] | None]:
+        """The same for a caller that pauses in between.  None follows each service that was read.
+
+        All are read before any is compared, because a deletion depends on how many others went.
+        """
         names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
         names, self._outdated = names | self._outdated, set()
         for name in names:
             self._read(name, now_s)
+            yield None
         wait_s = self._wait_of_deletions(now_s)
         if wait_s > DOUBT_S:  # those that were in doubt belong to this disappearance
             for name in self._waiting:
@@ -128,10 +138,9 @@ class Reconciler:
                     if gone.wait_s < wait_s:
                         gone.wait_s = wait_s
                         names.add(name)
-        found: dict[ServiceName, list[SyncStep]] = {}
         for name in sorted(names):
             service = self._services[name]
-            found[name] = [
+            steps = [
                 _unless_refused(step, service) for step in self._compare(service, wait_s, now_s)
             ]
             self._waiting.discard(name)
@@ -139,7 +148,7 @@ class Reconciler:
                 self._waiting.add(name)
             elif not (service.prepared or service.copies or service.others):
                 del self._services[name]
-        return found
+            yield name, steps
 
     def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
         """Note the target's answer, so that the step is not repeated at once."""

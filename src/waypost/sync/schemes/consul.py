@@ -1,7 +1,7 @@
 """A Consul, by blocking queries.  Copies are external services on the node ``waypost-sync``.
 
 Consul has no watch of all instances, and allows an address 200 connections.  So the first services
-get a blocking query each.  The others are asked for their index whenever the catalog has changed.
+get a blocking query each.  All others are asked for their index whenever the catalog has changed.
 
 Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocking queries).
 """
@@ -9,7 +9,7 @@ Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocki
 import asyncio
 import re
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import httpx2
 import msgspec
@@ -20,6 +20,7 @@ from waypost.model import NO_PORT, Health, dotted_name
 from waypost.sync.entries import MARK, SideEntry, digest, flat_meta, read_instance
 from waypost.sync.http_side import HttpSide, paced
 from waypost.sync.location import Location
+from waypost.sync.pipelining import header_of_each
 from waypost.sync.side import for_each
 
 NODE: Final = "waypost-sync"
@@ -28,6 +29,7 @@ WAIT_S: Final = 300
 LIST_WAIT_S: Final = 20
 """Shorter, because it is how a Consul that has fallen silent is noticed."""
 PAUSE_S: Final = 0.05
+_INDEX: Final = "X-Consul-Index"
 _NO_NODE: Final = {"node-meta": f"{NODE}:none"}
 """Matches nothing, so that an answer has only its index."""
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
@@ -155,17 +157,23 @@ class ConsulSide(HttpSide):
             await asyncio.sleep(1)
 
     async def _poll_unwatched(self, has_changed: asyncio.Event) -> None:
-        async def poll(name: str) -> None:
-            known = self._known.get(name)
-            if known is not None and known.watch is None:
-                index, _ = await self._get(_path_of(name), _NO_NODE)
-                if index != known.index:
-                    await self._read(name, known, {})
+        async def poll() -> None:
+            polled = {name: known for name, known in self._known.items() if known.watch is None}
+            paths = [f"v1/{_path_of(name)}?{query}" for name in polled]
+            indexes = await header_of_each(
+                self._http.base_url, self._tls, self.headers, paths, _INDEX
+            )
+            # A refusal has no index, so its service is read, which raises the proper error.
+            changed = [
+                n for n, index in zip(polled, indexes, strict=True) if index != polled[n].index
+            ]
+            await for_each(changed, lambda name: self._read(name, polled[name], {}))
 
+        query = urlencode(self._scope | _NO_NODE)
         while True:
             await has_changed.wait()
             has_changed.clear()
-            await paced(lambda: for_each(self._known, poll))
+            await paced(poll)
 
     async def _read(
         self,
@@ -199,13 +207,13 @@ class ConsulSide(HttpSide):
         self, path: str, query: dict[str, str], client: httpx2.AsyncClient | None = None
     ) -> tuple[str, bytes]:
         answer = await self.ask("GET", f"/v1/{path}", params=self._scope | query, client=client)
-        if "X-Consul-Index" not in answer.headers:
+        if _INDEX not in answer.headers:
             raise Unavailable("it does not answer like a Consul: check the address")
         denies = answer.headers.get("X-Consul-Default-Acl-Policy") == "deny"
         if denies and "X-Consul-Token" not in self.headers and answer.content.strip() == b"{}":
             # Consul 1.14 does not refuse such a request, but lists no service.
             raise Unauthenticated("it shows nothing without an ACL token: name a token file")
-        return answer.headers["X-Consul-Index"], answer.content
+        return answer.headers[_INDEX], answer.content
 
     def stored(self, copy: SideEntry) -> SideEntry:
         if copy.instance.service == "consul":
