@@ -1,5 +1,9 @@
 import asyncio
 
+import pytest
+
+from waypost.doors.nacos.instances import Host, instance_of
+from waypost.doors.nacos.names import read_name
 from waypost.model import Instance
 from waypost.sync.entries import SideEntry
 from waypost.sync.location import parse_location
@@ -67,3 +71,20 @@ def test_connections_are_served_while_a_large_registry_is_compared() -> None:
 
     asyncio.run(run())
     assert len(seen_in) > 2
+
+
+@pytest.mark.parametrize(
+    ("pattern", "count"),
+    [("providers:com.acme.Users:1.0:", 1), ("*com.acme*", 1), ("providers-*", 1), ("other", 0)],
+)
+def test_a_dubbo_interface_is_chosen_by_its_own_name_and_a_pattern_without_a_match_is_said(
+    pattern: str, count: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    name = read_name(None, None, "providers:com.acme.Users:1.0:")
+    entry = SideEntry("i", instance_of(name, Host("h", 80), name.hashed))
+    sides = Forgetful("zookeeper://a", entry), Forgetful("consul://b")
+
+    steps = asyncio.run(Sync(*sides, both_ways=False, hold_s=0, services=[pattern]).differences())
+
+    assert len(steps) == count
+    assert ("matches no service" in caplog.text) == (count == 0)

@@ -21,6 +21,7 @@ from waypost.model import (
     Health,
     Instance,
     ServiceName,
+    dotted_name,
     validate_service,
     written_name,
 )
@@ -41,6 +42,8 @@ class SideEntry(msgspec.Struct, frozen=True, gc=False):
     """What that registry finds it by, within its service."""
     instance: Instance
     health: Health = "passing"
+    spelling: str = ""
+    """The name of its service as that registry has it, if it can write one name in several ways."""
 
     @property
     def path(self) -> list[str]:
@@ -54,6 +57,11 @@ class SideEntry(msgspec.Struct, frozen=True, gc=False):
         return self.instance.meta.get(MARK, "").rpartition(",")[2]
 
     @property
+    def written_service(self) -> str:
+        """The name under which a copy is written, in a registry without namespaces."""
+        return self.spelling or dotted_name(self.instance.shown_service)
+
+    @property
     def is_pickable(self) -> bool:
         return self.health in ("passing", "warning") and self.instance.weight != 0
 
@@ -63,8 +71,8 @@ Entries = dict[str, SideEntry]
 Services = dict[ServiceName, Entries]
 
 
-def copy_of(entry: SideEntry, source: str) -> SideEntry:
-    """Mark an entry of the registry ``source``.
+def copy_of(entry: SideEntry, source: str, spelling: str) -> SideEntry:
+    """Mark an entry of the registry ``source``, for one that spells its service so.
 
     A copy never has the id of its original.  A provider that moves takes its id along, and a late
     write of the sync would overwrite or delete its new registration.
@@ -75,7 +83,7 @@ def copy_of(entry: SideEntry, source: str) -> SideEntry:
         copy_id = f"{_NOT_IN_ID.sub('x', copy_id)[:100]}-{digest(copy_id)}"
     meta = {**instance.meta, MARK: ",".join([*entry.path, source])}
     meta.pop(NOTES_KEY, None)  # it has the original's id and node
-    return SideEntry(copy_id, replace(instance, id=copy_id, meta=meta), entry.health)
+    return SideEntry(copy_id, replace(instance, id=copy_id, meta=meta), entry.health, spelling)
 
 
 def digest(text: str) -> str:

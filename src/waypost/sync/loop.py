@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Final, TypeVar, cast
 
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
-from waypost.model import ServiceName, dotted_name
+from waypost.model import NACOS_NAME_KEY, ServiceName, dotted_name
 from waypost.registry.pieces import in_pieces
 from waypost.sync.disappearances import DOUBT_S
 from waypost.sync.reconciler import Reconciler, SyncStep
@@ -48,6 +48,8 @@ class Sync:
         self._directions = [(source, target), (target, source)][: 1 + both_ways]
         self._hold_s = hold_s
         self._patterns = [pattern.lower() for pattern in services]
+        self._matches: dict[ServiceName, list[str]] = {}
+        """The patterns that have chosen each service, which stays chosen without instances."""
         self._warnings: dict[tuple[str, Side], str] = {}
         self._writes: dict[Side, asyncio.Timeout] = {}
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
@@ -77,6 +79,7 @@ class Sync:
                 found += [(target, step) for each in steps.values() for step in each]
                 self._warn_of_unreadable(source)
                 _warn_of_other_names(source, target)
+            self._warn_of_unused_patterns()
         return found
 
     async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Side, SyncStep]]:
@@ -103,14 +106,22 @@ class Sync:
         return done
 
     def _chosen(self, names: Iterable[ServiceName]) -> list[ServiceName]:
-        return [
-            name
-            for name in names
-            if any(
-                fnmatchcase(name, pattern) or fnmatchcase(dotted_name(name), pattern)
-                for pattern in self._patterns or "*"
-            )
-        ]
+        return [name for name in names if not self._patterns or self._is_chosen(name)]
+
+    def _is_chosen(self, name: ServiceName) -> bool:
+        """By its name here, or by the one in Nacos and Dubbo, which has become a hash here."""
+        if name not in self._matches:
+            entries = (e for side in self._sides for e in side.services.get(name, {}).values())
+            in_nacos = {each.instance.meta.get(NACOS_NAME_KEY, name).lower() for each in entries}
+            known_as = {name, dotted_name(name), *in_nacos}
+            if found := [p for p in self._patterns if any(fnmatchcase(n, p) for n in known_as)]:
+                self._matches[name] = found
+        return name in self._matches
+
+    def _warn_of_unused_patterns(self) -> None:
+        self._chosen(name for side in self._sides for name in side.services)
+        for pattern in sorted(set(self._patterns).difference(*self._matches.values())):
+            log.warning("--service %s matches no service on either side", pattern)
 
     async def _follow(self, side: Side) -> None:
         def note_return(_: object) -> None:
@@ -188,6 +199,8 @@ class Sync:
                 self._warn_of_undone(target, [s for name in sorted(undone) for s in undone[name]])
             if not is_ready:
                 is_ready = True
+                if source is self._sides[0]:
+                    self._warn_of_unused_patterns()
                 _warn_of_other_names(source, target)
                 log.info("%s now follows %s", target.name, source.name)
                 self.on_ready(source, target)

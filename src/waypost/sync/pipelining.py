@@ -65,7 +65,7 @@ async def _ask(
     reader, writer = await asyncio.open_connection(
         base.host, base.port or (443 if has_tls else 80), ssl=tls if has_tls else None
     )
-    parser = httptools.HttpResponseParser(found)  # type: ignore[arg-type]
+    parser = httptools.HttpResponseParser(found)
     try:
         writer.write(b"".join(requests))
         with suppress(ConnectionResetError):  # it has closed with requests that it had not read

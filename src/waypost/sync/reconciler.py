@@ -102,6 +102,8 @@ class Reconciler:
     def __init__(self, source: SideView, target: SideView, hold_s: float) -> None:
         self._source, self._target, self._hold_s = source, target, hold_s
         self._services: dict[ServiceName, _ServiceState] = {}
+        self._spellings: dict[ServiceName, str] = {}
+        """They are kept while a service has no instances, because its consumers stay."""
         self._waiting: set[ServiceName] = set()
         self._outdated: set[ServiceName] = set()
         """The services in which an update has just been refused."""
@@ -175,17 +177,19 @@ class Reconciler:
 
     def _read(self, name: ServiceName, now_s: float) -> None:
         service = self._services.setdefault(name, _ServiceState())
-        before, service.prepared = service.prepared, {}
-        for key, entry in self._source.services.get(name, {}).items():
-            known = before.get(key)
-            if known is not None and (known.original is entry or known.original == entry):
-                service.prepared[key] = known
-            elif self._target.name not in entry.path:
-                service.prepared[key] = self._prepare(entry)
         service.copies, service.others = {}, {}
         for key, entry in self._target.services.get(name, {}).items():
             is_ours = entry.source == self._source.name
             (service.copies if is_ours else service.others)[key] = entry
+        spelling = self._spelling(name, service)
+        before, service.prepared = service.prepared, {}
+        for key, entry in self._source.services.get(name, {}).items():
+            known = before.get(key)
+            is_same = known is not None and (known.original is entry or known.original == entry)
+            if known is not None and is_same and known.copy.spelling == spelling:
+                service.prepared[key] = known
+            elif self._target.name not in entry.path:
+                service.prepared[key] = self._prepare(entry, spelling)
         if len(service.prepared) > len(before) or service.others_before is None:
             service.others_before = len(service.others)
             service.prepared_before = len(service.prepared)
@@ -201,8 +205,20 @@ class Reconciler:
             else:
                 service.copies[key] = written.entry
 
-    def _prepare(self, entry: SideEntry) -> _Prepared:
-        copy, scheme = copy_of(entry, self._source.name), self._target.scheme
+    def _spelling(self, name: ServiceName, service: _ServiceState) -> str:
+        """Where the target's consumers look: ``orderService`` and ``orderservice`` are two folders.
+
+        Its own providers show that.  Once they have moved, the copies do.
+        """
+        known = self._spellings.get(name, "")
+        own = {entry.spelling for entry in service.others.values() if not entry.source}
+        seen = own or {known or entry.spelling for entry in service.copies.values()}
+        if known not in seen and (known := min(seen, default=known)):
+            self._spellings[name] = known
+        return known
+
+    def _prepare(self, entry: SideEntry, spelling: str) -> _Prepared:
+        copy, scheme = copy_of(entry, self._source.name, spelling), self._target.scheme
         try:
             for name in entry.path:
                 if scheme != self._source.scheme and name.startswith(f"{scheme}-"):

@@ -8,8 +8,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import httpx2
+import pytest
 from tests.processes.cluster import ClusterProcesses
 from tests.real_clients.over_http import Api, eventually
+from tests.real_clients.sync import servers as real
 from tests.real_clients.sync.servers import (
     WAYPOST,
     Consul,
@@ -142,3 +144,49 @@ def test_a_provider_that_returns_to_nacos_at_its_address_is_not_removed(tmp_path
             old.register(provider)
             new.deregister(provider)
             eventually(lambda: new.resolve("orders") == old.resolve("orders") == [81])
+
+
+@pytest.mark.parametrize(
+    ("kind", "spelling", "registered_as"),
+    [
+        ("Etcd", "shop/orders", "orders.shop"),
+        ("Etcd", "user.rpc", "rpc/user"),
+        ("GoZero", "rpc/user", "user.rpc"),
+        ("Dynamo", "Shop.Backend.Run", "shop.backend.run"),
+        ("Spring", "orderService", "ORDERSERVICE"),
+    ],
+)
+def test_a_provider_that_has_moved_is_copied_to_where_the_old_consumers_look(
+    kind: str, spelling: str, registered_as: str, tmp_path: Path
+) -> None:
+    with getattr(real, kind)(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
+        old.register(before := Provider(spelling, 81))
+        with sync_of(old, new, "--both-ways"):
+            new.register(Provider(registered_as, 82))
+            eventually(lambda: sorted(old.resolve(spelling)) == [81, 82])
+            old.deregister(before)
+            eventually(lambda: new.resolve(registered_as) == [82])
+        new.register(Provider(registered_as, 83))
+        with sync_of(old, new, "--both-ways"):
+            eventually(lambda: sorted(old.resolve(spelling)) == [82, 83])
+
+
+def test_a_consul_that_hides_its_instances_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
+    """Consul 1.7.3 answers 200 and empty lists, and no header tells that it has ACLs."""
+    acl = 'acl{enabled=true default_policy="deny" tokens{master="root"}}'
+    old = Consul(tmp_path / "old", "-hcl", acl)
+    old.http.headers["X-Consul-Token"] = "root"
+    old.probe = lambda: old.ask("GET", "/v1/acl/token/self")
+    with old, Waypost(tmp_path / "new") as new:
+        rules = {"Name": "no-nodes", "Rules": 'service_prefix "" {policy="read"}'}
+        old.ask("PUT", "/v1/acl/policy", json=rules)
+        narrow = old.ask("PUT", "/v1/acl/token", json={"Policies": [{"Name": "no-nodes"}]})
+        (tmp_path / "narrow").write_text(narrow["SecretID"])
+        (tmp_path / "root").write_text("root")
+
+        def diff(*tokens: str) -> int:
+            options = [f"--from-token-file={tmp_path / each}" for each in tokens]
+            return run_sync(old, new, "diff", *options).returncode
+
+        eventually(lambda: diff("root") == 0)
+        assert diff() == diff("narrow") == 4

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost.errors import Invalid, Unauthenticated, Unavailable
-from waypost.model import NO_PORT, Health, dotted_name
+from waypost.model import NO_PORT, Health
 from waypost.sync.entries import MARK, SideEntry, digest, flat_meta, read_instance
 from waypost.sync.http_side import HttpSide, paced
 from waypost.sync.location import Location
@@ -105,6 +105,7 @@ class ConsulSide(HttpSide):
         if token := self.location.token():
             self.headers["X-Consul-Token"] = token
         self.headers["Accept-Encoding"] = "identity"  # compressing takes Consul longer than sending
+        await self._require_sight()
         self._known, index, has_changed = {}, "", asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._poll_unwatched(has_changed))
@@ -123,6 +124,15 @@ class ConsulSide(HttpSide):
                 if before and index != before:
                     has_changed.set()
                 await asyncio.sleep(PAUSE_S)
+
+    async def _require_sight(self) -> None:
+        """Consul refuses no list.  It leaves out what is not allowed, and then looks empty."""
+        _, nodes = await self._get("catalog/nodes", {})
+        if not _decode_rows(nodes):  # it always has those of its servers
+            raise Unauthenticated(
+                "it shows no node, and so no instance: name a token file, with an ACL token that "
+                "may read services and nodes"
+            )
 
     async def _follow_names(self, names: set[str], tasks: asyncio.TaskGroup) -> None:
         new = {name: _Known() for name in sorted(names - self._known.keys())}
@@ -271,7 +281,8 @@ def _entry_of(row: _Row) -> SideEntry:
         weight = 1.0
     zone = (locality.zone if locality else "") or instance.zone
     instance = replace(instance, weight=weight, zone=zone, tags=service.tags or ())
-    return SideEntry(f"{node.node}\n{service.id}", instance, _health_of(row.checks or ()))
+    key = f"{node.node}\n{service.id}"
+    return SideEntry(key, instance, _health_of(row.checks or ()), service.service)
 
 
 def _health_of(checks: tuple[_Check, ...]) -> Health:
@@ -299,7 +310,7 @@ def _service_of(copy: SideEntry) -> _Service:
     rest = replace(instance, tags=(), weight=None if weight == instance.weight else instance.weight)
     return _Service(
         _id_of(copy),
-        dotted_name(instance.shown_service),
+        copy.written_service,
         instance.host,
         instance.port,
         instance.tags,

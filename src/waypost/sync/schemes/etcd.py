@@ -19,7 +19,7 @@ from waypost.errors import Invalid, Rejected
 from waypost.log.etcd import rpc
 from waypost.log.etcd.etcd_client import EtcdClient, load_grpc
 from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.model import Instance, dotted_name
+from waypost.model import Instance
 from waypost.sync.entries import (
     ID_KEY,
     MARK,
@@ -113,13 +113,13 @@ class EtcdSide(SingleWrites):
 
     def _entry_of(self, key: str, value: bytes) -> SideEntry:
         name, _, last = key.rpartition("/")
-        return SideEntry(key, self._decode(name, last, value))
+        return SideEntry(key, self._decode(name, last, value), spelling=name)
 
     def stored(self, copy: SideEntry) -> SideEntry | None:
-        return self._entry_of(*self._encode(copy.instance)) if copy.is_pickable else None
+        return self._entry_of(*self._encode(copy)) if copy.is_pickable else None
 
     async def put(self, copy: SideEntry) -> None:
-        key, value = self._encode(copy.instance)
+        key, value = self._encode(copy)
         if self._known.get((self._prefix + key).encode()) == []:
             raise Rejected("its key holds something else")
         await self._change(rpc.put((self._prefix + key).encode(), value))
@@ -147,10 +147,11 @@ def _from_grpc(name: str, last: str, value: bytes) -> Instance:
     return read_instance(name, last, *split_address(endpoint.addr), meta)
 
 
-def _to_grpc(instance: Instance) -> tuple[str, bytes]:
+def _to_grpc(copy: SideEntry) -> tuple[str, bytes]:
+    instance = copy.instance
     # Metadata is written as a text, because grpc-go needs a value that Go can compare.
     endpoint = _Endpoint(address_of(instance), msgspec.json.encode(flat_meta(instance)).decode())
-    return f"{dotted_name(instance.shown_service)}/{instance.id}", msgspec.json.encode(endpoint)
+    return f"{copy.spelling or instance.shown_service}/{instance.id}", msgspec.json.encode(endpoint)
 
 
 def _from_go_zero(name: str, last: str, value: bytes) -> Instance:
@@ -159,8 +160,9 @@ def _from_go_zero(name: str, last: str, value: bytes) -> Instance:
     return read_instance(name, instance_id, host, port, {MARK: path} if path else {})
 
 
-def _to_go_zero(instance: Instance) -> tuple[str, bytes]:
-    key = f"{dotted_name(instance.shown_service)}/{instance.id};{MARK}={instance.meta[MARK]}"
+def _to_go_zero(copy: SideEntry) -> tuple[str, bytes]:
+    instance = copy.instance
+    key = f"{copy.written_service}/{instance.id};{MARK}={instance.meta[MARK]}"
     return key, address_of(instance).encode()
 
 
@@ -172,8 +174,9 @@ def _from_dynamo(name: str, last: str, value: bytes) -> Instance:
     return read_instance(name.replace("/", "."), last, host, port, meta)
 
 
-def _to_dynamo(instance: Instance) -> tuple[str, bytes]:
-    parts = instance.shown_service.split(".")
+def _to_dynamo(copy: SideEntry) -> tuple[str, bytes]:
+    instance = copy.instance
+    parts = copy.spelling.split("/") if copy.spelling else instance.shown_service.split(".")
     if len(parts) != 3:
         raise Invalid("Dynamo needs a service that is called NAMESPACE.COMPONENT.ENDPOINT")
     meta, path = flat_meta(instance) | {ID_KEY: instance.id}, "/".join(parts)

@@ -158,8 +158,8 @@ class ZookeeperSide(SingleWrites):
         if self._is_dubbo:
             parts, data = _to_dubbo(copy.instance), b""
         else:
-            parts = [dotted_name(copy.instance.shown_service), copy.instance.id]
-            data = _to_curator(copy.instance, is_for_spring=self._layout == "spring")
+            parts = [copy.written_service, copy.instance.id]
+            data = _to_curator(copy, is_for_spring=self._layout == "spring")
         if "/" in parts[0] or not parts[0].strip("."):
             raise Invalid("the name of its service cannot be the name of a node")
         path = "/".join((self._root, *parts))
@@ -217,11 +217,12 @@ def _from_curator(path: str, data: bytes) -> SideEntry:
     instance = read_instance(name, instance_id, found.address, port, meta)
     if found.ssl_port:
         instance = replace(instance, ports={"secure": found.ssl_port})
-    return SideEntry(path, instance, "passing" if is_up else "draining")
+    return SideEntry(path, instance, "passing" if is_up else "draining", name)
 
 
-def _to_curator(instance: Instance, *, is_for_spring: bool) -> bytes:
-    names = {"name": dotted_name(instance.shown_service), "id": instance.id}
+def _to_curator(copy: SideEntry, *, is_for_spring: bool) -> bytes:
+    instance = copy.instance
+    names = {"name": copy.written_service, "id": instance.id}
     meta = flat_meta(instance)
     fields: dict[str, object] = {
         **names,
