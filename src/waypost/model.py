@@ -406,7 +406,7 @@ def _validate_meta(meta: Mapping[str, str]) -> None:
 def _validate_nacos_meta(meta: Mapping[str, str]) -> None:
     size = 0
     for key, value in meta.items():
-        if key not in _valid_keys:
+        if key not in _valid_keys and (len(key) <= TEXT_CHARS_MAX or not key.isprintable()):
             _validate_meta_key(key)
         size += len(key) + len(value)
     if size > NACOS_META_CHARS_MAX:

@@ -24,6 +24,8 @@ async def test_an_instance_of_another_door_has_its_weight_zone_health_and_meta(w
     well, ill = answer["serviceInfo"]["hosts"]
     assert (well["weight"], well["clusterName"], well["metadata"]) == (2.5, "east", {"k": "v"})
     assert (well["healthy"], ill["healthy"]) == (True, False)
+    timeouts = ("instanceHeartBeatInterval", "instanceHeartBeatTimeOut", "ipDeleteTimeout")
+    assert [well[each] for each in timeouts] == [5_000, 15_000, 30_000]
     assert await peer.find("web.dev", healthyOnly=True) == [8000]
     assert await peer.find("web.dev", cluster="west,east") == [8000]
     assert await peer.find("web.dev", cluster="DEFAULT") == [2, 8000]

@@ -36,7 +36,9 @@ def test_hashed_names_never_change_since_users_write_them_down():
     assert read_name("", "", "providers:Hello::").hashed == "providers-hello-d2bcfb9e"
 
 
-@pytest.mark.parametrize("metadata", [{"k": "v" * 1023}, {str(n): "v" for n in range(280)}])
+@pytest.mark.parametrize(
+    "metadata", [{"k": "v" * 1023}, {"k" * 1023: "v"}, {str(n): "v" for n in range(280)}]
+)
 def test_all_metadata_that_nacos_takes_is_kept_as_it_is(metadata):
     name = read_name("", "", "orders")
     instance = instance_of(name, Host("::1", 80, metadata=metadata), name.plain)

@@ -19,11 +19,10 @@ from waypost.commands import Attach, Detach, Outcome, encode_part
 from waypost.doors.nacos import configs, payloads
 from waypost.doors.nacos.catalog_view import page_of
 from waypost.doors.nacos.grpc_connection import CALLS_MAX, GrpcConnection
-from waypost.doors.nacos.instances import Host, id_of, is_ephemeral
+from waypost.doors.nacos.instances import LEASE_MS, Host, id_of, is_ephemeral
 from waypost.doors.nacos.logins import proof_of
 from waypost.doors.nacos.names import NacosName
 from waypost.doors.nacos.payloads import InstanceRequest, Message, success
-from waypost.doors.nacos.registrations import LEASE_MS
 from waypost.doors.nacos.standby import Standby
 from waypost.doors.nacos.subscriptions import ConfigSubscription, ServiceSubscription, Subscriber
 from waypost.doors.nacos.write_queue import WriteQueue

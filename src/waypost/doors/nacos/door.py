@@ -16,12 +16,12 @@ from starlette.types import Scope
 
 from waypost.catalog.service_records import is_orphan, key_of
 from waypost.doors.nacos.catalog_view import POLL_MS, CatalogView, HostList, page_of
-from waypost.doors.nacos.instances import Host, host_of, id_of
+from waypost.doors.nacos.instances import ListedHost, host_of, id_of, timeouts_ms
 from waypost.doors.nacos.logins import LOGIN_S, UNKNOWN_PROOF, is_login_token, login_token, proof_of
 from waypost.doors.nacos.names import DEFAULT_GROUP
 from waypost.doors.nacos.parameters import NacosParameters, read_parameters
 from waypost.doors.nacos.payloads import message_of
-from waypost.doors.nacos.registrations import BEAT_MS, Registrations, setting_ms
+from waypost.doors.nacos.registrations import Registrations
 from waypost.doors.web.door import Answer, HttpDoor, WholeAnswer
 from waypost.doors.web.errors import UnknownRoute, headers_of, status_of
 from waypost.doors.web.router import Route, Router
@@ -149,7 +149,7 @@ class NacosDoor(HttpDoor[_Route]):
     async def _hosts(self, given: NacosParameters) -> object:
         return self._list(given).hosts(given.cluster_name, given.healthy_only)
 
-    async def _all_hosts(self, given: NacosParameters) -> list[Host]:
+    async def _all_hosts(self, given: NacosParameters) -> list[ListedHost]:
         """Operators see the disabled ones, too."""
         hosts = [host_of(given.name(), record) for record in self._list(given).records()]
         hosts = [host for host in hosts if given.cluster_name in ("", host.cluster_name)]
@@ -215,7 +215,7 @@ class NacosDoor(HttpDoor[_Route]):
             await self._registrations.register(given.name(), host, "", given.sender)
         return {
             "code": _BEAT_TAKEN if is_known or given.beat else _BEAT_UNKNOWN,
-            "clientBeatInterval": setting_ms(host, "preserved.heart.beat.interval", BEAT_MS),
+            "clientBeatInterval": timeouts_ms(host.metadata)[0],
             "lightBeatEnabled": False,  # so every beat has what it takes to register again
         }
 

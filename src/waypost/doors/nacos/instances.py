@@ -5,6 +5,7 @@ draining, and one that is not healthy is critical.
 """
 
 import re
+from collections.abc import Mapping
 from hashlib import sha256
 from typing import Final
 
@@ -24,6 +25,9 @@ from waypost.model import (
 )
 
 DEFAULT_CLUSTER: Final = "DEFAULT"
+BEAT_MS: Final = 5_000
+LEASE_MS: Final = 15_000
+DELETE_MS: Final = 30_000
 WHY_DISABLED: Final = "its Nacos client registered it as not enabled"
 WHY_UNHEALTHY: Final = "its Nacos client registered it as not healthy"
 _RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY}
@@ -46,6 +50,26 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
     service_name: str | None = None
 
 
+class ListedHost(Host, frozen=True, rename="camel", gc=False):
+    """A host in an answer."""
+
+    instance_heart_beat_interval: int = BEAT_MS
+    instance_heart_beat_time_out: int = LEASE_MS
+    ip_delete_timeout: int = DELETE_MS
+
+
+def timeouts_ms(metadata: Mapping[str, str | None] | None) -> tuple[int, int, int]:
+    """How often a host beats, and after how long without a beat it is suspect and is removed."""
+
+    def setting(key: str, default: int) -> int:
+        text = (metadata or {}).get(f"preserved.{key}") or ""
+        return int(text) if text.isdecimal() and len(text) < 10 and int(text) else default
+
+    suspect_ms = setting("heart.beat.timeout", LEASE_MS)
+    delete_ms = setting("ip.delete.timeout", max(DELETE_MS, suspect_ms))
+    return setting("heart.beat.interval", BEAT_MS), suspect_ms, delete_ms
+
+
 def id_of(name: NacosName, host: Host) -> InstanceId:
     """The id of a host, which Nacos knows by its service, address and cluster."""
     text = f"{host.ip}:{host.port}:{host.cluster_name or DEFAULT_CLUSTER}"
@@ -58,7 +82,7 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
     """A host as an instance of ``name.plain`` or ``name.hashed``; raises ``Invalid``."""
     meta = name.meta_in(service)
     for key, value in (host.metadata or {}).items():
-        if value is not None and key not in _RESERVED_KEYS:
+        if key and value is not None and key not in _RESERVED_KEYS:
             meta[key] = value
     if service == name.plain:  # other doors show its capitals
         service = name.name if name.namespace == PUBLIC else f"{name.namespace}/{name.name}"
@@ -80,11 +104,12 @@ def is_ephemeral(record: Record) -> bool:
     return bool(record.session) or record.suspect
 
 
-def host_of(name: NacosName, record: Record) -> Host:
+def host_of(name: NacosName, record: Record) -> ListedHost:
     """A record as Nacos' clients see it, whichever door it came by."""
     instance = record.instance
     cluster = instance.zone or DEFAULT_CLUSTER
-    return Host(
+    beat_ms, suspect_ms, delete_ms = timeouts_ms(instance.meta)
+    return ListedHost(
         ip=instance.host,
         port=instance.port,
         weight=1.0 if instance.weight is None else instance.weight,
@@ -95,4 +120,7 @@ def host_of(name: NacosName, record: Record) -> Host:
         metadata={k: v for k, v in instance.meta.items() if k not in NAME_KEYS and k != NOTES_KEY},
         instance_id=f"{instance.host}#{instance.port}#{cluster}#{name.grouped}",
         service_name=name.grouped,
+        instance_heart_beat_interval=beat_ms,
+        instance_heart_beat_time_out=suspect_ms,
+        ip_delete_timeout=delete_ms,
     )

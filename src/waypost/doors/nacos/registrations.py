@@ -16,12 +16,14 @@ from waypost.catalog.rows import pack, unpack
 from waypost.catalog.service_records import ServiceEntry, key_of
 from waypost.commands import Command, Deregister, Register, SetHealth
 from waypost.doors.nacos.instances import (
+    BEAT_MS,
     WHY_DISABLED,
     Host,
     health_of,
     id_of,
     instance_of,
     is_ephemeral,
+    timeouts_ms,
 )
 from waypost.doors.nacos.names import NacosName, name_of
 from waypost.errors import Invalid, UnknownInstance, UnknownService
@@ -32,9 +34,6 @@ from waypost.registry.log_errors import unwrap
 from waypost.registry.node import Node
 from waypost.registry.verbs import NodeRegistry
 
-LEASE_MS: Final = 15_000
-DELETE_MS: Final = 30_000
-BEAT_MS: Final = 5_000
 BATCH_MAX: Final = 2_000
 _PACKED_DISABLED: Final = pack(WHY_DISABLED)
 _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
@@ -46,12 +45,6 @@ def owner_of(service: ServiceEntry | None) -> NacosName | None:
         if _PACKED_NAME_KEY in row and NACOS_NAME_KEY in (instance := unpack(row).instance).meta:
             return name_of(instance)
     return None
-
-
-def setting_ms(host: Host, key: str, default: int) -> int:
-    """A duration that a host sets in its metadata."""
-    text = (host.metadata or {}).get(key) or ""
-    return int(text) if text.isdecimal() and len(text) < 10 and int(text) else default
 
 
 class Registrations:
@@ -188,10 +181,9 @@ class Registrations:
             await self.update(name, before, host, is_by_operator=False)
             return
         checks: tuple[Check, ...] | None = None
-        suspect_ms = setting_ms(host, "preserved.heart.beat.timeout", LEASE_MS)
+        _, suspect_ms, ttl_ms = timeouts_ms(host.metadata)
         if host.ephemeral:
             _refuse_if_persistent(before)
-            ttl_ms = setting_ms(host, "preserved.ip.delete.timeout", max(DELETE_MS, suspect_ms))
             validate_ttl(suspect_ms)
             validate_ttl(ttl_ms)
         else:
