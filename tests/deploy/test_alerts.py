@@ -135,6 +135,7 @@ async def states(
     yield "WaypostNoQuorum"
 
 
+@pytest.mark.timeout(400)  # some twenty states, and promtool for each
 @asynchronous
 async def test_each_rule_fires_in_its_state_and_in_no_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
