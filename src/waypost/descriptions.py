@@ -11,11 +11,11 @@ from collections.abc import Mapping
 from functools import lru_cache
 from itertools import count, takewhile
 from typing import Any, Final, Literal, cast
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, urlsplit
 
 import msgspec
 
-from waypost import mcp_messages
+from waypost import mcp_messages, server_json
 from waypost.errors import Invalid
 from waypost.health_checks import Check, protocol_of, validate_checks
 from waypost.model import Instance
@@ -33,18 +33,6 @@ _SERVER_NAME: Final = re.compile(r"(?=.{3,200}$)[a-zA-Z0-9][a-zA-Z0-9.-]*/\w[\w.
 VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)\w[\w.+!-]{0,254}", re.ASCII)
 
 
-class _Header(msgspec.Struct, frozen=True):
-    name: str
-
-
-class _Icon(msgspec.Struct, frozen=True):
-    src: str
-
-
-class _Transport(msgspec.Struct, frozen=True):
-    type: str
-
-
 class _Remote(msgspec.Struct, frozen=True, rename="camel"):
     """A remote of a server, or an interface of an agent."""
 
@@ -53,13 +41,7 @@ class _Remote(msgspec.Struct, frozen=True, rename="camel"):
     protocol_binding: str = ""
     protocol_version: str = "1.0"
     tenant: str = ""
-    headers: list[_Header] = []
-
-
-class _Package(msgspec.Struct, frozen=True, rename="camel"):
-    registry_type: str
-    identifier: str
-    transport: _Transport
+    headers: list[server_json.NamedInput] = []
 
 
 class _Skill(msgspec.Struct, frozen=True):
@@ -81,12 +63,13 @@ class Described(msgspec.Struct, frozen=True, rename="camel"):
     version: str
     representative_queries: list[str] = []
     # Of a server
+    schema: str = msgspec.field(name="$schema", default="")
     title: str = ""
     website_url: str = ""
-    repository: dict[str, str] = {}
-    icons: list[_Icon] = []
-    meta: dict[str, Any] | None = msgspec.field(name="_meta", default=None)
-    packages: list[_Package] = []
+    repository: server_json.Repository | None = None
+    icons: list[server_json.Icon] = []
+    meta: server_json.Extensions | None = msgspec.field(name="_meta", default=None)
+    packages: list[server_json.Package] = []
     remotes: list[_Remote] = []
     # Of an agent
     skills: list[_Skill] = []
@@ -140,7 +123,13 @@ def description_of(instance: Instance, kind: AgentProtocol) -> dict[str, Any] | 
 def mcp_path_of(instance: Instance) -> str:
     """The path in the pair ``mcp=/path``; empty if there is none."""
     path = instance.meta.get("mcp", "")
-    return path if path.startswith("/") else ""
+    return path if path.startswith("/") and not path.startswith("//") else ""
+
+
+def mcp_url_of(instance: Instance, described: Described) -> SplitResult:
+    """Where a server answers.  Only the path and the query count: the address is the instance's."""
+    urls = (each.url for each in described.remotes if each.type == "streamable-http")
+    return urlsplit(next(urls, mcp_path_of(instance) or "/mcp"))
 
 
 @lru_cache(256)  # replicas have the same
@@ -214,9 +203,8 @@ def with_protocol_checks(
 def _call_of_server(instance: Instance) -> Check | None:
     path = mcp_path_of(instance)
     if text := text_of(instance, "mcp"):
-        remotes = read_description("mcp", text).remotes
-        urls = (each.url for each in remotes if each.type == "streamable-http")
-        path = urlsplit(next(urls, path or "/mcp")).path or "/"
+        url = mcp_url_of(instance, read_description("mcp", text))
+        path = _target(url.path or "/", url.query)
     headers, body = mcp_messages.DISCOVER_HEADERS, mcp_messages.DISCOVER
     return Check("mcp", target=path, method="POST", headers=headers, body=body) if path else None
 
@@ -229,11 +217,16 @@ def _call_of_agent(instance: Instance) -> Check | None:
     if not interfaces:
         return Check("a2a", target="/.well-known/agent-card.json")
     best = min(interfaces, key=lambda each: each.protocol_binding != "JSONRPC")
-    path, is_older = urlsplit(best.url).path, best.protocol_version.startswith("0.")
+    url, is_older = urlsplit(best.url), best.protocol_version.startswith("0.")
     headers = {"content-type": "application/json", "a2a-version": "0.3" if is_older else "1.0"}
     if best.protocol_binding != "JSONRPC":
-        path = path.rstrip("/") + ("/v1" if is_older else "") + "/tasks/waypost-check"
-        return Check("a2a", target=path, headers=headers)
+        path = url.path.rstrip("/") + ("/v1" if is_older else "") + "/tasks/waypost-check"
+        return Check("a2a", target=_target(path, url.query), headers=headers)
     method = "tasks/get" if is_older else "GetTask"
     body = mcp_messages.call(method, {"id": "waypost-check"})
-    return Check("a2a", target=path, method="POST", headers=headers, body=body)
+    target = _target(url.path, url.query)
+    return Check("a2a", target=target, method="POST", headers=headers, body=body)
+
+
+def _target(path: str, query: str) -> str:
+    return f"{path}?{query}" if query else path

@@ -2,10 +2,13 @@
 
 import pytest
 
-from waypost import Check, Invalid
+from waypost import Check, Invalid, health_checks
 from waypost.client.check import complete_checks
 from waypost.descriptions import as_meta
+from waypost.probes.agent_probe import judge
 from waypost.probes.http_probe import HttpAnswer, request_of
+
+PACKAGE = {"registryType": "pypi", "identifier": "x", "transport": {"type": "stdio"}}
 
 
 def probe(*answers: str) -> tuple[str, list[bytes]]:
@@ -25,6 +28,9 @@ def probe(*answers: str) -> tuple[str, list[bytes]]:
     [
         (['200\n\n{"result":{"supportedVersions":[]}}'], "passing"),
         (['400\n\n{"error":{"code":-32022}}'], "passing"),
+        (['400\n\n{"error":{"code":-32020}}'], "passing"),
+        (['404\n\n{"error":{"code":-32601}}'], "passing"),
+        (['200\n\n{"error":{"code":-32601}}'] * 2, "critical"),
         (["401\n\n"], "warning"),
         (["503\n\n"], "critical"),
         (["200\n\n<html>"] * 2, "critical"),
@@ -32,6 +38,17 @@ def probe(*answers: str) -> tuple[str, list[bytes]]:
 )
 def test_only_an_answer_of_the_protocol_passes(answers: list[str], status: str) -> None:
     assert probe(*answers)[0] == status
+
+
+@pytest.mark.parametrize(
+    ("code", "status"),
+    [(-32001, "passing"), (-32004, "passing"), (-32602, "passing"), (-32603, "critical")],
+)
+def test_an_agent_is_alive_if_it_understands_the_question_for_a_task(
+    code: int, status: str
+) -> None:
+    check = health_checks.Check("a2a", headers={"a2a-version": "1.0"})
+    assert judge(check, 200, f'{{"error":{{"code":{code}}}}}', "", "").status == status
 
 
 def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
@@ -52,6 +69,12 @@ def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
         ({"version": "latest"}, "an exact one"),
         ({"version": "^1.2"}, "an exact one"),
         ({"packages": [{"identifier": "x"}]}, "registryType"),
+        ({"packages": [PACKAGE | {"version": 1}]}, r"packages\[0\].version"),
+        ({"packages": [PACKAGE | {"environmentVariables": {"A": "b"}}]}, "environmentVariables"),
+        ({"packages": [PACKAGE | {"transport": {"type": "sse"}}]}, "needs a `url`"),
+        ({"packages": [PACKAGE | {"packageArguments": [{"type": "positional"}]}]}, "valueHint"),
+        ({"repository": {"url": "https://example.com/a"}}, "`source`"),
+        ({"icons": [{"src": "https://example.com/a", "sizes": "48x48"}]}, "sizes"),
         ({"remotes": [{"url": "http://["}]}, "server.json"),
         ({"x": "x" * 30_000}, "at most 24576"),
     ],
@@ -61,3 +84,13 @@ def test_a_wrong_description_is_refused_with_the_remedy(
 ) -> None:
     with pytest.raises(Invalid, match=said):
         as_meta({"name": "a/b", "description": "", "version": "1"} | wrong, None)
+
+
+def test_a_description_with_all_that_the_schema_allows_is_taken() -> None:
+    token = {"name": "TOKEN", "isSecret": True, "variables": {"v": {"format": "number"}}}
+    arguments = [{"type": "named", "name": "--port"}, {"type": "positional", "valueHint": "dir"}]
+    package = PACKAGE | {"environmentVariables": [token], "packageArguments": arguments}
+    icon = {"src": "https://example.com/a.png", "sizes": ["48x48", "any"], "theme": "dark"}
+    fields = {"packages": [package], "icons": [icon], "repository": {}, "_meta": {"com.example": 1}}
+
+    assert as_meta({"name": "a/b", "description": "", "version": "1"} | fields, None)

@@ -20,8 +20,14 @@ _INITIALIZE: Final = (
 )
 # Only the beginning of a body is read, so it cannot be parsed.
 _RESULT: Final = re.compile(r'"(supportedVersions|protocolVersion|capabilities|_meta)"\s*:')
-_OTHER_VERSION: Final = re.compile(r'"code"\s*:\s*-32022')
-_NO_SUCH_TASK: Final = re.compile(r'"code"\s*:\s*-32001|TASK_NOT_FOUND|"Task not found')
+_MCP_ERROR: Final = re.compile(r'"code"\s*:\s*-3202[02]')
+"""It wants other headers, or another version of the protocol."""
+_NO_SUCH_METHOD: Final = re.compile(r'"code"\s*:\s*-32601')
+_A2A_ERROR: Final = re.compile(
+    r'"code"\s*:\s*-32(001|004|602)|TASK_NOT_FOUND|UNSUPPORTED_OPERATION|INVALID_PARAMS'
+    r'|"Task not found'
+)
+"""It has no such task, keeps no tasks, or gives them ids of another form."""
 _SESSION: Final = re.compile(r"[!-~]{1,1024}")
 
 
@@ -42,7 +48,9 @@ def judge(check: Check, code: int, body: str, session: str, said: str) -> ProbeR
         return ProbeResult(
             "passing", said, elsewhere=replace(check, method="DELETE", headers=headers, body="")
         )
-    if has_result or (_OTHER_VERSION if method else _NO_SUCH_TASK).search(body):
+    # Only the present version of MCP answers an unknown method with 404.
+    lacks_discover = method == "server/discover" and code == 404 and _NO_SUCH_METHOD.search(body)
+    if has_result or lacks_discover or (_MCP_ERROR if method else _A2A_ERROR).search(body):
         return ProbeResult("passing", said)
     older = None
     if method == "server/discover" and code < 500:

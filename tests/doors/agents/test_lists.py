@@ -256,3 +256,13 @@ async def test_the_door_can_be_closed() -> None:
     async with mounted(without=["agents"]) as there:
         for path in ("/v0.1/servers", "/.well-known/ard.json", "/agents"):
             await there.ask(path, 404)
+
+
+@pytest.mark.parametrize("title", ["", "x" * 150])
+@staged
+async def test_a_title_is_fitted_to_the_schema(there: Scene, title: str) -> None:
+    await there.add(title=title)
+
+    (entry,) = (await there.get("/v0.1/servers"))["servers"]
+
+    assert entry["server"].get("title") == (title[:100] or None)

@@ -261,3 +261,19 @@ async def test_a_session_outlives_connections_that_its_replica_drops(there: Scen
     session = {"mcp-session-id": greeted.headers["mcp-session-id"]}
     for replica.before_body, status in ((drop, 503), (None, 200)):
         await there.post(CLOCK, call_of("buy"), status, headers=session)
+
+
+@pytest.mark.parametrize("way", ["meta", "remotes"])
+@staged
+async def test_the_query_of_a_servers_own_url_is_in_its_check_and_its_calls(
+    there: Scene, way: str
+) -> None:
+    remotes = [{"type": "streamable-http", "url": "https://example.com/mcp?profile=a"}]
+    body = {"meta": {"mcp": "/mcp?profile=a"}} if way == "meta" else None
+    replica = await there.add(body=body, remotes=remotes)
+    (state,) = there.registry.catalog.checks.own(("clock", str(replica.port)))
+
+    await there.post(f"{'/mcp/internal.waypost/clock' if body else CLOCK}?b=c", call_of("look"))
+
+    assert state.check.target.endswith("/mcp?profile=a")
+    assert replica.requests[0][""] == "POST /mcp?profile=a&b=c HTTP/1.1"

@@ -26,6 +26,8 @@ def server_json(listing: Listing, url: str) -> Card:
     remote: Card = {"type": "streamable-http"}
     remote = next((r for r in given.get("remotes", ()) if r.get("type") == remote["type"]), remote)
     remote.pop("variables", None)  # they were parts of its own URL
+    if title := given.pop("title", ""):
+        given["title"] = title[:_SUMMARY_CHARS_MAX]
     return {
         "$schema": f"{_SCHEMAS}/2025-12-11/server.schema.json",
         **given,

@@ -8,7 +8,7 @@ from urllib.parse import quote, urlsplit
 import msgspec
 from starlette.datastructures import Headers
 
-from waypost.descriptions import AgentProtocol
+from waypost.descriptions import AgentProtocol, mcp_url_of
 from waypost.doors.agents.listings import AgentReplica, Listing
 from waypost.doors.web.door import Header
 from waypost.doors.web.tokens import sent_token
@@ -82,20 +82,23 @@ class PassedCall(msgspec.Struct, frozen=True, kw_only=True):
 
     def target_at(self, replica: AgentReplica) -> str | None:
         """The path and the query for a replica; None if it has no interface for this call."""
-        url = urlsplit(replica.check.target)
-        path = url.path
-        if self.protocol == "a2a":
+        if self.protocol == "mcp":
+            # The query is that of the description, because one of the check may hold a token.
+            url = mcp_url_of(replica.record.instance, replica.described)
+            path = urlsplit(replica.check.target).path
+        else:
             binding = "HTTP+JSON" if self.operation else "JSONRPC"
             version = self.headers.get("a2a-version") or "0.3"
             fit = [one for one in replica.described.interfaces if one.protocol_binding == binding]
             if not fit:
                 return None
             best = max(fit, key=lambda one: one.protocol_version.startswith(version))
-            path = urlsplit(best.url).path
+            url = urlsplit(best.url)
+            path = url.path
         if self.operation:
             path = f"{path.rstrip('/')}/{quote(self.operation, '/:')}"
-        query = f"?{quote(self.query, IN_URLS)}" if self.query else ""
-        return f"/{quote(path.removeprefix('/'), IN_URLS)}{query}"
+        query = "&".join(quote(each, IN_URLS) for each in (url.query.encode(), self.query) if each)
+        return f"/{quote(path.removeprefix('/'), IN_URLS)}{query and '?'}{query}"
 
     def headers_for(self, replica: AgentReplica) -> dict[str, str]:
         """With the ``Host`` that its check has: the SDKs' servers refuse any other."""
