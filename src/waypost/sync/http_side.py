@@ -30,29 +30,20 @@ class HttpSide(SingleWrites):
     async def follow(self) -> None:
         self.headers = {"Accept": "application/json"}
         self._tls = self.location.tls_context()
-        async with self.new_client() as self._http:
-            await self.watch()
-
-    def new_client(self, wait_s: float = 0.0) -> httpx2.AsyncClient:
         urls = self.location.urls
-        return httpx2.AsyncClient(
+        async with httpx2.AsyncClient(
             base_url=urls[self.attempts % len(urls)] + (self.location.path or self.root),
-            timeout=httpx2.Timeout(TIMEOUT_S + wait_s, connect=3),
+            timeout=httpx2.Timeout(TIMEOUT_S, connect=3),
             verify=self._tls,
             trust_env=False,
-        )
+        ) as self._http:
+            await self.watch()
 
     async def ask(
-        self,
-        method: str,
-        path: str,
-        *,
-        client: httpx2.AsyncClient | None = None,
-        accept: tuple[int, ...] = (),
-        **request: Any,
+        self, method: str, path: str, *, accept: tuple[int, ...] = (), **request: Any
     ) -> httpx2.Response:
         """Make a request.  Any status but success and those in ``accept`` raises an error."""
-        answer = await (client or self._http).request(method, path, headers=self.headers, **request)
+        answer = await self._http.request(method, path, headers=self.headers, **request)
         status = answer.status_code
         if answer.is_success or status in accept:
             return answer

@@ -14,7 +14,7 @@ from waypost.transport.allowed_addresses import is_loopback
 
 _ACCESS: Final = ("tls", "ca", "cert", "key", "insecure")
 SCHEMES: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
-    "consul": (8500, (*_ACCESS, "dc", "watches")),
+    "consul": (8500, (*_ACCESS, "dc")),
     "etcd": (2379, (*_ACCESS, "layout")),
     "eureka": (8761, _ACCESS),
     "kubernetes": (6443, ("ca", "cert", "key", "context", "port")),

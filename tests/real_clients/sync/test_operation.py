@@ -81,9 +81,8 @@ def test_a_mass_disappearance_is_said_and_diff_explains_it(tmp_path: Path) -> No
         assert new.resolve("orders") == []
 
 
-def test_services_of_a_consul_beyond_its_watches_are_followed_too(tmp_path: Path) -> None:
+def test_a_sync_of_some_services_follows_their_health_in_consul(tmp_path: Path) -> None:
     with Consul(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
-        old.options = "?watches=0"
         old.register(Provider("orders", 81))
         old.register(Provider("other", 83))
         with sync_of(old, new, "--service", "ord*"):
@@ -92,7 +91,24 @@ def test_services_of_a_consul_beyond_its_watches_are_followed_too(tmp_path: Path
             eventually(lambda: sorted(new.resolve("orders")) == [81, 82])
             old.client.agent.service.maintenance("p81", "true")
             eventually(lambda: len(new.instances("orders", health="draining")) == 1)
+            old.client.agent.check.ttl_warn("service:p82")
+            eventually(lambda: len(new.instances("orders", health="warning")) == 1)
             assert new.resolve("other") == []
+
+
+def test_restarts_of_a_sync_do_not_use_up_the_connections_that_consul_allows(
+    tmp_path: Path,
+) -> None:
+    """Consul 1.7.3 counts the blocking queries of a client that has gone until they time out."""
+    with Consul(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
+        for number in range(120):
+            old.register(Provider(f"s{number}", 1000 + number))
+        for port in range(81, 85):
+            with sync_of(old, new) as sync:
+                eventually(lambda: "now follows" in sync.log(), sync.log)
+                old.register(Provider("s0", port))
+                eventually(lambda port=port: port in new.resolve("s0"), sync.log)
+                assert "unavailable" not in sync.whole_log()
 
 
 def test_a_sync_uses_the_credentials_of_each_side_and_obeys_their_grants(tmp_path: Path) -> None:

@@ -1,7 +1,8 @@
 """A Consul, by blocking queries.  Copies are external services on the node ``waypost-sync``.
 
-Consul has no watch of all instances, and allows an address 200 connections.  So the first services
-get a blocking query each.  All others are asked for their index whenever the catalog has changed.
+Consul has no watch of all instances.  Four blocking queries tell that anything has changed, and
+then each service is asked for its index.  A blocking query for each service is no way: an address
+may have 200 connections, and those of a sync that has ended count until their wait is over.
 
 Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocking queries).
 """
@@ -11,7 +12,6 @@ import re
 from typing import Final
 from urllib.parse import quote, urlencode
 
-import httpx2
 import msgspec
 from msgspec.structs import replace
 
@@ -24,14 +24,16 @@ from waypost.sync.pipelining import header_of_each
 from waypost.sync.side import for_each
 
 NODE: Final = "waypost-sync"
-WATCHES: Final = 100
-WAIT_S: Final = 300
-LIST_WAIT_S: Final = 20
-"""Shorter, because it is how a Consul that has fallen silent is noticed."""
-PAUSE_S: Final = 0.05
+WAIT_S: Final = 20
+"""Short, because it is how a Consul that has fallen silent is noticed."""
+PAUSE_S: Final = 0.25
 _INDEX: Final = "X-Consul-Index"
-_NO_NODE: Final = {"node-meta": f"{NODE}:none"}
-"""Matches nothing, so that an answer has only its index."""
+_SERVICES: Final = "catalog/services"
+_TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
+_NO_NODE: Final = {"filter": f'Node == "{NODE}:none"'}
+_NO_TAG: Final = {"tag": f"{NODE}:none"}
+"""These match nothing, so an answer has only its index.  Consul applies a tag before it looks up
+nodes and checks, which saves it most of the work."""
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
 _NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
 _ODD_NAME: Final = "the name of its service cannot be part of a URL's path"
@@ -82,48 +84,36 @@ _decode_row = msgspec.json.Decoder(_Row).decode
 _decode_names = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-class _Known(msgspec.Struct):
+class _Known(msgspec.Struct, frozen=True):
     """A service as it was last read."""
 
     index: str = ""
     entries: dict[int, SideEntry] = {}
     """By the hash of their JSON: after one change, the other rows need not be decoded again."""
-    watch: "asyncio.Task[None] | None" = None
 
 
 class ConsulSide(HttpSide):
     def __init__(self, location: Location) -> None:
         super().__init__(location)
-        watches = location.options.get("watches", str(WATCHES))
-        if not watches.isdecimal():
-            raise Invalid(f"watches: give a number, such as {WATCHES}", field="watches")
-        self._watches_max = int(watches)
         self._scope = {"dc": location.options["dc"]} if "dc" in location.options else {}
         self._known: dict[str, _Known] = {}
+        self._answers: dict[str, tuple[str, bytes]] = {}
+        """The latest index and body of each blocking query."""
 
     async def watch(self) -> None:
         if token := self.location.token():
             self.headers["X-Consul-Token"] = token
         self.headers["Accept-Encoding"] = "identity"  # compressing takes Consul longer than sending
         await self._require_sight()
-        self._known, index, has_changed = {}, "", asyncio.Event()
+        self._known, has_changed = {}, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._poll_unwatched(has_changed))
-            for path in ("health/state/critical", "catalog/nodes"):
-                first, _ = await self._get(path, _NO_NODE)
-                tasks.create_task(self._poll_table(path, first, has_changed))
+            for path, query in {_SERVICES: {}, **dict.fromkeys(_TABLES, _NO_NODE)}.items():
+                self._answers[path] = await self._get(path, query)
+                tasks.create_task(self._block_on(path, query, has_changed))
             while True:
-                before = index
-                index, body = await self._get("catalog/services", _after(index, LIST_WAIT_S))
-                # Consul lists each spelling of a name, and answers for all of them together.
-                names = {name.lower(): name for name in sorted(_decode_names(body))}
-                names.pop("consul", None)
-                for name in list(filter(_NOT_IN_PATH.search, names)):
-                    self.unreadable[names.pop(name)] = _ODD_NAME
-                await self._follow_names(set(names.values()), tasks)
-                if before and index != before:
-                    has_changed.set()
-                await asyncio.sleep(PAUSE_S)
+                has_changed.clear()
+                await paced(self._read_changes)
+                await has_changed.wait()
 
     async def _require_sight(self) -> None:
         """Consul refuses no list.  It leaves out what is not allowed, and then looks empty."""
@@ -134,89 +124,64 @@ class ConsulSide(HttpSide):
                 "may read services and nodes"
             )
 
-    async def _follow_names(self, names: set[str], tasks: asyncio.TaskGroup) -> None:
-        new = {name: _Known() for name in sorted(names - self._known.keys())}
-        await for_each(new, lambda name: self._read(name, new[name], {}))
-        gone = [self._known.pop(name) for name in self._known.keys() - names]
-        self._known |= new
-        entries = [entry for known in new.values() for entry in known.entries.values()]
+    async def _block_on(self, path: str, query: dict[str, str], has_changed: asyncio.Event) -> None:
+        while True:
+            index, _ = self._answers[path]
+            waiting = {"index": index, "wait": f"{WAIT_S}s"}
+            self._answers[path] = await self._get(path, query | waiting)
+            if self._answers[path][0] != index:
+                has_changed.set()
+            await asyncio.sleep(PAUSE_S)
+
+    async def _read_changes(self) -> None:
+        names, old, new = self._names(), list[SideEntry](), list[SideEntry]()
+        for name in self._known.keys() - names:
+            old += self._known.pop(name).entries.values()
+
+        async def read(name: str) -> None:
+            before = self._known.get(name, _Known()).entries
+            now = self._known[name] = await self._read(name, before)
+            old.extend(before[key] for key in before.keys() - now.entries.keys())
+            new.extend(now.entries[key] for key in now.entries.keys() - before.keys())
+
+        await for_each([*await self._changed(), *(names - self._known.keys())], read)
         if not self.is_current:
-            self.show_all(entries)
-        elif new or gone:
-            self.show([entry for known in gone for entry in known.entries.values()], entries)
-        for known in gone:
-            if known.watch is not None:
-                known.watch.cancel()
-        for name, known in list(self._known.items())[: self._watches_max]:
-            known.watch = known.watch or tasks.create_task(self._watch_service(name, known))
+            self.show_all(new)
+        elif old or new:
+            self.show(old, new)
 
-    async def _watch_service(self, name: str, known: _Known) -> None:
-        # A client of its own, since each request costs a pool as much as it has connections.
-        async with self.new_client(WAIT_S) as client:
-            while True:
-                await self._read(name, known, _after(known.index, WAIT_S), client)
-                await asyncio.sleep(PAUSE_S)
+    def _names(self) -> set[str]:
+        # Consul lists each spelling of a name, and answers for all of them together.
+        names = {name.lower(): name for name in sorted(_decode_names(self._answers[_SERVICES][1]))}
+        names.pop("consul", None)
+        for name in list(filter(_NOT_IN_PATH.search, names)):
+            self.unreadable[names.pop(name)] = _ODD_NAME
+        return set(names.values())
 
-    async def _poll_table(self, path: str, index: str, has_changed: asyncio.Event) -> None:
-        while True:
-            if self.is_current and len(self._known) > self._watches_max:
-                before = index
-                index, _ = await self._get(path, _NO_NODE)
-                if index != before:
-                    has_changed.set()
-            await asyncio.sleep(1)
+    async def _changed(self) -> list[str]:
+        """A refusal has no index, so its service is read, which raises the proper error."""
+        query = urlencode(self._scope | _NO_TAG)
+        paths = [f"v1/{_path_of(name)}?{query}" for name in self._known]
+        indexes = await header_of_each(self._http.base_url, self._tls, self.headers, paths, _INDEX)
+        pairs = zip(self._known.items(), indexes, strict=True)
+        return [name for (name, known), index in pairs if index != known.index]
 
-    async def _poll_unwatched(self, has_changed: asyncio.Event) -> None:
-        async def poll() -> None:
-            polled = {name: known for name, known in self._known.items() if known.watch is None}
-            paths = [f"v1/{_path_of(name)}?{query}" for name in polled]
-            indexes = await header_of_each(
-                self._http.base_url, self._tls, self.headers, paths, _INDEX
-            )
-            # A refusal has no index, so its service is read, which raises the proper error.
-            changed = [
-                n for n, index in zip(polled, indexes, strict=True) if index != polled[n].index
-            ]
-            await for_each(changed, lambda name: self._read(name, polled[name], {}))
-
-        query = urlencode(self._scope | _NO_NODE)
-        while True:
-            await has_changed.wait()
-            has_changed.clear()
-            await paced(poll)
-
-    async def _read(
-        self,
-        name: str,
-        known: _Known,
-        query: dict[str, str],
-        client: httpx2.AsyncClient | None = None,
-    ) -> None:
-        asked_at = known.index
-        index, body = await self._get(_path_of(name), query, client)
-        if known.index != asked_at:  # another read was faster, and may be newer
-            return
-        old, new = known.entries, dict[int, SideEntry]()
+    async def _read(self, name: str, before: dict[int, SideEntry]) -> _Known:
+        index, body = await self._get(_path_of(name), {})
+        entries: dict[int, SideEntry] = {}
         for text in _decode_rows(body):
             key = hash(bytes(text))
-            if key in old:
-                new[key] = old[key]
+            if key in before:
+                entries[key] = before[key]
                 continue
             with self.reading(name):
                 row = _decode_row(text)
                 if row.service.kind in ("", "typical"):  # proxies are of no use outside the mesh
-                    new[key] = _entry_of(row)
-        known.index, known.entries = index, new
-        if self._known.get(name) is known:
-            self.show(
-                [old[key] for key in old.keys() - new.keys()],
-                [new[key] for key in new.keys() - old.keys()],
-            )
+                    entries[key] = _entry_of(row)
+        return _Known(index, entries)
 
-    async def _get(
-        self, path: str, query: dict[str, str], client: httpx2.AsyncClient | None = None
-    ) -> tuple[str, bytes]:
-        answer = await self.ask("GET", f"/v1/{path}", params=self._scope | query, client=client)
+    async def _get(self, path: str, query: dict[str, str]) -> tuple[str, bytes]:
+        answer = await self.ask("GET", f"/v1/{path}", params=self._scope | query)
         if _INDEX not in answer.headers:
             raise Unavailable("it does not answer like a Consul: check the address")
         denies = answer.headers.get("X-Consul-Default-Acl-Policy") == "deny"
@@ -249,10 +214,6 @@ class ConsulSide(HttpSide):
     async def _change(self, verb: str, body: dict[str, object]) -> None:
         datacenter = {"Datacenter": self._scope.get("dc", "")}
         await self.ask("PUT", f"/v1/catalog/{verb}", json=body | datacenter)
-
-
-def _after(index: str, wait_s: int) -> dict[str, str]:
-    return {"index": index, "wait": f"{wait_s}s"} if index else {}
 
 
 def _path_of(name: str) -> str:
