@@ -248,7 +248,7 @@ def registered_name(records: Iterable[Record]) -> str:
 
 def written_name(name: str) -> str:
     """Return a service name as given, except that ``orders.team-a`` becomes ``team-a/orders``."""
-    found = _DOTTED.fullmatch(name)
+    found = "." in name and _DOTTED.fullmatch(name)
     return f"{found[2]}/{found[1]}" if found else name
 
 

@@ -7,10 +7,10 @@ import httpx2
 import pytest
 
 from waypost.errors import Unavailable
-from waypost.sync.pipelining import header_of_each
+from waypost.sync.pipelining import PipelinedAnswer, get_each
 
 
-def ask(paths: list[str], answers_per_connection: int) -> list[str]:
+def ask(paths: list[str], answers_per_connection: int) -> list[tuple[int, int, str]]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
@@ -19,22 +19,27 @@ def ask(paths: list[str], answers_per_connection: int) -> list[str]:
                 self.handle_one_request()
 
         def do_GET(self) -> None:
-            is_known = "unknown" not in self.path
-            self.send_response_only(200 if is_known else 404)
-            if is_known:
-                self.send_header("x-index", f"{self.path} for {self.headers['Token']}")
-            self.send_header("Content-Length", "2")
+            self.send_response_only(404 if "unknown" in self.path else 200)
+            self.send_header("X-Token", self.headers["Token"])
+            self.send_header("Content-Length", str(len(self.path)))
             self.end_headers()
-            self.wfile.write(b"[]")
+            self.wfile.write(self.path.encode())
+
+    found: list[tuple[int, int, str]] = []
+
+    def take(number: int, answer: PipelinedAnswer) -> None:
+        assert answer.headers[b"x-token"] == b"t"
+        found.append((number, answer.status, answer.body.decode()))
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
         base = httpx2.URL(f"http://127.0.0.1:{server.server_port}/root/")
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
-            return asyncio.run(header_of_each(base, tls, {"Token": "t"}, paths, "X-Index"))
+            asyncio.run(get_each(base, tls, {"Token": "t"}, paths, take))
         finally:
             server.shutdown()
+    return found
 
 
 @pytest.mark.parametrize("answers_per_connection", [1, 7, 100])
@@ -45,7 +50,9 @@ def test_each_path_gets_its_own_answer_however_soon_connections_are_closed(
 
     found = ask(["unknown", *paths], answers_per_connection)
 
-    assert found == ["", *(f"/root/{path} for t" for path in paths)]
+    assert found == [(0, 404, "/root/unknown")] + [
+        (number, 200, f"/root/{path}") for number, path in enumerate(paths, 1)
+    ]
 
 
 def test_a_server_that_answers_nothing_is_unavailable() -> None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import httpx2
 
-from waypost.errors import Rejected, Unauthenticated, Unavailable
+from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 from waypost.sync.entries import SideEntry
 from waypost.sync.side import TIMEOUT_S, SingleWrites, for_each
 
@@ -44,14 +44,9 @@ class HttpSide(SingleWrites):
     ) -> httpx2.Response:
         """Make a request.  Any status but success and those in ``accept`` raises an error."""
         answer = await self._http.request(method, path, headers=self.headers, **request)
-        status = answer.status_code
-        if answer.is_success or status in accept:
+        if answer.is_success or answer.status_code in accept:
             return answer
-        said = f"{method} {path} was answered with {status} {answer.text[:200].strip()}"
-        if status == 401 or (status == 403 and method == "GET"):
-            raise Unauthenticated(f"{said}: check the token file")
-        # Consul and Nacos refuse an invalid instance with 500, too.
-        raise Unavailable(said) if status == 429 or status > 500 else Rejected(said)
+        raise refusal(method, path, answer.status_code, answer.content)
 
     async def keep_renewing(
         self, renew: Callable[[SideEntry], Awaitable[None]], every_s: float
@@ -70,6 +65,16 @@ class HttpSide(SingleWrites):
                 places = [(name, key) for name, keys in self.services.items() for key in keys]
                 await for_each(places, renew_present)
             await asyncio.sleep(next_s - time.monotonic())
+
+
+def refusal(method: str, path: str, status: int, body: bytes | bytearray) -> WaypostError:
+    """The error for an answer that is no success."""
+    text = body[:200].decode(errors="replace").strip()
+    said = f"{method} {path} was answered with {status} {text}"
+    if status == 401 or (status == 403 and method == "GET"):
+        return Unauthenticated(f"{said}: check the token file")
+    # Consul and Nacos refuse an invalid instance with 500, too.
+    return Unavailable(said) if status == 429 or status > 500 else Rejected(said)
 
 
 async def paced(read: Callable[[], Awaitable[object]]) -> None:

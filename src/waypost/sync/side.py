@@ -3,9 +3,10 @@
 import asyncio
 import importlib
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Final, TypeVar
+
+import msgspec
 
 from waypost.errors import Invalid, Rejected
 from waypost.model import ServiceName
@@ -76,20 +77,30 @@ class Side(ABC):
                 del self.services[name]
         self._tell(touched)
 
-    @contextmanager
-    def reading(self, what: str) -> Generator[None]:
+    def reading(self, what: str) -> "_Reading":
         """Leave out one entry that cannot be read, so that it does not stop all others."""
-        try:
-            yield
-        except UNREADABLE as error:
-            if len(self.unreadable) < _UNREADABLE_MAX:
-                self.unreadable[what] = str(error)
-        else:
-            self.unreadable.pop(what, None)
+        return _Reading(self.unreadable, what)
 
     def _tell(self, names: Iterable[ServiceName]) -> None:
         for listener in self.listeners:
             listener(names)
+
+
+class _Reading(msgspec.Struct, gc=False):
+    """Each entry of a registry passes here, and ``contextmanager`` takes five times as long."""
+
+    unreadable: dict[str, str]
+    what: str
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        if error is None:
+            self.unreadable.pop(self.what, None)
+        elif isinstance(error, UNREADABLE) and len(self.unreadable) < _UNREADABLE_MAX:
+            self.unreadable[self.what] = str(error)
+        return isinstance(error, UNREADABLE)
 
 
 class SingleWrites(Side):

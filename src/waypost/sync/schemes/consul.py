@@ -9,6 +9,7 @@ Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocki
 
 import asyncio
 import re
+from collections.abc import Callable
 from typing import Final
 from urllib.parse import quote, urlencode
 
@@ -18,10 +19,9 @@ from msgspec.structs import replace
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 from waypost.model import NO_PORT, Health
 from waypost.sync.entries import MARK, SideEntry, digest, flat_meta, read_instance
-from waypost.sync.http_side import HttpSide, paced
+from waypost.sync.http_side import HttpSide, paced, refusal
 from waypost.sync.location import Location
-from waypost.sync.pipelining import header_of_each
-from waypost.sync.side import for_each
+from waypost.sync.pipelining import PipelinedAnswer, get_each
 
 NODE: Final = "waypost-sync"
 WAIT_S: Final = 20
@@ -138,13 +138,20 @@ class ConsulSide(HttpSide):
         for name in self._known.keys() - names:
             old += self._known.pop(name).entries.values()
 
-        async def read(name: str) -> None:
-            before = self._known.get(name, _Known()).entries
-            now = self._known[name] = await self._read(name, before)
-            old.extend(before[key] for key in before.keys() - now.entries.keys())
-            new.extend(now.entries[key] for key in now.entries.keys() - before.keys())
+        def note_index(name: str, index: str, _: bytearray) -> None:
+            if index != self._known[name].index:
+                due.append(name)
 
-        await for_each([*await self._changed(), *(names - self._known.keys())], read)
+        def take(name: str, index: str, body: bytearray) -> None:
+            before = self._known.get(name, _Known()).entries
+            now = self._entries_of(name, body, before)
+            self._known[name] = _Known(index, now)
+            old.extend(before[key] for key in before.keys() - now.keys())
+            new.extend(now[key] for key in now.keys() - before.keys())
+
+        due = list(names - self._known.keys())
+        await self._get_services(list(self._known), _NO_TAG, note_index)
+        await self._get_services(due, {}, take)
         if not self.is_current:
             self.show_all(new)
         elif old or new:
@@ -158,16 +165,23 @@ class ConsulSide(HttpSide):
             self.unreadable[names.pop(name)] = _ODD_NAME
         return set(names.values())
 
-    async def _changed(self) -> list[str]:
-        """A refusal has no index, so its service is read, which raises the proper error."""
-        query = urlencode(self._scope | _NO_TAG)
-        paths = [f"v1/{_path_of(name)}?{query}" for name in self._known]
-        indexes = await header_of_each(self._http.base_url, self._tls, self.headers, paths, _INDEX)
-        pairs = zip(self._known.items(), indexes, strict=True)
-        return [name for (name, known), index in pairs if index != known.index]
+    async def _get_services(
+        self, names: list[str], query: dict[str, str], take: Callable[[str, str, bytearray], None]
+    ) -> None:
+        """Give ``take`` the name, the index and the body of each."""
 
-    async def _read(self, name: str, before: dict[int, SideEntry]) -> _Known:
-        index, body = await self._get(_path_of(name), {})
+        def take_answer(number: int, answer: PipelinedAnswer) -> None:
+            if answer.status != 200:
+                raise refusal("GET", f"/{paths[number]}", answer.status, answer.body)
+            take(names[number], answer.headers[_INDEX.lower().encode()].decode(), answer.body)
+
+        ending = urlencode(self._scope | query)
+        paths = [f"v1/health/service/{quote(name, safe='')}?{ending}" for name in names]
+        await get_each(self._http.base_url, self._tls, self.headers, paths, take_answer)
+
+    def _entries_of(
+        self, name: str, body: bytearray, before: dict[int, SideEntry]
+    ) -> dict[int, SideEntry]:
         entries: dict[int, SideEntry] = {}
         for text in _decode_rows(body):
             key = hash(bytes(text))
@@ -178,7 +192,7 @@ class ConsulSide(HttpSide):
                 row = _decode_row(text)
                 if row.service.kind in ("", "typical"):  # proxies are of no use outside the mesh
                     entries[key] = _entry_of(row)
-        return _Known(index, entries)
+        return entries
 
     async def _get(self, path: str, query: dict[str, str]) -> tuple[str, bytes]:
         answer = await self.ask("GET", f"/v1/{path}", params=self._scope | query)
@@ -214,10 +228,6 @@ class ConsulSide(HttpSide):
     async def _change(self, verb: str, body: dict[str, object]) -> None:
         datacenter = {"Datacenter": self._scope.get("dc", "")}
         await self.ask("PUT", f"/v1/catalog/{verb}", json=body | datacenter)
-
-
-def _path_of(name: str) -> str:
-    return f"health/service/{quote(name, safe='')}"
 
 
 def _entry_of(row: _Row) -> SideEntry:
