@@ -1,6 +1,6 @@
 """How long a sync takes to copy a large Consul, and what it costs afterwards.
 
-    python -m benchmarks.sync [--instances 100000] [--services 100] [--batch 1]
+    python -m benchmarks.sync [--instances 100000] [--services 100] [--batch 1] [--connections 32]
 
 Consul and Waypost both write to disk.  With ``--batch 64``, Consul is filled by transactions.
 """
@@ -18,17 +18,16 @@ from random import Random
 
 from tests.real_clients.sync.servers import Consul, Waypost, sync_of
 
-CONNECTIONS = 32
 NODES = 1_000
 
 
-def put_all(port: int, path: str, bodies: list[object]) -> float:
+def put_all(port: int, path: str, bodies: list[object], connections: int) -> float:
     """Returns the seconds that it took."""
     encoded = [json.dumps(body).encode() for body in bodies]
 
     def put_share(first: int) -> None:
         connection = HTTPConnection("127.0.0.1", port)
-        for body in encoded[first::CONNECTIONS]:
+        for body in encoded[first::connections]:
             connection.request("PUT", path, body)
             answer = connection.getresponse()
             said = answer.read()
@@ -36,8 +35,8 @@ def put_all(port: int, path: str, bodies: list[object]) -> float:
         connection.close()
 
     began = time.monotonic()
-    with ThreadPoolExecutor(CONNECTIONS) as pool:
-        list(pool.map(put_share, range(CONNECTIONS)))
+    with ThreadPoolExecutor(connections) as pool:
+        list(pool.map(put_share, range(connections)))
     return time.monotonic() - began
 
 
@@ -52,16 +51,16 @@ def registration(number: int, services: int) -> dict[str, object]:
     return {"Node": f"n{number % NODES}", "Address": "127.0.0.1", "Service": service}
 
 
-def fill(consul: Consul, instances: int, services: int, batch: int) -> float:
+def fill(consul: Consul, instances: int, services: int, batch: int, connections: int) -> float:
     bodies = [registration(number, services) for number in range(instances)]
     if batch == 1:
-        return put_all(consul.port, "/v1/catalog/register", bodies)
+        return put_all(consul.port, "/v1/catalog/register", bodies, connections)
     steps = [
         {"Service": {"Verb": "set", "Node": b["Node"], "Service": b["Service"]}} for b in bodies
     ]
     batches = [steps[at : at + batch] for at in range(NODES, instances, batch)]
-    nodes_s = put_all(consul.port, "/v1/catalog/register", bodies[:NODES])
-    return nodes_s + put_all(consul.port, "/v1/txn", batches)
+    nodes_s = put_all(consul.port, "/v1/catalog/register", bodies[:NODES], connections)
+    return nodes_s + put_all(consul.port, "/v1/txn", batches, connections)
 
 
 def cpu_s(pid: int) -> float:
@@ -78,7 +77,8 @@ def wait_for(waypost: Waypost, instances: int) -> float:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    for name, default in (("instances", 100_000), ("services", 100), ("batch", 1), ("seconds", 30)):
+    defaults = {"instances": 100_000, "services": 100, "batch": 1, "connections": 32, "seconds": 30}
+    for name, default in defaults.items():
         parser.add_argument(f"--{name}", type=int, default=default)
     given = parser.parse_args()
     with (
@@ -86,7 +86,7 @@ def main() -> None:
         Consul(Path(folder, "consul")) as consul,
         Waypost(Path(folder, "waypost")) as waypost,
     ):
-        filled_s = fill(consul, given.instances, given.services, given.batch)
+        filled_s = fill(consul, given.instances, given.services, given.batch, given.connections)
         print(f"Consul took them in: {filled_s:.1f} s", flush=True)
         with sync_of(consul, waypost, "--both-ways") as sync:
             copied_s, pid = wait_for(waypost, given.instances), sync.process.pid

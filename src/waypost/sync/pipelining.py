@@ -10,7 +10,7 @@ import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, cast
 
 import httptools
 import httpx2
@@ -22,6 +22,8 @@ from waypost.sync.side import TIMEOUT_S
 AHEAD_MAX: Final = 100
 """For one connection.  Some proxies close it after as many."""
 _READ_BYTES: Final = 1 << 20
+_FEW_BYTES: Final = 16_384
+_GATHER_S: Final = 0.02
 
 
 class PipelinedAnswer(msgspec.Struct):
@@ -83,6 +85,8 @@ async def get_each(
                 for answer in answers.feed(data):
                     take(done, answer)
                     done += 1
+                if len(data) < _FEW_BYTES and done < first + len(ahead):
+                    await _let_answers_gather(writer)
         finally:
             writer.transport.abort()
         if done == first:
@@ -94,3 +98,11 @@ async def _read(reader: asyncio.StreamReader) -> bytes:
         async with asyncio.timeout(TIMEOUT_S):
             return await reader.read(_READ_BYTES)
     return b""
+
+
+async def _let_answers_gather(writer: asyncio.StreamWriter) -> None:
+    """Waking up for each short answer would cost ten times as much as reading it."""
+    transport = cast("asyncio.Transport", writer.transport)
+    transport.pause_reading()
+    await asyncio.sleep(_GATHER_S)
+    transport.resume_reading()
