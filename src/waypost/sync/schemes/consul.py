@@ -1,8 +1,8 @@
 """A Consul, by blocking queries.  Copies are external services on the node ``waypost-sync``.
 
 Consul has no watch of all instances.  Four blocking queries tell that anything has changed, and
-then each service is asked for its index.  A blocking query for each service is no way: an address
-may have 200 connections, and those of a sync that has ended count until their wait is over.
+then each service is asked for its index.  Blocking on each service would not work: an address may
+have 200 connections, and those of a sync that has ended count until their wait is over.
 
 Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocking queries).
 """
