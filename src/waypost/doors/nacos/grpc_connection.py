@@ -210,7 +210,6 @@ class GrpcConnection(asyncio.Protocol, ABC):
                 if event.stream_id == self._stream:
                     self.close()
                 self._expected.discard(event.stream_id)
-
             elif type(event) is ngh2.ConnectionClosed:
                 self.close()
 
