@@ -41,7 +41,7 @@ class _AnswerReader:
         self._present, self._whole = PipelinedAnswer(), list[PipelinedAnswer]()
 
     def feed(self, data: bytes) -> list[PipelinedAnswer]:
-        self._whole = []
+        self._whole = list[PipelinedAnswer]()
         self._parser.feed_data(data)
         return self._whole
 
