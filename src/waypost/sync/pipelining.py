@@ -101,7 +101,7 @@ async def _read(reader: asyncio.StreamReader) -> bytes:
 
 
 async def _let_answers_gather(writer: asyncio.StreamWriter) -> None:
-    """Waking up for each short answer would cost ten times as much as reading it."""
+    """Waking up for each short answer would cost more than reading it."""
     transport = cast("asyncio.Transport", writer.transport)
     transport.pause_reading()
     await asyncio.sleep(_GATHER_S)

@@ -87,7 +87,7 @@ class Side(ABC):
 
 
 class _Reading(msgspec.Struct, gc=False):
-    """Each entry of a registry passes here, and ``contextmanager`` takes five times as long."""
+    """Each entry of a registry passes here, and ``contextmanager`` would be slower."""
 
     unreadable: dict[str, str]
     what: str
