@@ -27,10 +27,10 @@ _SERVICE = """"ID":"i' .. n .. '","Port":8080,"Tags":["v1"]"""
 REQUESTS = {
     "Consul: key put": "'/v1/kv/k/' .. n % 1000, nil, string.format('%040d', n)",
     "Consul: register by catalog": """'/v1/catalog/register', nil,
-        '{"Node":"m' .. n % 100 .. '","Address":"10.0.0.1","SkipNodeUpdate":true,' ..
+        '{"Node":"m' .. n % 100 .. '","Address":"127.1.0.1","SkipNodeUpdate":true,' ..
         '"Service":{"Service":"s' .. n % 100 .. '",""" + _SERVICE + "}}'",
     "Consul: register by agent": """'/v1/agent/service/register', nil,
-        '{"Name":"s' .. n % 100 .. '","Address":"10.0.0.1",""" + _SERVICE + "}'",
+        '{"Name":"s' .. n % 100 .. '","Address":"127.1.0.1",""" + _SERVICE + "}'",
 }  # fmt: skip
 
 
@@ -45,7 +45,7 @@ def speeds(server: Callable[[], AbstractContextManager[str]]) -> dict[str, float
     with server() as address:
         found = {name: rate_of(address, request) for name, request in REQUESTS.items()}
     with server() as address:
-        nodes = [{"Node": f"m{n}", "Address": f"10.2.0.{n}"} for n in range(50)]
+        nodes = [{"Node": f"m{n}", "Address": f"127.2.0.{n}"} for n in range(50)]
         connection = http.client.HTTPConnection(address, timeout=120)
         _transact(connection, [{"Node": {"Verb": "set", "Node": node}} for node in nodes])
         _load(connection, 0, 10_000)
@@ -59,7 +59,7 @@ def rate_of(address: str, request: str, seconds: int = 3) -> float:
 
 
 def _load(connection: http.client.HTTPConnection, begin: int, end: int) -> float:
-    same = {"Address": "10.0.0.1", "Port": 8080, "Tags": ["v1", "primary"]}
+    same = {"Address": "127.1.0.1", "Port": 8080, "Tags": ["v1", "primary"]}
     same |= {"Meta": {"zone": "a", "version": "1"}}
     began, loaded = time.monotonic(), begin
     while loaded < end and time.monotonic() - began < LOADING_S_MAX:

@@ -57,7 +57,7 @@ def _change(server: Ours, is_over: threading.Event) -> None:
 
 
 def _put(server: Ours, number: int, version: str) -> None:
-    body = {"host": f"10.0.0.{number}", "port": 8000, "ttl": 0, "version": version}
+    body = {"host": f"127.1.0.{number}", "port": 8000, "ttl": 0, "version": version}
     request = urllib.request.Request(
         f"http://{server.http}/api/v1/services/web/instances/web-{number}",
         data=json.dumps(body).encode(),

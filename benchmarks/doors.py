@@ -50,7 +50,7 @@ async def _measure(node: NodeProcess) -> None:
         taken = _resident(node) - before
         crowded = await asyncio.to_thread(wrk_rate, url + PATH)
         begun = time.perf_counter()
-        body = {"ID": "o-1", "Name": "one-7", "Address": "10.0.0.1", "Port": 80}
+        body = {"ID": "o-1", "Name": "one-7", "Address": "127.1.0.1", "Port": 80}
         (await client.put("/v1/agent/service/register", json=body)).raise_for_status()
         reader, _ = waiting[7]
         line = await asyncio.wait_for(reader.readline(), 10)
@@ -70,7 +70,7 @@ async def _measure(node: NodeProcess) -> None:
 def register(http: str) -> None:
     """The service that is asked for."""
     for number in range(INSTANCES):
-        body = {"ID": f"w-{number}", "Name": "web", "Address": f"10.0.0.{number}", "Port": 80}
+        body = {"ID": f"w-{number}", "Name": "web", "Address": f"127.1.0.{number}", "Port": 80}
         url = f"http://{http}/v1/agent/service/register"
         httpx2.put(url, json=body).raise_for_status()
 

@@ -139,7 +139,7 @@ RANGE_OF_TEN = {
 def register_ten(http: str) -> None:
     """Ten instances of ours."""
     for n in range(10):
-        body = {"host": "10.0.1.1", "port": 8000 + n, "zone": "a", "tags": ["bench"], "ttl": 0}
+        body = {"host": "127.1.1.1", "port": 8000 + n, "zone": "a", "tags": ["bench"], "ttl": 0}
         body |= {"version": "1", "meta": {"scheme": "http"}}
         _put(f"http://{http}/api/v1/services/bench-ten/instances/ten-{n}", body)
 

@@ -73,7 +73,7 @@ def puts(address: str, shape: Shape, seconds: int) -> Loaded:
 
 
 def instance(n: int) -> Instance:
-    service, host, port = f"bench-{n % 100}", f"10.0.{n // 100}.1", 8000 + n
+    service, host, port = f"bench-{n % 100}", f"127.1.{n // 100}.1", 8000 + n
     name = f"{service}-{host}-{port}"
     return Instance(
         service, name, host, port, None, "a", "v00000000", ("bench",), {"scheme": "http"}

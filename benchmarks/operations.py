@@ -25,10 +25,10 @@ from waypost.transport.frames import encode_frame
 ONE = "/api/v1/services/s0/instances/one"
 APP = "/eureka/apps/S0"
 AGENT = "/v1/agent"
-ON_BIG = {"Node": "big", "Address": "10.250.0.1"}
-SERVICE = {"Service": "s0", "ID": "one", "Port": 1, "Address": "10.0.0.1"}
+ON_BIG = {"Node": "big", "Address": "127.250.0.1"}
+SERVICE = {"Service": "s0", "ID": "one", "Port": 1, "Address": "127.1.0.1"}
 CHECK = {"Node": "big", "CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "one"}
-INFO = {"app": "S0", "instanceId": "one", "hostName": "h", "ipAddr": "10.0.0.1", "status": "UP"}
+INFO = {"app": "S0", "instanceId": "one", "hostName": "h", "ipAddr": "127.1.0.1", "status": "UP"}
 INFO_REST = {"port": {"$": 80, "@enabled": "true"}, "dataCenterInfo": {"name": "MyOwn"}}
 ITEM = {"service": "s0", "id": "one"}
 
@@ -119,20 +119,20 @@ NATIVE: dict[str, tuple[int, object]] = {
     "status": (wire.STATUS, None),
 }
 DNS = ("ten.service.waypost A", "ten.service.waypost SRV", "small.node.waypost A")
-DNS += ("2.0.250.10.in-addr.arpa PTR",)
+DNS += ("2.0.250.127.in-addr.arpa PTR",)
 Operations = Iterator[tuple[str, Callable[[], object]]]
 
 
 def contents(count: int) -> Iterator[Command]:
     """As many services as each has instances.  A tenth are on one node, and some have a check."""
-    yield PutNode(NodeEntry("big", "10.250.0.1"))
-    yield PutNode(NodeEntry("small", "10.250.0.2"))
+    yield PutNode(NodeEntry("big", "127.250.0.1"))
+    yield PutNode(NodeEntry("small", "127.250.0.2"))
     for n in range(10):
-        yield Register(Instance("ten", f"t{n}", f"10.251.0.{n}", 80, node="small" if n else "big"))
+        yield Register(Instance("ten", f"t{n}", f"127.251.0.{n}", 80, node="small" if n else "big"))
     for n in range(count):
         service, machine = f"s{n // isqrt(count)}", n // 20
         node = "big" if n % 10 == 0 else f"m{machine}" if n % 2 else ""
-        host = f"10.0.{machine >> 8}.{machine & 255}"
+        host = f"127.1.{machine >> 8}.{machine & 255}"
         yield Register(Instance(service, f"i{n}", host, 80, tags=("http",), node=node))
         if n % 50 == 0:
             yield PutCheck(service, f"i{n}", "", Check(f"c{n}", kind="manual"), "passing")

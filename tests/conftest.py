@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+pytest_plugins = ["tests.network_guard.plugin"]
+
 LANES = {
     "cli": "processes",
     "client/test_cluster.py": "processes",

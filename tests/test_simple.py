@@ -132,23 +132,23 @@ def test_what_is_registered_is_found_until_it_is_deregistered(registry: ServiceR
     assert registry.get_service("s1") is None
     assert registry.get_services("s1") == []
 
-    registry.register("s1", "http://10.0.0.1:9001")
-    registry.register("s1", "http://10.0.0.1:9001")
-    registry.register("s1", "http://10.0.0.2:9001", weight=2, zone="a")
+    registry.register("s1", "http://127.1.0.1:9001")
+    registry.register("s1", "http://127.1.0.1:9001")
+    registry.register("s1", "http://127.1.0.2:9001", weight=2, zone="a")
 
-    assert sorted(registry.get_services("s1")) == ["http://10.0.0.1:9001", "http://10.0.0.2:9001"]
+    assert sorted(registry.get_services("s1")) == ["http://127.1.0.1:9001", "http://127.1.0.2:9001"]
     assert registry.get_service("s1") in registry.get_services("s1")
-    registry.deregister("s1", "http://10.0.0.1:9001")
-    assert registry.get_services("s1") == ["http://10.0.0.2:9001"]
-    assert registry.get_service("s1") == "http://10.0.0.2:9001"
-    registry.deregister("s1", "http://10.0.0.2:9001")
-    registry.deregister("s1", "http://10.0.0.2:9001")
+    registry.deregister("s1", "http://127.1.0.1:9001")
+    assert registry.get_services("s1") == ["http://127.1.0.2:9001"]
+    assert registry.get_service("s1") == "http://127.1.0.2:9001"
+    registry.deregister("s1", "http://127.1.0.2:9001")
+    registry.deregister("s1", "http://127.1.0.2:9001")
     assert registry.get_service("s1") is None
 
 
 def test_policies_are_chosen_by_name(registry: ServiceRegistry) -> None:
     for port in (1, 2, 3):
-        registry.register("s2", f"http://10.0.0.1:{port}")
+        registry.register("s2", f"http://127.1.0.1:{port}")
 
     turns = [registry.get_service("s2", "round_robin") for _ in range(6)]
 
@@ -160,12 +160,12 @@ def test_policies_are_chosen_by_name(registry: ServiceRegistry) -> None:
 @pytest.mark.parametrize(
     "url",
     [
-        "http://10.0.0.1:9001",
+        "http://127.1.0.1:9001",
         "https://orders.example.com",
         "https://orders.example.com:8443/api/v1",
-        "http://10.0.0.1/",
+        "http://127.1.0.1/",
         "http://[2001:db8::1]:9001/x",
-        "grpc://10.0.0.1:50051",
+        "grpc://127.1.0.1:50051",
     ],
 )
 def test_a_url_comes_back_as_it_was_given(registry: ServiceRegistry, url: str) -> None:
@@ -178,7 +178,7 @@ def test_a_url_comes_back_as_it_was_given(registry: ServiceRegistry, url: str) -
 @pytest.mark.parametrize(
     ("url", "complaint"),
     [
-        ("10.0.0.1:9001", "no scheme or no host"),
+        ("127.1.0.1:9001", "no scheme or no host"),
         ("http://", "no scheme or no host"),
         ("http://h:99999", "out of range"),
         ("grpc://h", "no port of its own"),
@@ -201,15 +201,15 @@ def test_a_url_that_is_none_is_refused_with_an_example(
 
 
 def test_an_instance_that_says_nothing_of_a_scheme_is_taken_for_http() -> None:
-    assert url_of(Instance("s", "i", "10.0.0.1", 9001)) == "http://10.0.0.1:9001"
-    assert url_of(Instance("s", "i", "10.0.0.1", 80)) == "http://10.0.0.1"
+    assert url_of(Instance("s", "i", "127.1.0.1", 9001)) == "http://127.1.0.1:9001"
+    assert url_of(Instance("s", "i", "127.1.0.1", 80)) == "http://127.1.0.1"
 
 
 def test_anybody_may_deregister_what_somebody_else_registered(registry: ServiceRegistry) -> None:
-    url = "http://10.0.0.1:9001/x"
+    url = "http://127.1.0.1:9001/x"
     with ServiceRegistry(registry.address) as other:
         other.register("s5", url)
-        registry.deregister("s5", "http://10.0.0.1:9001/y")
+        registry.deregister("s5", "http://127.1.0.1:9001/y")
         assert registry.get_services("s5") == [url]
 
         registry.deregister("s5", url)
@@ -295,11 +295,11 @@ def test_a_service_without_a_provider_says_so(registry: ServiceRegistry) -> None
 
 
 def test_a_provider_may_be_started_and_stopped_again_and_again(registry: ServiceRegistry) -> None:
-    provider = ServiceProvider("s10", "http://10.0.0.1:1", registry)
+    provider = ServiceProvider("s10", "http://127.1.0.1:1", registry)
     for _ in range(3):
         assert provider.start() is provider
         provider.start()
-        assert registry.get_services("s10") == ["http://10.0.0.1:1"]
+        assert registry.get_services("s10") == ["http://127.1.0.1:1"]
         provider.stop()
         provider.stop()
         assert registry.get_services("s10") == []
@@ -331,13 +331,13 @@ def test_many_threads_may_share_all_of_it(registry: ServiceRegistry, app: App) -
 def test_an_embedded_registry_has_an_address_for_others_and_ends_with_its_owner() -> None:
     with ServiceRegistry(embedded=True) as owner:
         with ServiceRegistry(owner.address) as guest:
-            guest.register("s13", "http://10.0.0.1:1")
-            assert owner.get_services("s13") == ["http://10.0.0.1:1"]
+            guest.register("s13", "http://127.1.0.1:1")
+            assert owner.get_services("s13") == ["http://127.1.0.1:1"]
         address = owner.address
     owner.close()
 
     with ServiceRegistry(address, timeout=1) as late, pytest.raises(Unavailable):
-        late.register("s13", "http://10.0.0.1:1", wait=0)
+        late.register("s13", "http://127.1.0.1:1", wait=0)
     with pytest.raises(Invalid, match="embedded"):
         ServiceRegistry("127.0.0.1:1", embedded=True)
 
@@ -346,9 +346,9 @@ def test_a_program_that_just_ends_leaves_nothing_behind(registry: ServiceRegistr
     program = textwrap.dedent("""
         from waypost import ServiceConsumer, ServiceProvider, ServiceRegistry
         own = ServiceRegistry(embedded=True)
-        ServiceProvider("s14", "http://10.0.0.1:1", own).start()
-        assert ServiceConsumer(own).get_service_url("s14") == "http://10.0.0.1:1"
-        ServiceProvider("s14", "http://10.0.0.1:2").start()
+        ServiceProvider("s14", "http://127.1.0.1:1", own).start()
+        assert ServiceConsumer(own).get_service_url("s14") == "http://127.1.0.1:1"
+        ServiceProvider("s14", "http://127.1.0.1:2").start()
     """)
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", program],

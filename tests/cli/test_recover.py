@@ -106,7 +106,7 @@ def register(trio: Trio, count: int) -> None:
         address = ",".join(trio.addresses.values())
         async with waypost.connect(address, timeout=20, cache_dir=None) as registry:
             for n in range(count):
-                await registry.register("web", id=f"w{n}", host="10.0.0.1", port=80, ttl=0)
+                await registry.register("web", id=f"w{n}", host="127.1.0.1", port=80, ttl=0)
 
     asyncio.run(run())
 

@@ -87,7 +87,7 @@ def ids(registry: BlockingRegistry, service: str) -> list[str]:
 def test_it_stays_registered_until_it_is_told_to_stop(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    options = ("--port", "8000", "--host", "10.0.0.1", "--zone", "a", "--version", "1.2")
+    options = ("--port", "8000", "--host", "127.1.0.1", "--zone", "a", "--version", "1.2")
     more = ("--tag", "x", "--tag", "y", "--meta", "k=v=w", "--weight", "2.5", "--id", "w1")
     with world.running("register", "web", *options, *more, server=server) as provider:
         registered = provider.line()
@@ -97,7 +97,7 @@ def test_it_stays_registered_until_it_is_told_to_stop(
     assert registered["event"] == "registered"
     assert (registered["service"], registered["id"]) == ("web", "w1")
     instance = record.instance
-    assert (instance.host, instance.port, instance.weight) == ("10.0.0.1", 8000, 2.5)
+    assert (instance.host, instance.port, instance.weight) == ("127.1.0.1", 8000, 2.5)
     assert (instance.zone, instance.version) == ("a", "1.2")
     assert (instance.tags, instance.meta) == (("x", "y"), {"k": "v=w"})
     assert ended.code == 0
@@ -135,7 +135,7 @@ def test_that_nobody_reads_what_it_says_does_not_end_it(
 def test_a_killed_one_leaves_resolution_at_once(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("pair", id="stays", host="10.0.0.2", port=1, ttl=0)
+    registry.register("pair", id="stays", host="127.1.0.2", port=1, ttl=0)
     with world.running("register", "pair", "--port", "8000", server=server) as provider:
         provider.line()
         provider.send(signal.SIGKILL)
@@ -166,7 +166,7 @@ def test_on_a_terminal_it_speaks_in_words(world: World, server: str) -> None:
         "--port",
         "1",
         "--host",
-        "10.0.0.1",
+        "127.1.0.1",
         "--id",
         "w",
         "--ttl",
@@ -175,7 +175,7 @@ def test_on_a_terminal_it_speaks_in_words(world: World, server: str) -> None:
 
     done = world.show(*arguments, server=server)
 
-    assert done.out.startswith("Registered words/w at 10.0.0.1:1")
+    assert done.out.startswith("Registered words/w at 127.1.0.1:1")
 
 
 def test_without_a_registry_it_says_so_and_ends(world: World) -> None:
@@ -189,7 +189,7 @@ def test_without_a_registry_it_says_so_and_ends(world: World) -> None:
 def test_one_whose_id_was_taken_over_stands_down_when_it_hears_of_it(
     world: World, tmp_path: Path
 ) -> None:
-    arguments = ("register", "sup", "--port", "8000", "--host", "10.0.0.1", "--id", "s1")
+    arguments = ("register", "sup", "--port", "8000", "--host", "127.1.0.1", "--id", "s1")
     data = str(tmp_path / "data")
     with world.serving("--data-dir", data) as registry:
         server = registry.native
@@ -215,7 +215,7 @@ def test_one_whose_id_was_taken_over_stands_down_when_it_hears_of_it(
 def test_it_comes_back_by_itself_when_the_registry_was_killed(world: World, tmp_path: Path) -> None:
     with world.serving() as registry:  # in memory: it forgets everybody
         server = registry.native
-        arguments = ("register", "back", "--port", "8000", "--host", "10.0.0.1", "--id", "b1")
+        arguments = ("register", "back", "--port", "8000", "--host", "127.1.0.1", "--id", "b1")
         with world.running(*arguments, server=server) as provider:
             provider.line()
             registry.send(signal.SIGKILL)
@@ -299,7 +299,7 @@ def test_a_program_that_ends_before_it_listens_is_never_registered(
         watch.ready()
         arguments = ("register", "never", "--port", "1", "--", "sh", "-c", "exit 3")
         ended = world.spawn(*arguments, server=server)
-        registry.register("never", id="later", host="10.0.0.1", port=1, ttl=0)
+        registry.register("never", id="later", host="127.1.0.1", port=1, ttl=0)
 
         assert next(watch).record.instance.id == "later"
     assert ended.code == 3

@@ -14,8 +14,8 @@ from waypost.client.connection import ClientOrigin, open_connection
 def test_services_are_listed_in_numbers(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("counted", id="c1", host="10.0.0.1", port=1, ttl=0)
-    registry.register("counted", id="c2", host="10.0.0.1", port=2, ttl=0, health="critical")
+    registry.register("counted", id="c1", host="127.1.0.1", port=1, ttl=0)
+    registry.register("counted", id="c2", host="127.1.0.1", port=2, ttl=0, health="critical")
 
     listed = world.run("services", server=server)
 
@@ -29,7 +29,7 @@ def test_services_are_listed_in_numbers(
 def test_services_are_a_table_on_a_terminal(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("tabled", id="t1", host="10.0.0.1", port=1, ttl=0)
+    registry.register("tabled", id="t1", host="127.1.0.1", port=1, ttl=0)
 
     listed = world.show("services", server=server)
 
@@ -63,7 +63,7 @@ def test_the_status_is_a_table_on_a_terminal(world: World, server: str) -> None:
 def test_a_deregistered_instance_is_gone(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("leaving", id="l1", host="10.0.0.1", port=1, ttl=0)
+    registry.register("leaving", id="l1", host="127.1.0.1", port=1, ttl=0)
 
     done = world.run("deregister", "leaving", "l1", server=server)
 
@@ -75,7 +75,7 @@ def test_a_deregistered_instance_is_gone(
 def test_what_is_not_there_cannot_be_deregistered(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("staying", id="s1", host="10.0.0.1", port=1, ttl=0)
+    registry.register("staying", id="s1", host="127.1.0.1", port=1, ttl=0)
 
     for name, instance_id in (("nobody", "n1"), ("staying", "s2")):
         refused = world.run("deregister", name, instance_id, server=server)
@@ -88,7 +88,7 @@ def test_what_is_not_there_cannot_be_deregistered(
 def test_drain_returns_once_every_consumer_has_noticed(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("drained", id="d1", host="10.0.0.1", port=1, ttl=0)
+    registry.register("drained", id="d1", host="127.1.0.1", port=1, ttl=0)
     consumer = registry.service("drained")
     consumer.ready()
 
@@ -103,8 +103,8 @@ def test_drain_returns_once_every_consumer_has_noticed(
 def test_a_drained_instance_can_be_put_back(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("back", id="b1", host="10.0.0.1", port=1, ttl=0)
-    registry.register("back", id="b2", host="10.0.0.1", port=2, ttl=0, health="critical")
+    registry.register("back", id="b1", host="127.1.0.1", port=1, ttl=0)
+    registry.register("back", id="b2", host="127.1.0.1", port=2, ttl=0, health="critical")
     world.run("drain", "back", "b1", server=server)
     assert registry.resolve("back").records == ()
 
@@ -120,7 +120,7 @@ def test_a_drained_instance_can_be_put_back(
 def test_a_drain_that_not_everybody_has_seen_is_5(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("unseen", id="u1", host="10.0.0.1", port=1, ttl=0)
+    registry.register("unseen", id="u1", host="127.1.0.1", port=1, ttl=0)
     started, ended = threading.Event(), threading.Event()
 
     async def watch_without_confirming() -> None:
@@ -152,7 +152,7 @@ def test_what_is_not_there_cannot_be_drained(world: World, server: str) -> None:
 def test_what_was_done_is_told_to_people_in_words(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("worded", id="w1", host="10.0.0.1", port=1, ttl=0)
+    registry.register("worded", id="w1", host="127.1.0.1", port=1, ttl=0)
 
     drained = world.show("drain", "worded", "w1", server=server)
     gone = world.show("deregister", "worded", "w1", server=server)

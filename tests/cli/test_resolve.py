@@ -11,7 +11,7 @@ def register(registry: BlockingRegistry, service: str, *ids: str, **more: object
         registry.register(
             service,
             id=instance_id,
-            host=f"10.0.0.{number}",
+            host=f"127.1.0.{number}",
             port=8000 + number,
             ttl=0,
             **more,  # type: ignore[arg-type]
@@ -33,7 +33,7 @@ def test_what_is_found_is_json_in_a_pipe_with_its_freshness(
     assert found.json["revision"] > 0
     first, second = found.json["instances"]
     assert (first["id"], second["id"]) == ("o1", "o2")
-    assert (first["host"], first["port"], first["weight"]) == ("10.0.0.1", 8001, 2)
+    assert (first["host"], first["port"], first["weight"]) == ("127.1.0.1", 8001, 2)
     assert (first["zone"], first["tags"], first["meta"]) == ("a", ["x"], {"k": "v"})
     assert (first["health"], first["suspect"]) == ("passing", False)
 
@@ -48,7 +48,7 @@ def test_what_is_found_is_a_table_on_a_terminal(
     assert found.code == 0
     lines = found.out.splitlines()
     assert lines[0].split() == ["ID", "ADDRESS", "HEALTH", "ZONE", "META"]
-    assert lines[2].split() == ["s1", "10.0.0.1:8001", "passing", "zurich", "markup=[red]x[/red]"]
+    assert lines[2].split() == ["s1", "127.1.0.1:8001", "passing", "zurich", "markup=[red]x[/red]"]
     assert lines[3].split()[0] == "s2"
     assert "revision" in lines[4]
     assert "from leader" in lines[4]
@@ -125,7 +125,7 @@ def test_conditions_filter(
     registry.register(
         service,
         id="wanted",
-        host="10.0.0.9",
+        host="127.1.0.9",
         port=9,
         ttl=0,
         tags=["blue"],
@@ -156,7 +156,7 @@ def test_one_is_one(
 
 def test_one_is_chosen_by_its_policy(world: World, server: str, registry: BlockingRegistry) -> None:
     register(registry, "heavy", "light", weight=0)
-    registry.register("heavy", id="only", host="10.0.0.2", port=2, ttl=0, weight=5)
+    registry.register("heavy", id="only", host="127.1.0.2", port=2, ttl=0, weight=5)
 
     found = world.run("resolve", "heavy", "--one", "--policy", "weighted", server=server)
 

@@ -9,7 +9,7 @@ from waypost.client.blocking import BlockingRegistry
 
 
 def register(registry: BlockingRegistry, service: str, instance_id: str) -> None:
-    registry.register(service, id=instance_id, host="10.0.0.1", port=8000, ttl=0)
+    registry.register(service, id=instance_id, host="127.1.0.1", port=8000, ttl=0)
 
 
 def test_a_snapshot_comes_first_and_then_every_change_in_order(
@@ -122,10 +122,10 @@ def test_on_a_terminal_a_person_reads_a_table_and_a_line_per_change(
     assert shown.code == 130
     lines = shown.out.splitlines()
     assert lines[0].split()[:3] == ["ID", "ADDRESS", "HEALTH"]
-    assert lines[2].split() == ["s1", "10.0.0.1:8000", "passing"]
+    assert lines[2].split() == ["s1", "127.1.0.1:8000", "passing"]
     assert [line.split()[1:] for line in lines[4:6]] == [
-        ["+", "up", "shown/s2", "10.0.0.1:8000", "passing"],
-        ["-", "down", "shown/s2", "10.0.0.1:8000", "deregistered"],
+        ["+", "up", "shown/s2", "127.1.0.1:8000", "passing"],
+        ["-", "down", "shown/s2", "127.1.0.1:8000", "deregistered"],
     ]
 
 

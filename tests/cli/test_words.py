@@ -8,7 +8,7 @@ from tests.cli.programs import World
 
 from waypost.client.blocking import BlockingRegistry
 
-LONG = "orders-7d9f8b6c5d-x2x4z.payments.svc.cluster.local"
+LONG = "orders-7d9f8b6c5d-x2x4z.payments.svc.shops.invalid"
 
 
 @pytest.mark.parametrize(
@@ -40,7 +40,7 @@ def test_a_wrong_word_is_answered_with_the_right_one(
 def test_a_name_that_nobody_has_is_answered_with_the_one_that_was_meant(
     world: World, server: str, registry: BlockingRegistry
 ) -> None:
-    registry.register("payments", id="p-one", host="10.0.0.1", port=1, ttl=0)
+    registry.register("payments", id="p-one", host="127.1.0.1", port=1, ttl=0)
 
     for arguments in ("resolve paymnets", "drain paymnets p-one", "deregister paymnets p-one"):
         refused = world.run(*arguments.split(), server=server)
@@ -100,17 +100,17 @@ def test_an_address_stays_whole_however_narrow_the_terminal(
     world.env["COLUMNS"] = str(columns)
     more = {"tags": ("primary", "canary"), "zone": "eu-central-1a", "version": "2026.12.18-rc1"}
     registry.register("wide", id="w-x2x4z", host=LONG, port=65535, ttl=0, **more)  # type: ignore[arg-type]
-    registry.register("wide", id="w-2", host="2001:db8:85a3::8a2e:370:7334", port=8080, ttl=0)
+    registry.register("wide", id="w-2", host="0000:0:0:0:0000:ffff:7f01:01", port=8080, ttl=0)
 
     shown = world.show("resolve", "wide", server=server).out
 
-    for text in (f"{LONG}:65535", "[2001:db8:85a3::8a2e:370:7334]:8080", "w-x2x4z"):
+    for text in (f"{LONG}:65535", "[0000:0:0:0:0000:ffff:7f01:01]:8080", "w-x2x4z"):
         assert text in shown
     assert "…" not in shown
 
 
 def test_times_are_told_as_times(world: World, server: str, registry: BlockingRegistry) -> None:
-    registry.register("timed", id="t1", host="10.0.0.1", port=1, ttl=0)
+    registry.register("timed", id="t1", host="127.1.0.1", port=1, ttl=0)
 
     lines = world.show("services", server=server).out.splitlines()
 

@@ -45,14 +45,14 @@ def test_an_asyncio_provider_starts_without_a_registry_and_is_registered_when_th
             registry.register("orders", port=8080) as registration,
         ):
             assert registration.state == "pending"
-            await registration.update(zone="a", checks=[waypost.Check(tcp="10.0.0.1:9")])
+            await registration.update(zone="a", checks=[waypost.Check(tcp="127.1.0.1:9")])
             await registration.set_health("warning", "the cache is cold")
             with started(port):
                 told = await asyncio.to_thread(first_told, port, "orders")
                 assert told.record.instance == registration.instance
                 assert (told.record.instance.host, told.record.instance.zone) == ("127.0.0.1", "a")
                 assert [s.check.target for s in (await registry.checks("orders")).checks] == [
-                    "10.0.0.1:9"
+                    "127.1.0.1:9"
                 ]
 
     with caplog.at_level(logging.WARNING, "waypost"):
@@ -78,10 +78,10 @@ def test_a_plain_provider_starts_without_a_registry_and_is_registered_when_there
 ) -> None:
     with (
         waypost.ServiceRegistry(f"127.0.0.1:{port}") as registry,
-        waypost.ServiceProvider("orders", "http://10.0.0.1:8080", registry),
+        waypost.ServiceProvider("orders", "http://127.1.0.1:8080", registry),
         started(port),
     ):
-        assert first_told(port, "orders").record.instance.host == "10.0.0.1"
+        assert first_told(port, "orders").record.instance.host == "127.1.0.1"
 
 
 def test_who_waits_for_a_registry_that_starts_late_is_registered_when_it_returns(port: int) -> None:

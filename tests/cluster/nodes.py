@@ -62,7 +62,7 @@ class World:
 
     async def register(self, name: str, instance_id: str) -> None:
         """Register an instance at a node, even if a leader is being elected."""
-        instance = Instance("orders", instance_id, "10.0.0.1", 8000)
+        instance = Instance("orders", instance_id, "127.1.0.1", 8000)
         async with asyncio.timeout(20):
             while True:
                 with contextlib.suppress(Unavailable):

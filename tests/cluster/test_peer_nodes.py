@@ -101,7 +101,7 @@ def has(node: Standalone, instance: str) -> bool:
 
 
 async def register(node: Standalone, name: str, ttl_ms: int = 0) -> int:
-    instance = Instance("orders", name, "10.0.0.1", 8000)
+    instance = Instance("orders", name, "127.1.0.1", 8000)
     return (await node.registry.register(instance, ttl_ms=ttl_ms)).revision
 
 

@@ -19,7 +19,7 @@ from waypost.testing.temporary import TemporaryRegistry
 def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> None:
     with demo() as url, chromium() as page:
         long = {
-            "host": "h" * 60,
+            "host": "h" * 52 + ".invalid",
             "port": 1,
             "ttl": 0,
             "tags": ["<img src=x>" * 9],

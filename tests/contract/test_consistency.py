@@ -144,7 +144,7 @@ async def test_without_a_majority_a_node_answers_what_it_knows_and_promises_noth
         async def write() -> str:
             async with rough.peer(name) as peer:
                 peer.is_polite = True
-                asked = peer.ask(wire.WRITE, [Register(Instance(service, "o2", "10.0.0.1", 80))])
+                asked = peer.ask(wire.WRITE, [Register(Instance(service, "o2", "127.1.0.1", 80))])
                 return (await peer.fault(asked)).code
 
         default = await registry.resolve(Resolve(service))

@@ -34,7 +34,7 @@ async def registered_everywhere(http: httpx2.AsyncClient, service: str) -> dict[
     """Register by each door something that is to be renewed; tell how, by door."""
     done = await http.put(
         f"/api/v1/services/{service}/instances/i1",
-        json={"host": "10.0.0.1", "port": 1, "ttl": LEASE_S},
+        json={"host": "127.1.0.1", "port": 1, "ttl": LEASE_S},
     )
     assert done.status_code == 201, done.text
     opened = await http.put("/v1/session/create", json={"TTL": "10s"})
@@ -52,7 +52,7 @@ async def registered_everywhere(http: httpx2.AsyncClient, service: str) -> dict[
         "instanceId": "e1",
         "hostName": "e1",
         "app": app,
-        "ipAddr": "10.0.0.1",
+        "ipAddr": "127.1.0.1",
         "status": "UP",
         "port": {"$": 8080, "@enabled": "true"},
         "dataCenterInfo": {"name": "MyOwn"},

@@ -61,7 +61,7 @@ async def test_a_batch_over_http_is_answered_item_by_item(cluster: Cluster, serv
 def test_blocking_code_registers_watches_picks_and_leaves(cluster: Cluster, service: str) -> None:
     with cluster.client() as provider, cluster.client() as consumer:
         watch = iter(consumer.watch(service))
-        with provider.register(service, port=8080, host="10.0.0.1", id="o1") as registered:
+        with provider.register(service, port=8080, host="127.1.0.1", id="o1") as registered:
             up = next(watch)
             registered.update(version="2")
             changed = next(watch)
@@ -80,9 +80,9 @@ def test_blocking_code_registers_watches_picks_and_leaves(cluster: Cluster, serv
 
 def test_the_five_line_classes_find_each_other(cluster: Cluster, service: str) -> None:
     registry = waypost.ServiceRegistry(cluster.address)
-    registry.register(service, "http://10.0.0.1:8080")
+    registry.register(service, "http://127.1.0.1:8080")
     try:
-        assert registry.get_service(service) == "http://10.0.0.1:8080"
+        assert registry.get_service(service) == "http://127.1.0.1:8080"
     finally:
         registry.close()
 

@@ -95,7 +95,7 @@ async def test_a_transaction_registers_a_node_and_a_service_with_a_key_or_none_o
 ) -> None:
     verbs, ids = keys(cluster, cluster.names[-1]), ("i",)
     node, key = f"node-of-{service}", f"{service}/key"
-    given = OnService("set", node, ids, Instance(service, "i", "10.0.0.1", 80, node=node))
+    given = OnService("set", node, ids, Instance(service, "i", "127.1.0.1", 80, node=node))
 
     _, failed = await verbs.transact([PutKey(key, b""), given])
     revision, done = await verbs.transact([OnNode("set", NodeEntry(node)), given, PutKey(key, b"")])

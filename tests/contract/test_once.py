@@ -16,7 +16,7 @@ LEFT_MAX = 4_000
 
 
 def registering(service: str, instance_id: str, version: str = "1") -> Register:
-    return Register(Instance(service, instance_id, "10.0.0.1", 8080, version=version))
+    return Register(Instance(service, instance_id, "127.1.0.1", 8080, version=version))
 
 
 async def write(peer: Peer, number: int, *commands: ClientCommand) -> wire.Outcomes:

@@ -22,7 +22,7 @@ async def test_a_registered_instance_is_found_with_all_that_was_said_of_it(
         registered = await provider.register(
             service,
             port=8080,
-            host="10.1.2.3",
+            host="127.1.2.3",
             id="o1",
             weight=2.5,
             zone="z1",
@@ -37,7 +37,7 @@ async def test_a_registered_instance_is_found_with_all_that_was_said_of_it(
 
         assert found.instance == registered.instance
         instance = found.instance
-        assert (instance.host, instance.port, instance.weight) == ("10.1.2.3", 8080, 2.5)
+        assert (instance.host, instance.port, instance.weight) == ("127.1.2.3", 8080, 2.5)
         assert (instance.zone, instance.version) == ("z1", "1.2")
         assert (instance.tags, instance.meta) == (("blue", "green"), {"team": "a"})
         assert instance.ports == {"metrics": 9100}
@@ -266,7 +266,7 @@ async def test_what_is_out_of_bounds_is_refused_by_name_and_changes_nothing(
     async with cluster.peer(cluster.names[-1]) as peer:
         before = await cluster.state(cluster.names[0])
 
-        command = Register(Instance(service, "o1", "10.0.0.1", 70_000))
+        command = Register(Instance(service, "o1", "127.1.0.1", 70_000))
         fault = await peer.fault(peer.ask(wire.WRITE, [command]))
 
         assert (fault.code, fault.field) == ("invalid", "port")

@@ -17,6 +17,7 @@ from benchmarks.servers import free_ports
 
 import waypost
 from tests.adapters.replicas import until
+from tests.network_guard.plugin import guard_environment
 
 PAGE = (Path(__file__).parents[2] / "docs/deploy.md").read_text()
 FILES = dict(re.findall(r"^```\w+ title=(\S+)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL))
@@ -43,7 +44,7 @@ class Fleet:
         environment = {"WAYPOST": self.address, "PORT": str(port), "HOME": str(self.folder)}
         environment |= {
             "PATH": f"{PROGRAMS}:{os.defpath}",
-            "PYTHONPATH": str(Path(__file__).parent),
+            **guard_environment(Path(__file__).parent),
         }
         with (self.folder / "log").open("a") as log:
             self.processes[port] = subprocess.Popen(

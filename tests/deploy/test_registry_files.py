@@ -15,6 +15,7 @@ import pytest
 from tests.deploy.fleet import PROGRAMS
 from waypost.cli.serve import serve
 from waypost.cluster.scheduled_backups import worth_keeping
+from tests.network_guard.plugin import guard_environment
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 
@@ -74,6 +75,7 @@ def test_a_secured_node_tells_systemd_and_saves_and_thins_out_backups(tmp_path: 
         "BACKUP_EVERY": "1s",
     }
     environment = {f"WAYPOST_SERVE_{name}": value for name, value in settings.items()}
+    environment |= guard_environment()
     environment["NOTIFY_SOCKET"] = f"@systemd-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0systemd-{os.getpid()}")

@@ -20,12 +20,12 @@ def test_blocks_run_in_order_in_one_directory_with_a_registry(
         monkeypatch,
         """
 ```console
-$ waypost register db --host 10.0.0.5 --port 5432 --ttl 0
+$ waypost register db --host 127.1.0.5 --port 5432 --ttl 0
 $ curl -sf "http://$WAYPOST_HTTP/api/v1/services/db" > found
 this is what it prints
 ```
 ```python
-assert "10.0.0.5" in open("found").read()
+assert "127.1.0.5" in open("found").read()
 ```
 ```python no-run
 1 / 0

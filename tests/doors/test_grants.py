@@ -47,7 +47,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
         Attempt("see", "/api/v1/services/orders?consistency=linearizable"),
         Attempt("see", "/api/v1/services/orders?health=any"),
     ],
-    "PUT {one}": [Attempt("change", ONE, {"host": "10.6.6.6", "port": 1})],
+    "PUT {one}": [Attempt("change", ONE, {"host": "127.6.6.6", "port": 1})],
     "DELETE {one}": [Attempt("change", ONE)],
     "POST {one}/renew": [Attempt("change", f"{ONE}/renew")],
     "POST {one}/health": [Attempt("change", f"{ONE}/health", {"health": "critical"})],
@@ -64,7 +64,7 @@ HTTP: dict[str, Sequence[Attempt]] = {
     "POST /api/v1/batch": [
         Attempt("change", "/api/v1/batch", {"items": [{"service": "orders", "id": "o-1", **each}]})
         for each in (
-            {"op": "register", "host": "10.6.6.6", "port": 1},
+            {"op": "register", "host": "127.6.6.6", "port": 1},
             {"op": "renew"},
             {"op": "deregister"},
             {"op": "set_health", "health": "critical"},
@@ -100,8 +100,8 @@ HTTP: dict[str, Sequence[Attempt]] = {
         for path in ("/api/v1/status", "/healthz", "/readyz", "/metrics", "/openapi.json", "/")
     },
 }
-TAKEN = {"Name": "orders", "ID": "o-1", "Address": "10.6.6.6", "Port": 1}
-MACHINE = {"Node": "machine", "Address": "10.6.6.6"}
+TAKEN = {"Name": "orders", "ID": "o-1", "Address": "127.6.6.6", "Port": 1}
+MACHINE = {"Node": "machine", "Address": "127.6.6.6"}
 OTHER_NAME = {"Name": "pay", "ID": "o-1", "Port": 1}
 KEYS = [
     {"Verb": "set", "Key": "orders/a", "Value": ""},
@@ -209,8 +209,8 @@ CONSUL: dict[str, Sequence[Attempt]] = {
 INSTANCE = {
     "instanceId": "o-1",
     "app": "ORDERS",
-    "hostName": "10.6.6.6",
-    "ipAddr": "10.6.6.6",
+    "hostName": "127.6.6.6",
+    "ipAddr": "127.6.6.6",
     "port": {"$": 1, "@enabled": "true"},
     "dataCenterInfo": {"name": "MyOwn"},
     "status": "UP",
@@ -307,14 +307,14 @@ class Stage:
         for other in {*registry.catalog.service_names()} - {"orders"}:
             for instance_id in list(registry.catalog.service(other) or ()):
                 await registry.deregister(other, instance_id)
-        await registry.put_node(NodeEntry("machine", "10.0.0.1"))
+        await registry.put_node(NodeEntry("machine", "127.1.0.1"))
         self.act_for("orders")
         url = f"http://{self.there.standalone.http_address}/healthz?{SECRET}"
         checks = (
             Check("beat", kind="ttl", ttl_ms=3_600_000),
             Check("web", "", "http", url, headers={"a": SECRET}, registered_from="127.0.0.1"),
         )
-        instance = Instance("orders", "o-1", "10.0.0.1", 80, node="machine")
+        instance = Instance("orders", "o-1", "127.1.0.1", 80, node="machine")
         await registry.register(instance, ttl_ms=3_600_000, checks=checks)
         for each in checks:
             await registry.report_check("orders", "o-1", each.id, "passing", SECRET)

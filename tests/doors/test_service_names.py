@@ -9,7 +9,7 @@ from waypost.doors.dns.names import Names, OfService
 from waypost.model import Instance, validate_instance
 from waypost.standalone import StandaloneThread
 
-BODY = {"host": "10.0.0.1", "port": 80, "ttl": 0}
+BODY = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 NAMES = (
     "OrderService",
     "my_service",
@@ -57,7 +57,7 @@ async def test_names_that_differ_only_in_case_are_one_service(there: Mounted) ->
 @pytest.mark.parametrize("name", NAMES)
 @served
 async def test_a_name_that_consul_takes_is_taken_and_found(there: Mounted, name: str) -> None:
-    service = {"Name": name, "ID": "one", "Port": 80, "Address": "10.0.0.1"}
+    service = {"Name": name, "ID": "one", "Port": 80, "Address": "127.1.0.1"}
     await there.ask("/v1/agent/service/register", method="PUT", json=service)
 
     (entry,) = (await there.ask(f"/v1/health/service/{name}")).json()
@@ -85,7 +85,7 @@ def test_a_client_finds_a_service_in_any_case_and_sees_its_name() -> None:
     thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None).start()
     with (
         waypost.connect(thread.standalone.native_address, cache_dir=None) as client,
-        client.register("OrderService", port=80, host="10.0.0.1", id="o1"),
+        client.register("OrderService", port=80, host="127.1.0.1", id="o1"),
     ):
         view = client.service("orderSERVICE")
         view.ready()
@@ -98,7 +98,7 @@ def test_a_client_finds_a_service_in_any_case_and_sees_its_name() -> None:
 
 
 def test_an_instance_keeps_its_name_in_capitals_beside_the_key_of_its_service() -> None:
-    given = validate_instance(Instance("Orders.Team-A", "o1", "10.0.0.1", 80))
+    given = validate_instance(Instance("Orders.Team-A", "o1", "127.1.0.1", 80))
 
     assert (given.service, given.name) == ("team-a/orders", "Team-A/Orders")
     assert validate_instance(given) == given

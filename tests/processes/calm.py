@@ -92,7 +92,7 @@ async def _fill(address: str, instances: int) -> None:
     session = await Session.open(address)
     for first in range(0, instances, PER_WRITE):
         commands = [
-            Register(Instance(f"many-{number // PER_SERVICE}", f"i-{number}", "10.0.0.1", 8000))
+            Register(Instance(f"many-{number // PER_SERVICE}", f"i-{number}", "127.1.0.1", 8000))
             for number in range(first, min(instances, first + PER_WRITE))
         ]
         await session.ask(wire.WRITE, 2 + first, wire.encode(commands))

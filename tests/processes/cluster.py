@@ -302,7 +302,7 @@ class Load:
         while True:
             number += 1
             name = f"i-{number}"
-            write = wire.encode([Register(Instance("load", name, "10.0.0.1", 8000))])
+            write = wire.encode([Register(Instance("load", name, "127.1.0.1", 8000))])
             while True:
                 addresses = self._cluster.addresses
                 try:

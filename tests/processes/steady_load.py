@@ -182,7 +182,7 @@ class _Client:
         self._channel.open(self)
 
     async def register(self, service: str, instance: str, port: str) -> tuple[Result, int]:
-        command = Register(Instance(service, instance, "10.0.0.1", int(port)))
+        command = Register(Instance(service, instance, "127.1.0.1", int(port)))
         written = await self._writes.write(command, TIMEOUT_S)
         assert isinstance(written.outcome, int), written
         return OK, written.revision

@@ -79,14 +79,14 @@ class Writer(asyncio.Protocol):
             ledger = self._ledgers.setdefault(name, Ledger())
             ledger.sent += 1
             commands.append(
-                Register(Instance("durable", name, "10.0.0.1", 8000, version=str(ledger.sent)))
+                Register(Instance("durable", name, "127.1.0.1", 8000, version=str(ledger.sent)))
             )
             written.append((name, ledger.sent))
         if self._random.random() < 0.2:
             commands.append(Deregister("durable", "never-was"))
             written.append(("never-was", 0))
         if self._random.random() < 0.1:  # refused whole, at the door
-            bad = Register(Instance("durable", f"refused-{self._number}", "10.0.0.1", 0))
+            bad = Register(Instance("durable", f"refused-{self._number}", "127.1.0.1", 0))
             body = wire.encode([bad, *commands])
             self._transport.write(encode_frame(wire.WRITE, self._next, body))
             self._next += 1

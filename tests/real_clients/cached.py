@@ -10,6 +10,7 @@ import os
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from tests.network_guard.plugin import allow_downloads
 
 
 def cached(pins: Sequence[str], make: Callable[[Path], None]) -> Path:
@@ -23,6 +24,7 @@ def cached(pins: Sequence[str], make: Callable[[Path], None]) -> Path:
             half = place.with_suffix(".half")
             shutil.rmtree(half, ignore_errors=True)
             half.mkdir()
-            make(half)
+            with allow_downloads():
+                make(half)
             half.rename(place)
     return place

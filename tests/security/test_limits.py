@@ -20,7 +20,7 @@ from waypost.registry.limits import UNFINISHED_BYTES_MAX, Limits, Usage
 from waypost.standalone import Standalone
 from waypost.transport.tls_listener import HandshakeQueue
 
-WHERE = {"host": "10.0.0.1", "port": 80, "ttl": 0}
+WHERE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 
 
 async def put(there: Mounted, token: str, path: str, **body: object) -> httpx2.Response:
@@ -36,12 +36,12 @@ async def test_instances_stop_at_the_limit_at_every_door(node: Standalone, there
         await peer.register("pay", "1")
         assert (await put(there, pay, "pay/2")).is_success
 
-        refused = refusal(await peer.write(Register(Instance("pay", "3", "10.0.0.1", 80))))
+        refused = refusal(await peer.write(Register(Instance("pay", "3", "127.1.0.1", 80))))
         assert "--limit instances=N" in refused.message
         eureka = {
             "app": "PAY",
             "hostName": "h",
-            "ipAddr": "10.0.0.1",
+            "ipAddr": "127.1.0.1",
             "port": 80,
             "dataCenterInfo": {"name": "MyOwn"},
         }
@@ -144,7 +144,7 @@ async def test_unfinished_frames_stop_at_the_limit(node: Standalone, there: Moun
 async def test_who_writes_too_fast_is_told_how_long_to_wait(
     node: Standalone, there: Mounted
 ) -> None:
-    pay, many = await allow(node, "pay"), [Register(Instance("pay", "1", "10.0.0.1", 80))] * 100
+    pay, many = await allow(node, "pay"), [Register(Instance("pay", "1", "127.1.0.1", 80))] * 100
     async with connected(node, pay) as peer:
         await peer.write(*many)
 

@@ -78,7 +78,7 @@ async def writes_go_on(world: World) -> AsyncIterator[None]:
     is_over = False
 
     async def write(name: str) -> None:
-        instance = Instance("load", name, "10.0.0.1", 80)
+        instance = Instance("load", name, "127.1.0.1", 80)
         while not is_over:
             await world.up[name].registry.register(instance, ttl_ms=0)
 

@@ -10,6 +10,7 @@ from waypost.httpx import AsyncTransport
 
 
 @in_world
+@pytest.mark.blocked_hosts("web.a", "web.b")
 async def test_a_url_may_name_a_site(world: World) -> None:
     a, b, _ = await world.pair()
     for site in (a, b):
@@ -37,6 +38,7 @@ async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None
 
 
 @in_world
+@pytest.mark.blocked_hosts("orders.b")
 async def test_sites_are_learned_from_a_registry_that_was_away_at_first(world: World) -> None:
     a, _, _ = await world.pair()
     way = await world.relay()

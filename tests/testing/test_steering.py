@@ -29,7 +29,7 @@ def connected(*, shared: int = 1) -> Iterator[list[BlockingRegistry]]:
 
 
 def provide(client: BlockingRegistry, n: int, **more: float) -> BlockingRegistration:
-    return client.register("orders", host=f"10.0.0.{n}", port=8080, id=f"o-{n}", **more)  # type: ignore[arg-type]
+    return client.register("orders", host=f"127.1.0.{n}", port=8080, id=f"o-{n}", **more)  # type: ignore[arg-type]
 
 
 def picked(service: BlockingService) -> set[str]:
@@ -218,14 +218,14 @@ def test_a_provider_is_named_by_whatever_the_test_has_at_hand(
     waypost_registry: TemporaryRegistry,
 ) -> None:
     with ServiceRegistry() as registry:
-        names: list[object] = ["o-1", "orders/o-1", "10.0.0.1:8080", "http://10.0.0.1:8080"]
+        names: list[object] = ["o-1", "orders/o-1", "127.1.0.1:8080", "http://127.1.0.1:8080"]
         for name in names:
             with connected() as [client]:
                 provide(client, 1)
                 waypost_registry.kill(name)  # type: ignore[arg-type]
                 assert waypost_registry.instances("orders")[0].suspect
             waypost_registry.clock.advance(2)
-        with ServiceProvider("orders", "http://10.0.0.9:80/v1") as provider:
+        with ServiceProvider("orders", "http://127.1.0.9:80/v1") as provider:
             waypost_registry.kill(provider)
             assert waypost_registry.instances("orders")[0].suspect
             assert registry.get_service("orders") is not None, "the last resort"
@@ -243,8 +243,8 @@ def test_who_is_not_there_cannot_be_silenced(waypost_registry: TemporaryRegistry
 
 def test_one_of_several_must_be_named_exactly(waypost_registry: TemporaryRegistry) -> None:
     with connected(shared=2) as [one, other]:
-        one.register("orders", host="10.0.0.1", port=80, id="same")
-        other.register("invoices", host="10.0.0.1", port=81, id="same")
+        one.register("orders", host="127.1.0.1", port=80, id="same")
+        other.register("invoices", host="127.1.0.1", port=81, id="same")
 
         with pytest.raises(waypost.Invalid, match=r"may be any of invoices/same.*orders/same"):
             waypost_registry.kill("same")
@@ -321,14 +321,14 @@ def test_the_http_api_opens_when_it_is_asked_for(waypost_registry: TemporaryRegi
 
 def test_the_plain_classes_use_it_without_being_told(waypost_registry: TemporaryRegistry) -> None:
     with (
-        ServiceProvider("orders", "http://10.0.0.1:9001") as hanging,
-        ServiceProvider("orders", "http://10.0.0.2:9001"),
+        ServiceProvider("orders", "http://127.1.0.1:9001") as hanging,
+        ServiceProvider("orders", "http://127.1.0.2:9001"),
         ServiceConsumer(policy="round_robin") as consumer,
     ):
         both = {consumer.get_service_url("orders") for _ in range(10)}
-        assert both == {"http://10.0.0.1:9001", "http://10.0.0.2:9001"}
+        assert both == {"http://127.1.0.1:9001", "http://127.1.0.2:9001"}
 
         waypost_registry.silence(hanging)
         waypost_registry.clock.advance(10)
 
-        assert {consumer.get_service_url("orders") for _ in range(10)} == {"http://10.0.0.2:9001"}
+        assert {consumer.get_service_url("orders") for _ in range(10)} == {"http://127.1.0.2:9001"}

@@ -18,8 +18,8 @@ def test_an_asyncio_test_awaits_it_while_its_clients_run_on_the_same_loop() -> N
             waypost.connect(registry.address, cache_dir=None) as second,
             waypost.connect(registry.address, cache_dir=None) as client,
         ):
-            hanging = await first.register("orders", host="10.0.0.1", port=80, id="o-1")
-            await second.register("orders", host="10.0.0.2", port=80, id="o-2", ttl=1)
+            hanging = await first.register("orders", host="127.1.0.1", port=80, id="o-1")
+            await second.register("orders", host="127.1.0.2", port=80, id="o-2", ttl=1)
             orders = client.service("orders", "round_robin")
             await orders.ready()
             assert {orders.pick().id for _ in range(10)} == {"o-1", "o-2"}
@@ -75,7 +75,7 @@ def test_a_test_that_fails_stops_it_all_the_same() -> None:
 def test_clients_that_are_left_open_hold_up_nothing() -> None:
     with testing.registry() as registry:
         client = waypost.connect(registry.address, cache_dir=None).blocking()
-        client.register("orders", host="10.0.0.1", port=80)
-        registry.silence("10.0.0.1:80")
+        client.register("orders", host="127.1.0.1", port=80)
+        registry.silence("127.1.0.1:80")
 
     client.close()

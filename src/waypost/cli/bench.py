@@ -209,7 +209,7 @@ async def _ten_instances(registry: ConnectionString, service: str) -> AsyncGener
 
 
 def _instance(service: str, n: int) -> Instance:
-    host = f"10.0.{n // 250 % 250}.{n % 250 + 1}"
+    host = f"127.1.{n // 250 % 250}.{n % 250 + 1}"
     return Instance(service, f"{service}-{host}-{8000 + n}", host, 8000 + n % 50_000, weight=1.0)
 
 

@@ -223,8 +223,8 @@ def registrations(worker: int, window: int, services: int, ids: int) -> NextRequ
         name = f"bench-{service}"
         instance = Instance(
             name,
-            f"{name}-10.0.{worker % 256}.1-{8000 + number}",
-            f"10.0.{worker % 256}.1",
+            f"{name}-127.1.{worker % 256}.1-{8000 + number}",
+            f"127.1.{worker % 256}.1",
             8000 + number,
             version=(_VERSION % 0).decode(),
             zone="a",
@@ -359,7 +359,7 @@ async def fan_out(registry: ConnectionString, watchers: int, seconds: float, rat
     began = pinged = time.perf_counter()
     while time.perf_counter() - began < seconds:
         result.changes += 1
-        instance = Instance(WATCHED, f"{WATCHED}-1", "10.0.0.1", 8000, version=str(result.changes))
+        instance = Instance(WATCHED, f"{WATCHED}-1", "127.1.0.1", 8000, version=str(result.changes))
         body = wire.encode([Register(instance)])
         acknowledged[result.changes] = await writer.ask(wire.WRITE, body)
         if time.perf_counter() - pinged > 1.0:

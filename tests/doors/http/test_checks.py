@@ -8,7 +8,7 @@ from tests.doors.http.world import World, of, served
 WEB_1 = of("web") + "/instances/web-1"
 HTTP = {
     "kind": "http",
-    "target": "http://10.0.0.1:8080/health",
+    "target": "http://127.1.0.1:8080/health",
     "interval": 5,
     "timeout": 1.5,
     "headers": {"x-token": "t"},
@@ -105,7 +105,7 @@ async def test_a_registration_brings_its_checks_and_another_list_replaces_them(
     world: World,
 ) -> None:
     own = {**HTTP, "id": "page"}
-    body = {"host": "10.0.0.1", "port": 8080}
+    body = {"host": "127.1.0.1", "port": 8080}
     await world.put(WEB_1, {**body, "checks": [own, {"id": "told", "kind": "manual"}]}, 201)
 
     listed = (await world.get(f"{WEB_1}/checks"))["checks"]
@@ -138,7 +138,7 @@ async def test_a_registration_brings_its_checks_and_another_list_replaces_them(
 async def test_a_registration_with_wrong_checks_registers_nothing(
     world: World, checks: list[Any], field: str
 ) -> None:
-    body = {"host": "10.0.0.1", "port": 8080, "checks": checks}
+    body = {"host": "127.1.0.1", "port": 8080, "checks": checks}
     assert (await world.put(WEB_1, body, 400))["field"] == field
     item = {"op": "register", "service": "web", "id": "web-1", **body}
     await world.post("/api/v1/batch", {"items": [item]}, 400)

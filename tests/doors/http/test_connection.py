@@ -136,7 +136,7 @@ async def test_a_body_is_asked_for_and_may_come_in_chunks(world: World) -> None:
     )
     async with asyncio.timeout(10):
         assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
-        for part in (b'{"host": "h", ', b'"port": 1, "ttl": 0}'):
+        for part in (b'{"host": "127.1.0.1", ', b'"port": 1, "ttl": 0}'):
             writer.write(b"%x\r\n%b\r\n" % (len(part), part))
             await writer.drain()
         writer.write(b"0\r\n\r\n")

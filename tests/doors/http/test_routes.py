@@ -53,8 +53,8 @@ async def test_what_is_said_of_an_instance_is_resolved(world: World) -> None:
 
 @served
 async def test_a_second_registration_refreshes_the_first(world: World) -> None:
-    first = await world.put(WEB_1, {"host": "10.0.0.1", "port": 1}, 201)
-    second = await world.put(WEB_1, {"host": "10.0.0.1", "port": 1, "version": "2"}, 200)
+    first = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1}, 201)
+    second = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "version": "2"}, 200)
 
     assert second["incarnation"] == first["incarnation"]
     assert second["revision"] > first["revision"]
@@ -64,11 +64,11 @@ async def test_a_second_registration_refreshes_the_first(world: World) -> None:
 
 @served
 async def test_an_older_copy_touches_nothing_of_one_that_took_its_id_over(world: World) -> None:
-    old = (await world.put(WEB_1, {"host": "10.0.0.1", "port": 1, "ttl": 5}, 201))["incarnation"]
-    new = await world.put(WEB_1, {"host": "10.0.0.1", "port": 2, "ttl": 5}, 200)
+    old = (await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "ttl": 5}, 201))["incarnation"]
+    new = await world.put(WEB_1, {"host": "127.1.0.1", "port": 2, "ttl": 5}, 200)
     assert new["incarnation"] > old
 
-    late = {"host": "10.0.0.1", "port": 1, "ttl": 1, "incarnation": old}
+    late = {"host": "127.1.0.1", "port": 1, "ttl": 1, "incarnation": old}
     page = f"{WEB_1}/checks/page"
     refused = [
         await world.post(f"{WEB_1}/drain", {"deadline": 0, "incarnation": old}, 409),
@@ -100,12 +100,12 @@ async def test_whoever_claims_the_highest_incarnation_keeps_nobody_else_out(worl
 
 @served
 async def test_a_copy_at_another_address_is_rid_of_the_older_one_s_checks(world: World) -> None:
-    page = {"id": "page", "kind": "http", "target": "http://10.0.0.1:1/"}
-    await world.put(WEB_1, {"host": "10.0.0.1", "port": 1, "checks": [page]}, 201)
-    await world.put(WEB_1, {"host": "10.0.0.1", "port": 1})
+    page = {"id": "page", "kind": "http", "target": "http://127.1.0.1:1/"}
+    await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "checks": [page]}, 201)
+    await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
     assert (await world.get(f"{WEB_1}/checks"))["checks"]
 
-    await world.put(WEB_1, {"host": "10.0.0.1", "port": 2})
+    await world.put(WEB_1, {"host": "127.1.0.1", "port": 2})
 
     assert (await world.get(f"{WEB_1}/checks"))["checks"] == []
     (instance,) = (await world.get(of("web")))["instances"]
@@ -114,8 +114,8 @@ async def test_a_copy_at_another_address_is_rid_of_the_older_one_s_checks(world:
 
 @served
 async def test_a_lease_is_of_ten_seconds_unless_another_is_asked_for(world: World) -> None:
-    plain = await world.put(WEB_1, {"host": "h", "port": 1})
-    short = await world.put(of("web") + "/instances/web-2", {"host": "h", "port": 1, "ttl": 0.5})
+    plain = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
+    short = await world.put(of("web") + "/instances/web-2", {"host": "127.1.0.1", "port": 1, "ttl": 0.5})
 
     assert plain["ttl"] == 10.0
     assert short["ttl"] == 0.5
@@ -124,7 +124,7 @@ async def test_a_lease_is_of_ten_seconds_unless_another_is_asked_for(world: Worl
 
 @served
 async def test_a_ttl_of_zero_asks_for_no_lease(world: World) -> None:
-    registered = await world.put(WEB_1, {"host": "h", "port": 1, "ttl": 0})
+    registered = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "ttl": 0})
 
     assert registered["ttl"] == 0
     (instance,) = (await world.get(of("web")))["instances"]
@@ -163,7 +163,7 @@ async def test_a_silent_address_does_not_keep_a_registration_waiting(world: Worl
 
 @served
 async def test_a_renewal_keeps_the_lease(world: World) -> None:
-    await world.put(WEB_1, {"host": "h", "port": 1})
+    await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
     (held,) = world.node.sessions
     before = held.heard_ns
 
@@ -249,7 +249,7 @@ async def test_a_drain_without_a_body_has_a_deadline_of_its_own(world: World) ->
 
 @served
 async def test_a_removed_instance_is_gone(world: World) -> None:
-    await world.put(WEB_1, {"host": "h", "port": 1})
+    await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
 
     assert await world.delete(WEB_1, 200) == {"revision": world.node.revision}
     await world.get(of("web"), 404)
@@ -278,8 +278,8 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
     [
         ("GET", of("web") + "?health=pasing", None, "did you mean 'passing'?"),
         ("GET", of("web") + "?helth=passing", None, "did you mean 'health'?"),
-        ("PUT", WEB_1, {"host": "h", "prot": 1}, "did you mean 'port'?"),
-        ("PUT", WEB_1, {"host": "h", "port": 1, "health": "up"}, "draining, passing, starting"),
+        ("PUT", WEB_1, {"host": "127.1.0.1", "prot": 1}, "did you mean 'port'?"),
+        ("PUT", WEB_1, {"host": "127.1.0.1", "port": 1, "health": "up"}, "draining, passing, starting"),
         ("PUT", WEB_1, {"host": "h:80", "port": 80}, "has a port in it: give 'h'"),
         ("PUT", f"{WEB_1}/checks/c", {"kind": "htp"}, "did you mean 'http'?"),
         (
@@ -291,7 +291,7 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
         (
             "PUT",
             WEB_1,
-            {"host": "h", "port": 1, "checks": [{"id": "c", "kind": "tcp", "targt": "h:1"}]},
+            {"host": "127.1.0.1", "port": 1, "checks": [{"id": "c", "kind": "tcp", "targt": "h:1"}]},
             "did you mean 'target'?",
         ),
     ],
@@ -457,11 +457,11 @@ async def test_head_tells_what_get_would(world: World) -> None:
 @served
 async def test_a_batch_is_one_entry_of_the_log(world: World) -> None:
     await world.register("web", "old")
-    await world.put(of("web") + "/instances/leased", {"host": "h", "port": 1})
+    await world.put(of("web") + "/instances/leased", {"host": "127.1.0.1", "port": 1})
     before = world.node.revision
     batch = [
         {"op": "register", "service": "web", "id": "new", **INSTANCE},
-        {"op": "register", "service": "api", "id": "new", "host": "h", "port": 1, "ttl": 3},
+        {"op": "register", "service": "api", "id": "new", "host": "127.1.0.1", "port": 1, "ttl": 3},
         {"op": "set_health", "service": "web", "id": "old", "health": "critical", "why": "x"},
         {"op": "renew", "service": "web", "id": "leased"},
         {"op": "deregister", "service": "web", "id": "nobody"},

@@ -505,6 +505,7 @@ async def test_an_instance_that_does_not_listen_is_told_with_its_remedy(world: W
 
 
 @pytest.mark.parametrize("host", ["a..b", "x" * 200, "2001:db8::1%nowhere", "%%%", "-", "."])
+@pytest.mark.blocked_hosts("2001:db8::1%nowhere", "%%%", "-")
 def test_no_advertised_host_is_too_odd_to_verify(host: str) -> None:
     @native
     async def test(world: World) -> None:

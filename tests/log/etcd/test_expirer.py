@@ -37,7 +37,7 @@ async def attach(who: Member, session: str, n: int) -> None:
     assert isinstance(attachment, int)
     who.node.own_session(session, attachment, TTL_MS, 0, None)
     hearing = Hearing()
-    commands = [Register(Instance("orders", f"o-{n}", "10.0.0.1", 8000 + n), session)]
+    commands = [Register(Instance("orders", f"o-{n}", "127.1.0.1", 8000 + n), session)]
     who.node.offer(encode_part(commands), commands, hearing, 1)
     await hearing.answer
 

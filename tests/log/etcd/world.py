@@ -30,7 +30,7 @@ class Member:
         return part
 
     async def register(self, n: int, version: str = "1") -> int:
-        instance = Instance("orders", f"o-{n}", "10.0.0.1", 8000 + n, version=version)
+        instance = Instance("orders", f"o-{n}", "127.1.0.1", 8000 + n, version=version)
         await self.registry.register(instance, ttl_ms=0)
         return self.node.revision
 

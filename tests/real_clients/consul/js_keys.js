@@ -91,7 +91,7 @@ async function transactions() {
 
   const web = { ID: "web-1", Service: "txn-js", Port: 80 };
   const made = await consul.transaction.create([
-    { Node: { Verb: "set", Node: { Node: "txn-2", Address: "10.0.0.2" } } },
+    { Node: { Verb: "set", Node: { Node: "txn-2", Address: "127.1.0.2" } } },
     { Service: { Verb: "set", Node: "txn-2", Service: web } },
     { Check: { Verb: "set", Check: { Node: "txn-2", CheckID: "up", Status: "warning" } } },
   ]);

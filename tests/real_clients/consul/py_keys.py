@@ -117,7 +117,7 @@ def catalog_transactions(c, value):
     check = {"Node": "txn-1", "CheckID": "up", "ServiceID": "web-1", "Status": "passing"}
     done = c.txn.put(
         [
-            {"Node": {"Verb": "set", "Node": {"Node": "txn-1", "Address": "10.0.0.1"}}},
+            {"Node": {"Verb": "set", "Node": {"Node": "txn-1", "Address": "127.1.0.1"}}},
             {"Service": {"Verb": "set", "Node": "txn-1", "Service": web}},
             {"Check": {"Verb": "set", "Check": check}},
             {"KV": {"Verb": "set", "Key": "t/b", "Value": value}},
@@ -125,7 +125,7 @@ def catalog_transactions(c, value):
     )
     assert [list(each) for each in done["Results"]] == [["Node"], ["Service"], ["Check"], ["KV"]]
     _, (found,) = c.health.service("txn-web", passing=True)
-    assert (found["Node"]["Address"], found["Service"]["Port"]) == ("10.0.0.1", 80)
+    assert (found["Node"]["Address"], found["Service"]["Port"]) == ("127.1.0.1", 80)
     read = {"Service": {"Verb": "get", "Node": "txn-1", "Service": {"ID": "web-1"}}}
     index = c.txn.put([read])["Results"][0]["Service"]["ModifyIndex"]
     stale = {"Verb": "cas", "Node": "txn-1", "Service": {**web, "ModifyIndex": index + 1}}

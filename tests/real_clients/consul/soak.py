@@ -194,7 +194,7 @@ class Soak:
                 body = {
                     "ID": f"{name}-{instance}",
                     "Name": name,
-                    "Address": "10.0.0.1",
+                    "Address": "127.1.0.1",
                     "Port": 80,
                     "Tags": [f"{writer}.{number}"],
                     "Meta": {"v": f"{writer}.{number}"},

@@ -31,7 +31,7 @@ def kill_the_leader(cluster: ClusterProcesses, follower: NodeProcess) -> None:
 
 def change_it_by_other_doors(api: Api, until: Any, one: Any, other: Any) -> None:
     """An instance comes, is ill, well again, drained, goes and comes back."""
-    api.register("web", "n-1", host="10.0.0.7", port=8007)
+    api.register("web", "n-1", host="127.1.0.7", port=8007)
     until(one, other)
     api.say("web", "n-1", "critical")
     until(one)
@@ -41,7 +41,7 @@ def change_it_by_other_doors(api: Api, until: Any, one: Any, other: Any) -> None
     until(one)
     api.deregister("web", "n-1")
     until(one)
-    api.register("web", "n-1", host="10.0.0.7", port=8007)
+    api.register("web", "n-1", host="127.1.0.7", port=8007)
     until(one, other)
 
 
@@ -60,7 +60,7 @@ def test_python_clients(
     ):
         watcher.until([])
         ttl = {"check": "ttl", "with": ["30s"]}
-        where = {"address": "10.0.0.8", "port": 8008, "service_id": "p-1", "tags": ["v1"]}
+        where = {"address": "127.1.0.8", "port": 8008, "service_id": "p-1", "tags": ["v1"]}
         assert doer.ask("agent.service.register", ["web"], {**where, "check": ttl}) is True
         story(api, cluster, watcher, follower, Words(
             report=lambda how: doer.ask(f"agent.check.ttl_{how}", ["service:p-1"], {}),
@@ -81,7 +81,7 @@ def test_the_node_js_client(
         make(tmp_path / "doer", follower.http, "do") as doer,
     ):
         watcher.until([])
-        service = {"name": "web", "id": "p-1", "address": "10.0.0.8", "port": 8008, "tags": ["v1"]}
+        service = {"name": "web", "id": "p-1", "address": "127.1.0.8", "port": 8008, "tags": ["v1"]}
         assert doer.ask("agent.service.register", {**service, "check": {"ttl": "30s"}}) is None
         story(api, cluster, watcher, follower, Words(
             report=lambda how: doer.ask(f"agent.check.{how}", {"id": "service:p-1"}),
@@ -127,7 +127,7 @@ def story(
 
     kill_the_leader(cluster, follower)
 
-    api.register("web", "n-2", host="10.0.0.9", port=8009)
+    api.register("web", "n-2", host="127.1.0.9", port=8009)
     until("n-1", "n-2", "p-1")
     words.leave()
     until("n-1", "n-2")
@@ -138,9 +138,9 @@ def story(
 def test_traefik(
     watches: bool, cluster: ClusterProcesses, follower: NodeProcess, api: Api, tmp_path: Path
 ) -> None:
-    api.register("web", "n-0", host="10.0.0.6", port=8006)
+    api.register("web", "n-0", host="127.1.0.6", port=8006)
     with Traefik(tmp_path / "traefik", follower.http, watches=watches) as traefik:
-        one, other, third = (f"http://10.0.0.{n}:800{n}" for n in (6, 7, 8))
+        one, other, third = (f"http://127.1.0.{n}:800{n}" for n in (6, 7, 8))
 
         def until(*servers: str) -> None:
             traefik.until("web", *servers)
@@ -148,7 +148,7 @@ def test_traefik(
         until(one)
         change_it_by_other_doors(api, until, one, other)
         kill_the_leader(cluster, follower)
-        api.register("web", "n-2", host="10.0.0.8", port=8008)
+        api.register("web", "n-2", host="127.1.0.8", port=8008)
         until(one, other, third)
         api.deregister("web", "n-2")
         until(one, other)

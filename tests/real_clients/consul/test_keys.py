@@ -54,16 +54,16 @@ def test_traefik_takes_its_configuration_from_keys(
 
     put("traefik/http/routers/web/rule", "Host(`web.example`)")
     put("traefik/http/routers/web/service", "web")
-    put(f"{servers}/0/url", "http://10.0.0.1:80")
+    put(f"{servers}/0/url", "http://127.1.0.1:80")
     with Traefik(tmp_path / "traefik", at, of_keys=True) as traefik:
-        traefik.until("web", "http://10.0.0.1:80")
-        put(f"{servers}/1/url", "http://10.0.0.2:80")
-        traefik.until("web", "http://10.0.0.1:80", "http://10.0.0.2:80")
+        traefik.until("web", "http://127.1.0.1:80")
+        put(f"{servers}/1/url", "http://127.1.0.2:80")
+        traefik.until("web", "http://127.1.0.1:80", "http://127.1.0.2:80")
         asyncio.run(cluster.leader_but(at)).kill()
         asyncio.run(cluster.leader())
         removed = httpx2.delete(f"http://{at}/v1/kv/{servers}/1?recurse", timeout=10)
         assert removed.json() is True
-        traefik.until("web", "http://10.0.0.1:80")
+        traefik.until("web", "http://127.1.0.1:80")
 
 
 def test_exactly_one_holds_a_lock_at_any_time_though_the_leader_is_killed(

@@ -40,7 +40,7 @@ def main(directory: Path) -> None:
         left = [HOSTS[each] for each in ("ill", "drained", "gone", "late")]
         cluster.api.register(SERVICE, "six", host="::1")
         sees(*left, "::1")
-        many = [f"10.0.0.{number}" for number in range(60)]
+        many = [f"127.1.0.{number}" for number in range(60)]
         for host in many:
             cluster.api.register(SERVICE, host, host=host)
         sees(*left, "::1", *many)  # by TCP

@@ -45,8 +45,8 @@ def main(directory: Path) -> None:
     found = re.search(r"# systemd-resolved, [^\n]*: (/\S+)\n(.*?)\n\n", PAGE.read_text(), re.DOTALL)
     assert found is not None
     with Registry() as registry, Registry(DnsSettings(domains=("elsewhere",))) as other:
-        registry.register("o-1", "10.0.0.1", service="orders")
-        other.register("w-1", "10.0.0.2", service="web")
+        registry.register("o-1", "127.1.0.1", service="orders")
+        other.register("w-1", "127.1.0.2", service="web")
         place = Path(found[1])
         place.parent.mkdir()
         place.write_text(found[2].replace("127.0.0.1:8600", registry.dns))
@@ -60,7 +60,7 @@ def main(directory: Path) -> None:
         with Resolved(directory, [*as_nobody, *resolved]) as program:
             names = ("orders.service.waypost", "web.service.elsewhere")
             eventually(
-                lambda: dig("53", *names, at="127.0.0.53") == ["10.0.0.1", "10.0.0.2"], program.log
+                lambda: dig("53", *names, at="127.0.0.53") == ["127.1.0.1", "127.1.0.2"], program.log
             )
     print("both found")
 

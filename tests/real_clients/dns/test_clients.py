@@ -25,7 +25,7 @@ def test_what_is_too_long_for_a_datagram_comes_by_tcp(
     registry: Registry, client: Callable[..., list[str]]
 ) -> None:
     for number in range(60):
-        registry.register(f"i{number}", f"10.0.0.{number}")
+        registry.register(f"i{number}", f"127.1.0.{number}")
 
     by_udp = client(registry.port, "+noedns", "+ignore", NAME)
     retried = client(registry.port, "+noedns", NAME)
@@ -56,7 +56,7 @@ def test_dnsperf_loses_nothing_while_an_instance_changes(
     registry: Registry, tmp_path: Path
 ) -> None:
     for number in range(10):
-        registry.register(f"i{number}", f"10.0.0.{number}")
+        registry.register(f"i{number}", f"127.1.0.{number}")
     (tmp_path / "queries").write_text(f"{NAME} A\n{NAME} SRV\n{NAME} AAAA\n")
     is_over = threading.Event()
 
@@ -64,7 +64,7 @@ def test_dnsperf_loses_nothing_while_an_instance_changes(
         at = 0
         while not is_over.wait(0.1):
             at += 1
-            registry.register("i3", "10.0.0.3", version=str(at))
+            registry.register("i3", "127.1.0.3", version=str(at))
 
     changing = threading.Thread(target=change)
     changing.start()

@@ -16,22 +16,22 @@ def answers(node: NodeProcess) -> list[str]:
 def test_every_node_answers_and_follows_when_the_leader_is_killed(
     cluster: ClusterProcesses, api: Api
 ) -> None:
-    api.register("orders", "o-1", host="10.0.0.1")
-    api.register("orders", "o-2", host="10.0.0.2")
+    api.register("orders", "o-1", host="127.1.0.1")
+    api.register("orders", "o-2", host="127.1.0.2")
     for node in cluster.nodes.values():
-        eventually(lambda node=node: answers(node) == ["10.0.0.1", "10.0.0.2"])
+        eventually(lambda node=node: answers(node) == ["127.1.0.1", "127.1.0.2"])
 
     leader = asyncio.run(cluster.leader())
     leader.kill()
     left = [node for node in cluster.nodes.values() if node is not leader]
 
     for node in left:
-        assert answers(node) == ["10.0.0.1", "10.0.0.2"], "it answers while nobody leads"
+        assert answers(node) == ["127.1.0.1", "127.1.0.2"], "it answers while nobody leads"
 
     api.say("orders", "o-1", "critical")
-    api.register("orders", "o-3", host="10.0.0.3")
+    api.register("orders", "o-3", host="127.1.0.3")
     for node in left:
-        eventually(lambda node=node: answers(node) == ["10.0.0.2", "10.0.0.3"])
+        eventually(lambda node=node: answers(node) == ["127.1.0.2", "127.1.0.3"])
 
 
 # It is slow: it takes ten seconds until a node no longer knows.
@@ -40,15 +40,15 @@ def test_a_node_that_is_left_alone_tells_what_it_knows_and_denies_nothing(
 ) -> None:
     alone = cluster.nodes["c"]
     port = alone.dns.rpartition(":")[2]
-    api.register("orders", "o-1", host="10.0.0.1")
-    eventually(lambda: answers(alone) == ["10.0.0.1"])
+    api.register("orders", "o-1", host="127.1.0.1")
+    eventually(lambda: answers(alone) == ["127.1.0.1"])
     assert code(port, "nobody.service.waypost") == "NXDOMAIN"
 
     cluster.nodes["a"].kill()
     cluster.nodes["b"].kill()
 
     eventually(lambda: code(port, "nobody.service.waypost") == "SERVFAIL")
-    assert answers(alone) == ["10.0.0.1"]
+    assert answers(alone) == ["127.1.0.1"]
     assert code(port, NAME, "AAAA") == "NOERROR"
 
     cluster.nodes["a"].begin()

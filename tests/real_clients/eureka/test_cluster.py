@@ -17,7 +17,7 @@ BODY: dict[str, Any] = {
         "instanceId": "s-1",
         "hostName": "shop.example",
         "app": "SHOP",
-        "ipAddr": "10.0.0.1",
+        "ipAddr": "127.1.0.1",
         "port": {"$": 9000, "@enabled": "true"},
         "vipAddress": "shop",
         "dataCenterInfo": {"name": "MyOwn"},

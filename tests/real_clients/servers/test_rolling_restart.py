@@ -21,6 +21,7 @@ REQUESTS = 2_000
 AT_A_TIME = 8
 APPLICATION = """
 import time
+from tests.network_guard.plugin import guard_environment
 
 async def served(scope, receive, send):
     import asyncio
@@ -63,7 +64,7 @@ def test_no_request_fails_while_every_instance_is_replaced(
 ) -> None:
     (tmp_path / "application.py").write_text(APPLICATION)
     world = World(tmp_path)
-    world.env["PYTHONPATH"] = f"{installed}:{tmp_path}"
+    world.env |= guard_environment(installed, tmp_path)
     with world.serving() as registry, ExitStack() as stack:
         ports = [_free_port() for _ in range(2)]
         running = {
