@@ -108,7 +108,9 @@ async def _clients(first: int, address: str) -> None:
     async with contextlib.AsyncExitStack() as stack:
         for number in range(first, CLIENTS, PROCESSES):
             client = await stack.enter_async_context(waypost.connect(address, cache_dir=None))
-            await client.register(f"s-{number % SERVICES}", id=f"i-{number}", host="127.1.0.1", port=1)
+            await client.register(
+                f"s-{number % SERVICES}", id=f"i-{number}", host="127.1.0.1", port=1
+            )
             await client.service(f"s-{(number + 7) % SERVICES}").ready()
         await asyncio.Event().wait()
 

@@ -13,9 +13,9 @@ import click
 import pytest
 
 from tests.deploy.fleet import PROGRAMS
+from tests.network_guard.plugin import guard_environment
 from waypost.cli.serve import serve
 from waypost.cluster.scheduled_backups import worth_keeping
-from tests.network_guard.plugin import guard_environment
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

@@ -34,7 +34,7 @@ class Mounted:
     async def register(
         self, service: str, instance_id: str, *, health: Health = "passing", **fields: Any
     ) -> None:
-        instance = Instance(service, instance_id, **{"host": "127.1.0.1", "port": 8000, **fields})
+        instance = Instance(service, instance_id, **{"host": "10.0.0.1", "port": 8000, **fields})
         await self.registry.register(instance, ttl_ms=0, health=health)
 
 

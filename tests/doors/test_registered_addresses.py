@@ -48,7 +48,7 @@ async def put_by_the_native_door(there: Mounted, address: str) -> None:
 async def registered_by_the_native_door(there: Mounted, address: str) -> None:
     peer = await native(there)
     forged = Check("c", kind="tcp", target=address, interval_ms=1_000, registered_from=THIRD_PARTY)
-    await peer.write(RegisterChecked(Register(Instance("web", "web", "10.0.0.1", 80)), (forged,)))
+    await peer.write(RegisterChecked(Register(Instance("web", "web", "127.1.0.1", 80)), (forged,)))
     peer.close()
 
 
@@ -60,13 +60,13 @@ async def put_over_http(there: Mounted, address: str) -> None:
 
 async def registered_over_http(there: Mounted, address: str) -> None:
     check = {"id": "c", "kind": "grpc", "target": address, "interval": 1}
-    body = {"host": "10.0.0.1", "port": 80, "ttl": 0, "checks": [check]}
+    body = {"host": "127.1.0.1", "port": 80, "ttl": 0, "checks": [check]}
     await there.ask(PATH, 201, method="PUT", json=body)
 
 
 async def registered_in_a_batch(there: Mounted, address: str) -> None:
     check = {"id": "c", "kind": "tcp", "target": address, "interval": 1}
-    item = {"op": "register", "service": "web", "id": "web", "host": "10.0.0.1", "port": 80}
+    item = {"op": "register", "service": "web", "id": "web", "host": "127.1.0.1", "port": 80}
     body = {"items": [{**item, "ttl": 0, "checks": [check]}]}
     await there.ask("/api/v1/batch", method="POST", json=body)
 

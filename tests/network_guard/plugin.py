@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import IO
 
 import pytest
-
 from tests.network_guard import sitecustomize as guard
 
 _LOG = pytest.StashKey[IO[str]]()
@@ -47,7 +46,7 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
 
 
 def guard_environment(*python_path: Path) -> dict[str, str]:
-    """Return the variables that guard a subprocess with an environment or import path of its own."""
+    """Return the variables that guard a subprocess with a custom environment or import path."""
     paths = map(str, (Path(__file__).parent, *python_path))
     names = (guard.LOG_VARIABLE, guard.NAMESPACE_VARIABLE)
     return {name: os.environ.get(name, "") for name in names} | {

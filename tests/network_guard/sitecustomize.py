@@ -34,7 +34,7 @@ _is_uvloop_guarded = False
 def network_namespace() -> str:
     """Return the id of this process's network namespace, or "" if the system has none."""
     try:
-        return str(os.stat("/proc/self/ns/net").st_ino)  # noqa: PTH116
+        return str(os.stat("/proc/self/ns/net").st_ino)
     except OSError:
         return ""
 
@@ -91,7 +91,7 @@ def _audit(event: str, args: "tuple[Any, ...]") -> None:
 
 
 def _log(attempt: str) -> None:
-    with open(os.environ.get(LOG_VARIABLE) or os.devnull, "a", encoding="utf-8") as log:  # noqa: PTH123
+    with open(os.environ.get(LOG_VARIABLE) or os.devnull, "a", encoding="utf-8") as log:
         log.write(f"{attempt} in process {os.getpid()} ({sys.argv[0]})\n")
 
 

@@ -33,7 +33,12 @@ def test_idle_connections_that_take_every_file_end_no_registry(door: str, tmp_pa
                     batch = [
                         Register(
                             Instance(
-                                "large", f"i-{n}", "127.1.0.1", 80, version=f"{turn}.{number}", meta=META
+                                "large",
+                                f"i-{n}",
+                                "127.1.0.1",
+                                80,
+                                version=f"{turn}.{number}",
+                                meta=META,
                             )
                         )
                         for n in range(20)

@@ -10,6 +10,7 @@ import os
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
+
 from tests.network_guard.plugin import allow_downloads
 
 

@@ -3,6 +3,7 @@
 import asyncio
 
 import httpx
+import pytest
 from tests.sites.world import World, ids, in_world, until
 
 from waypost.calls.balancer import Balancer

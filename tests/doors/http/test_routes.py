@@ -115,7 +115,9 @@ async def test_a_copy_at_another_address_is_rid_of_the_older_one_s_checks(world:
 @served
 async def test_a_lease_is_of_ten_seconds_unless_another_is_asked_for(world: World) -> None:
     plain = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
-    short = await world.put(of("web") + "/instances/web-2", {"host": "127.1.0.1", "port": 1, "ttl": 0.5})
+    short = await world.put(
+        of("web") + "/instances/web-2", {"host": "127.1.0.1", "port": 1, "ttl": 0.5}
+    )
 
     assert plain["ttl"] == 10.0
     assert short["ttl"] == 0.5
@@ -279,7 +281,12 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
         ("GET", of("web") + "?health=pasing", None, "did you mean 'passing'?"),
         ("GET", of("web") + "?helth=passing", None, "did you mean 'health'?"),
         ("PUT", WEB_1, {"host": "127.1.0.1", "prot": 1}, "did you mean 'port'?"),
-        ("PUT", WEB_1, {"host": "127.1.0.1", "port": 1, "health": "up"}, "draining, passing, starting"),
+        (
+            "PUT",
+            WEB_1,
+            {"host": "127.1.0.1", "port": 1, "health": "up"},
+            "draining, passing, starting",
+        ),
         ("PUT", WEB_1, {"host": "h:80", "port": 80}, "has a port in it: give 'h'"),
         ("PUT", f"{WEB_1}/checks/c", {"kind": "htp"}, "did you mean 'http'?"),
         (
@@ -291,7 +298,11 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
         (
             "PUT",
             WEB_1,
-            {"host": "127.1.0.1", "port": 1, "checks": [{"id": "c", "kind": "tcp", "targt": "h:1"}]},
+            {
+                "host": "127.1.0.1",
+                "port": 1,
+                "checks": [{"id": "c", "kind": "tcp", "targt": "h:1"}],
+            },
             "did you mean 'target'?",
         ),
     ],

@@ -3,7 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, NoReturn
 
 import hypothesis
 import msgspec
@@ -13,6 +13,8 @@ from tests.doors.http.world import world
 
 from waypost.doors.http.openapi import document
 from waypost.doors.http.routes import OPERATIONS
+from waypost.registry.verbs import NodeRegistry
+from waypost.transport.dialer import Dialer, NotDialled
 
 CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
 
@@ -63,6 +65,13 @@ def map_body(context: schemathesis.HookContext, body: object) -> object:
             return body
 
 
+class OfflineDialer(Dialer):
+    """Keeps the node from looking up or connecting to the generated hosts."""
+
+    async def dial(self, host: str, registered_from: str, talk: object) -> NoReturn:
+        raise NotDialled("Connections are disabled in this test.")
+
+
 @pytest.fixture(scope="module")
 def base_url() -> Iterator[str]:
     """A server on a loop and a thread of its own: the requests below are blocking ones."""
@@ -72,7 +81,7 @@ def base_url() -> Iterator[str]:
     stopping = asyncio.Event()
 
     async def serve() -> None:
-        async with world() as there:
+        async with world(lambda node: NodeRegistry(node, OfflineDialer())) as there:
             found.append(f"http://{there.host}:{there.port}")
             started.set()
             await stopping.wait()

@@ -60,7 +60,8 @@ def main(directory: Path) -> None:
         with Resolved(directory, [*as_nobody, *resolved]) as program:
             names = ("orders.service.waypost", "web.service.elsewhere")
             eventually(
-                lambda: dig("53", *names, at="127.0.0.53") == ["127.1.0.1", "127.1.0.2"], program.log
+                lambda: dig("53", *names, at="127.0.0.53") == ["127.1.0.1", "127.1.0.2"],
+                program.log,
             )
     print("both found")
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 from tests.cli.programs import Running, World
+from tests.network_guard.plugin import guard_environment
 from tests.real_clients.cached import cached
 
 import waypost
@@ -21,7 +22,6 @@ REQUESTS = 2_000
 AT_A_TIME = 8
 APPLICATION = """
 import time
-from tests.network_guard.plugin import guard_environment
 
 async def served(scope, receive, send):
     import asyncio

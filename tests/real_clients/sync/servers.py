@@ -34,7 +34,7 @@ class Provider(NamedTuple):
     is_healthy: bool = True
     version: str = "1"
     host: str = "192.0.2.1"
-    """Kubernetes takes no loopback address.  Nobody dials this one."""
+    """Kubernetes rejects loopback addresses. ``--check-allow`` blocks connections to this one."""
 
 
 def from_conda(program: str, package: str) -> str:
@@ -119,7 +119,8 @@ class Waypost(Server):
 
     def command(self) -> list[str]:
         ports = f"--port {self.ports[0]} --http-port {self.port} --dns-port 0"
-        return [*WAYPOST, "serve", "--data-dir", "data", *ports.split()]
+        local_only = ("--check-allow", "127.0.0.0/8")
+        return [*WAYPOST, "serve", "--data-dir", "data", *ports.split(), *local_only]
 
     def register(self, provider: Provider, **fields: object) -> None:
         health = "passing" if provider.is_healthy else "critical"
