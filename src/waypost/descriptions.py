@@ -3,6 +3,9 @@
 A description is JSON: a ``server.json``, or an agent card.  It is kept in the instance's metadata,
 cut to the length of a value: ``mcp-0``, ``mcp-1`` and so on.  So every door and every older node
 can carry it.  An MCP server without one gives only its path, as the pair ``mcp=/path``.  Pure.
+
+Listings combine the paths in the description with the instance's address. A provider behind a proxy
+or load balancer replaces that address with the metadata key ``public_base_url``.
 """
 
 import json
@@ -25,6 +28,12 @@ AgentProtocol = Literal["mcp", "a2a"]
 PROTOCOLS: Final[tuple[AgentProtocol, ...]] = ("mcp", "a2a")
 FIRST_KEYS: Final = frozenset(("mcp", "mcp-0", "a2a-0"))
 """An instance without any of these in its metadata has no description."""
+HTTP_BINDINGS: Final = ("JSONRPC", "HTTP+JSON")
+"""The A2A protocol bindings that are checked and listed."""
+_BASE_URL: Final = re.compile(
+    r"https?://(\w[\w.-]*|\[[\da-fA-F:.]+\])(:(?P<port>[1-9]\d{0,4}))?(/[\w.~%/:@!$&'()*+,;=-]*)?",
+    re.ASCII,
+)
 _PIECE_CHARS: Final = 512
 DESCRIPTION_CHARS_MAX: Final = 48 * _PIECE_CHARS
 _DEPTH_MAX: Final = 32
@@ -83,7 +92,7 @@ class Described(msgspec.Struct, frozen=True, rename="camel"):
         """An agent's interfaces over HTTP, the preferred one first."""
         older = [_Remote(self.url, "", self.preferred_transport, "0.3")] if self.url else []
         given = self.supported_interfaces or older
-        return [each for each in given if each.protocol_binding in ("JSONRPC", "HTTP+JSON")]
+        return [each for each in given if each.protocol_binding in HTTP_BINDINGS]
 
 
 def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
@@ -130,6 +139,32 @@ def mcp_url_of(instance: Instance, described: Described) -> SplitResult:
     """Where a server answers.  Only the path and the query count: the address is the instance's."""
     urls = (each.url for each in described.remotes if each.type == "streamable-http")
     return urlsplit(next(urls, mcp_path_of(instance) or "/mcp"))
+
+
+def origin_of_instance(instance: Instance) -> str:
+    """Return the scheme, host and port of an instance as a URL."""
+    scheme = "https" if instance.meta.get("scheme") == "https" else "http"
+    host = f"[{instance.host}]" if ":" in instance.host else instance.host
+    return f"{scheme}://{host}:{instance.port}"
+
+
+def public_base_url_of(instance: Instance) -> str:
+    """Return the declared public base URL without a trailing slash, or "" if there is none.
+
+    Raises:
+        Invalid: The value is not an HTTP(S) URL to which a path can be appended.
+    """
+    url = instance.meta.get("public_base_url")
+    if url is None:
+        return ""
+    match = _BASE_URL.fullmatch(url)
+    if match is None or int(match["port"] or 0) > 65_535:
+        raise Invalid(
+            "The metadata value 'public_base_url' is not a valid base URL. Use an http or https "
+            "URL without credentials, query or fragment, such as 'https://tools.example.com'.",
+            field="meta",
+        )
+    return url.rstrip("/")
 
 
 @lru_cache(256)  # replicas have the same
@@ -186,10 +221,10 @@ def with_protocol_checks(
     """
     if checks == () or FIRST_KEYS.isdisjoint(instance.meta):
         return checks
+    public_base_url_of(instance)  # reject an invalid value at registration
     # The certificate is for the service's name, and the check calls an address and has no secret.
     tls = instance.meta.get("scheme") == "https"
-    host = f"[{instance.host}]" if ":" in instance.host else instance.host
-    origin = f"{'https' if tls else 'http'}://{host}:{instance.port}"
+    origin = origin_of_instance(instance)
     given = {name for each in checks or () for name in (each.id, protocol_of(each))}
     for call in (_call_of_server(instance), _call_of_agent(instance)):
         if call is not None and call.id not in given:

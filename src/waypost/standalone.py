@@ -182,7 +182,7 @@ class Standalone:
         if config.address.rpartition(":")[0].strip("[]") not in _ALL_ADDRESSES:
             self.node.address = config.address
         own_host = "" if is_loopback(self._host) else config.address.rpartition(":")[0].strip("[]")
-        dialer = self._dialer = Dialer(AllowedAddresses(self._check_allow, own_host=own_host))
+        dialer = Dialer(AllowedAddresses(self._check_allow, own_host=own_host))
         if self._links is not None:
             self._links.serve_at(self.node, self._datacenter.lower())
         self.registry = NodeRegistry(self.node, dialer)
@@ -371,7 +371,7 @@ class Standalone:
         if "agents" not in self._without:
             from waypost.doors.agents.mount import agents_doors
 
-            doors |= agents_doors(self.registry, self._dialer, self._agents_domain)
+            doors |= agents_doors(self.registry, self._agents_domain)
         if "consul" not in self._without:
             from waypost.doors.consul.door import ConsulDoor
 

@@ -1,38 +1,48 @@
-"""The official SDKs, with nothing of Waypost in the client, through the agents door."""
+"""The official SDKs find replicas in the listings and call them directly."""
+
+import asyncio
 
 import httpx2
 import pytest
 
-from tests.adapters.replicas import asynchronous
-from tests.deploy.door_kills import door_kills
-from tests.deploy.fleet import fleet
+from tests.adapters.replicas import asynchronous, until
+from tests.deploy.fleet import Fleet, fleet
 from tests.deploy.trials import MCP_SERVER
+
+
+async def listed_urls(there: Fleet) -> list[str]:
+    async with httpx2.AsyncClient() as http:
+        (entry,) = (await http.get(f"{there.url}/v0.1/servers")).json()["servers"]
+    return [remote["url"] for remote in entry["server"]["remotes"]]
 
 
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
 @asynchronous
-async def test_a_call_fails_only_if_a_replica_had_it_and_it_may_not_run_twice(mode: str) -> None:
-    await door_kills(2, mode)
+async def test_mcp_listing_leads_to_the_live_replicas(mode: str) -> None:
+    from mcp import Client
+
+    async def call(url: str) -> int:
+        async with Client(url, mode=mode) as client:
+            return int((await client.call_tool("look")).content[0].text)
+
+    async with fleet(MCP_SERVER, 2) as there:
+        ports = await asyncio.gather(*map(call, await listed_urls(there)))
+        assert sorted(ports) == sorted(there.ports)
+
+        there.kill(ports[0])
+        await until(lambda: len(there.serving) == 1)
+        assert [await call(url) for url in await listed_urls(there)] == ports[1:]
 
 
 @asynchronous
-async def test_a_session_outlives_the_registrys_restart_and_not_its_replica() -> None:
+async def test_mcp_client_shows_that_the_registry_does_not_forward_calls() -> None:
     from mcp import Client, MCPError
 
-    async with (
-        fleet(MCP_SERVER, 2) as there,
-        Client(f"{there.url}/mcp/com.example/orders", mode="legacy") as client,
-    ):
-        (port,) = {(await client.call_tool("look")).content[0].text for _ in range(4)}
-        await there.stop(there.registry_port)
-        there.spawn(there.registry_port)
-        await there.client.register("back", port=1, ttl=0, wait=60)
-        async with httpx2.AsyncClient(transport=httpx2.AsyncHTTPTransport(retries=6)) as http:
-            await http.get(f"{there.url}/readyz")
-        assert (await client.call_tool("look")).content[0].text == port
-        there.kill(int(port))
-        with pytest.raises(MCPError, match="Session"):
-            await client.call_tool("look")
+    error = pytest.RaisesExc(MCPError, match="does not forward calls")
+    async with fleet(MCP_SERVER, 1) as there:
+        with pytest.RaisesGroup(error, flatten_subgroups=True, allow_unwrapped=True):
+            async with Client(f"{there.url}/mcp/com.example/orders") as client:
+                await client.list_tools()
 
 
 @pytest.mark.filterwarnings("ignore:Legacy A2A tracing")
@@ -50,8 +60,13 @@ async def test_an_agent_is_found_by_a_search_and_called_by_its_card(binding: str
         found = await http.post(f"{there.url}/search", json={"query": {"text": "order"}})
         base = found.json()["results"][0]["url"].removesuffix("/.well-known/agent-card.json")
         config = ClientConfig(httpx_client=http, supported_protocol_bindings=[binding])
-        agent = await create_client(base, config)
-        for alive in (there.ports, there.ports[1:], there.ports[1:]):
-            (answer,) = [each async for each in agent.send_message(request)]
-            assert int(answer.message.parts[0].text) in alive
-            there.kill(there.ports[0])
+
+        async def call() -> int:
+            agent = await create_client(base, config)
+            (response,) = [each async for each in agent.send_message(request)]
+            return int(response.message.parts[0].text)
+
+        first = await call()
+        there.kill(first)
+        await until(lambda: len(there.serving) == 1)
+        assert {first, await call()} == set(there.ports)

@@ -1,4 +1,4 @@
-"""Replicas that answer the check of MCP, and do with any other request what a test says.
+"""Replicas that respond to protocol checks as a test specifies, and record all other requests.
 
 The SDKs' real servers are in ``tests/deploy/test_agents_door.py``.
 """
@@ -16,26 +16,16 @@ from tests.doors.mounted import Mounted, served
 
 CLOCK = "/mcp/com.example/clock"
 OFFICIAL = "io.modelcontextprotocol.registry/official"
-TOOLS = [
-    {"name": "look", "annotations": {"readOnlyHint": True}},
-    {"name": "set", "annotations": {"idempotentHint": True}},
-    {"name": "buy"},
-]
 STREAM = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n"
-Script = Callable[[asyncio.StreamWriter], Awaitable[None]]
 
 
-def answer(value: object, status: int = 200, more: str = "") -> bytes:
+def answer(value: object, status: int = 200) -> bytes:
     body = json.dumps(value)
-    return f"HTTP/1.1 {status} OK\r\ncontent-length: {len(body)}\r\n{more}\r\n{body}".encode()
+    return f"HTTP/1.1 {status} OK\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode()
 
 
 def chunk(data: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(data), data)
-
-
-def call_of(tool: str) -> dict[str, Any]:
-    return {"jsonrpc": "2.0", "id": 7, "method": "tools/call", "params": {"name": tool}}
 
 
 class Scripted:
@@ -44,12 +34,13 @@ class Scripted:
         self.path = ""
         """Of its instance, in the registry's API."""
         self.to_checks = answer({"result": {"supportedVersions": []}, "error": {"code": -32001}})
-        self.to_expect = b"HTTP/1.1 100 Continue\r\n\r\n"
         self.requests: list[dict[str, str]] = []
         """The headers of the calls that it has received whole, with their first line as ""."""
-        self.before_body: Script | None = None
-        self.instead: Script | None = None
         self.writers: set[asyncio.StreamWriter] = set()
+
+    @property
+    def origin(self) -> str:
+        return f"http://127.0.0.1:{self.port}"
 
     async def start(self) -> None:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
@@ -71,20 +62,11 @@ class Scripted:
     async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         line, *fields = (await reader.readuntil(b"\r\n\r\n")).decode()[:-4].split("\r\n")
         headers = dict(each.split(": ", 1) for each in fields) | {"": line}
-        if "expect" in headers:
-            if self.before_body is not None:
-                return await self.before_body(writer)
-            writer.write(self.to_expect)
-        body = await reader.readexactly(int(headers.get("content-length", 0)))
+        await reader.readexactly(int(headers.get("content-length", 0)))
         if "waypost-probe" in headers:
             return writer.write(self.to_checks)
-        if b"tools/list" in body:
-            return writer.write(answer({"result": {"tools": TOOLS}}))
         self.requests.append(headers)
-        if self.instead is not None:
-            return await self.instead(writer)
-        more = f"mcp-session-id: s.{self.port}\r\n" if b"initialize" in body else ""
-        return writer.write(answer({"port": self.port}, more=more + "set-cookie: a=b\r\n"))
+        return writer.write(answer({"port": self.port}))
 
 
 class Scene(Mounted):
@@ -125,6 +107,10 @@ class Scene(Mounted):
         self, path: str, body: object, status: int = 200, **more: Any
     ) -> httpx2.Response:
         return await self.ask(path, status, method="POST", json=body, **more)
+
+    async def urls(self, name: str = "com.example/clock") -> list[str]:
+        server = (await self.get(f"/v0.1/servers/{name}"))["server"]
+        return [remote["url"] for remote in server["remotes"]]
 
     async def listed(self, **params: Any) -> list[str]:
         servers = (await self.get("/v0.1/servers", **params))["servers"]

@@ -11,7 +11,6 @@ from tests.doors.agents.scripted import (
     STREAM,
     Scene,
     answer,
-    call_of,
     chunk,
     staged,
 )
@@ -37,19 +36,22 @@ AGENT = {
 @staged
 async def test_replicas_are_one_entry_at_every_path_that_clients_ask(there: Scene) -> None:
     package = {"registryType": "pypi", "identifier": "clock", "transport": {"type": "stdio"}}
-    for _ in range(2):
+    replicas = [
         await there.add(version="1.0.0+b", description="x" * 200, packages=[package])
+        for _ in range(2)
+    ]
     (entry,) = (await there.get("/v0/servers", search="Example/CL", unknown="1"))["servers"]
 
-    url = f"http://{there.standalone.http_address}{CLOCK}"
-    assert entry["server"]["remotes"] == [{"type": "streamable-http", "url": url}]
+    remotes = [{"type": "streamable-http", "url": f"{each.origin}/mcp"} for each in replicas]
+    assert entry["server"]["remotes"] == remotes
     assert (entry["server"]["packages"], entry["server"]["description"]) == ([package], "x" * 100)
     for name in ("/v0.1/servers/com.example%2Fclock", "/v0/servers/com.example/clock"):
         assert (await there.get(f"{name}/versions"))["servers"] == [entry]
         for rest in ("", "/versions/latest", "/versions/1.0.0%2Bb"):
             assert await there.get(name + rest) == entry
         assert (await there.ask(f"{name}/versions/2", 404)).json() == {"error": "Server not found"}
-    card = await there.ask(f"{url}/server-card")
+    card = await there.ask(f"{CLOCK}/server-card")
+    assert card.json()["remotes"] == remotes
     assert card.headers["content-type"] == SERVER_CARD
     assert "packages" not in card.json()
     await there.post("/v0.1/publish", {}, 501)
@@ -73,7 +75,7 @@ async def test_who_does_not_answer_the_protocol_is_not_listed_and_why_says_so(
 
     await until(lambda: said in there.registry.record("clock", str(replica.port)).why)
     assert await there.listed(updated_since=EVER) == []
-    await there.post(CLOCK, call_of("look"), 404)
+    await there.ask(f"{CLOCK}/server-card", 404)
 
 
 @staged
@@ -106,8 +108,9 @@ async def test_the_highest_live_version_is_the_latest_and_an_aggregator_hears_of
     servers = (await there.get("/v0.1/servers/com.example%2Fclock/versions"))["servers"]
     assert [each["_meta"][OFFICIAL]["isLatest"] for each in servers] == [True, False, False]
     for entry, replica in ((servers[0], newest), (servers[2], older)):
-        called = await there.post(entry["server"]["remotes"][0]["url"], call_of("look"))
-        assert called.json() == {"port": replica.port}
+        assert [each["url"] for each in entry["server"]["remotes"]] == [f"{replica.origin}/mcp"]
+        card = await there.get(f"{CLOCK}/versions/{entry['server']['version']}/server-card")
+        assert card["remotes"] == entry["server"]["remotes"]
 
     asked = datetime.now(UTC).isoformat()
     assert await there.listed(updated_since=asked) == []
@@ -208,7 +211,7 @@ async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(the
 
 
 @staged
-async def test_both_files_have_one_list_whose_cards_lead_to_the_door(there: Scene) -> None:
+async def test_both_files_have_one_list_whose_cards_lead_to_the_replicas(there: Scene) -> None:
     replica = await there.add("planner", body={"a2a": AGENT})
     first = await there.ask("/.well-known/ard.json")
     agent, _ = entries = first.json()["entries"]
@@ -266,3 +269,94 @@ async def test_a_title_is_fitted_to_the_schema(there: Scene, title: str) -> None
     (entry,) = (await there.get("/v0.1/servers"))["servers"]
 
     assert entry["server"].get("title") == (title[:100] or None)
+
+
+@staged
+async def test_only_live_replicas_have_urls(there: Scene) -> None:
+    first, second = await there.add(), await there.add()
+    await there.add(to_checks=answer("hello", 503))
+    draining = await there.add()
+    await there.ask(f"{draining.path}/drain", method="POST")
+    assert await there.urls() == [f"{first.origin}/mcp", f"{second.origin}/mcp"]
+
+    await there.remove(first)
+    assert await there.urls() == [f"{second.origin}/mcp"]
+
+    await there.remove(second)
+    (deleted,) = (await there.get("/v0.1/servers", include_deleted="true"))["servers"]
+    assert deleted["server"]["remotes"] == []
+
+
+@staged
+async def test_url_keeps_the_declared_path_and_query(there: Scene) -> None:
+    replica = await there.add(remotes=[{"type": "streamable-http", "url": "http://x/v2/?a=b%20c"}])
+
+    assert await there.urls() == [f"{replica.origin}/v2/?a=b%20c"]
+    (state,) = there.registry.catalog.checks.own(("clock", str(replica.port)))
+    assert state.check.target == f"{replica.origin}/v2/?a=b%20c"
+
+
+@staged
+async def test_listings_allow_cross_origin_reads(there: Scene) -> None:
+    await there.add()
+
+    for path in ("/v0.1/servers", f"{CLOCK}/server-card"):
+        response = await there.ask(path, headers={"origin": "https://example.com"})
+        assert response.headers["access-control-allow-origin"] == "*"
+
+
+@staged
+async def test_url_omits_the_secrets_of_the_check(there: Scene) -> None:
+    replica = await there.add()
+    server = {"name": "com.example/own", "description": "", "version": "1"}
+    check = waypost.Check(mcp="/tools?key=secret")
+    async with waypost.connect(there.standalone.native_address, cache_dir=None) as client:
+        own = await client.register(
+            "own", host="127.0.0.1", port=replica.port, mcp=server, checks=[check]
+        )
+        await until(lambda: there.registry.record("own", own.instance.id).health == "passing")
+
+        assert await there.urls("com.example/own") == [f"{replica.origin}/tools"]
+
+
+@staged
+async def test_public_base_url_replaces_the_replica_addresses(there: Scene) -> None:
+    server = {"name": "com.example/clock", "description": "", "version": "1"}
+    meta = {"public_base_url": "https://example.com/clock/"}
+    for _ in range(2):
+        await there.add(body={"mcp": server, "a2a": AGENT, "meta": meta})
+
+    assert await there.urls() == ["https://example.com/clock/mcp"]
+    card = await there.get("/a2a/clock/.well-known/agent-card.json")
+    assert [each["url"] for each in card["supportedInterfaces"]] == [
+        "https://example.com/clock/rpc"
+    ]
+
+
+@staged
+async def test_invalid_public_base_url_is_rejected(there: Scene) -> None:
+    hosts = ("", "u:p@a", "a?b", "a/#b", "a b", "a:0", "a:65536")
+    for url in ("", "example.com", "ftp://a", *(f"https://{host}" for host in hosts)):
+        body = {"host": "127.0.0.1", "port": 1, "meta": {"mcp": "/mcp", "public_base_url": url}}
+        response = await there.ask("/api/v1/services/a/instances/1", 400, method="PUT", json=body)
+        assert "public_base_url" in response.text
+
+
+@staged
+async def test_a2a_0_3_card_has_the_url_of_a_replica(there: Scene) -> None:
+    agent = {"name": "Old", "description": "", "version": "1", "url": "http://old/rpc"}
+    replica = await there.add("old", body={"a2a": agent})
+
+    card = await there.get("/a2a/old/.well-known/agent-card.json")
+    assert card["url"] == card["supportedInterfaces"][0]["url"] == f"{replica.origin}/rpc"
+
+
+@staged
+async def test_calls_to_the_registry_get_an_error(there: Scene) -> None:
+    replicas = [await there.add(), await there.add("planner", body={"a2a": AGENT})]
+
+    for path in (CLOCK, f"{CLOCK}/versions/1.0.0", "/a2a/planner", "/a2a/planner/message:send"):
+        for method in ("GET", "POST", "DELETE"):
+            response = await there.ask(path, 404, method=method)
+            assert "does not forward calls" in response.json()["error"]["message"]
+    assert not any(replica.requests for replica in replicas)

@@ -24,7 +24,7 @@ async def secure(there: Scene) -> None:
 
 
 @staged
-async def test_everybody_finds_and_calls_only_what_they_may_resolve(there: Scene) -> None:
+async def test_listings_follow_the_resolve_grants(there: Scene) -> None:
     await secure(there)
     await there.ask("/v0.1/servers", 401)
     await there.ask("/v0.1/servers", 204, method="OPTIONS")
@@ -37,22 +37,10 @@ async def test_everybody_finds_and_calls_only_what_they_may_resolve(there: Scene
         answers = [await there.ask(each) for each in [*lists, "/v0/servers?include_deleted=true"]]
         answers += [await there.post(each, question) for each in ("/search", "/explore")]
         assert all("sky" in each.text and "clock" not in each.text for each in answers)
-        for path in (CLOCK, f"{CLOCK}/server-card", "/v0/servers/com.example/clock/versions"):
+        for path in (f"{CLOCK}/server-card", "/v0/servers/com.example/clock/versions"):
             await there.ask(path, 404)
-        await there.post("/mcp/com.example/sky", {})
-    assert [len(each.requests) for each in there.replicas] == [0, 2, 0]
-
-
-@staged
-async def test_a_replica_gets_its_own_token_and_never_that_of_the_registry(there: Scene) -> None:
-    await secure(there)
-    for more in ({}, {"x-forwarded-authorization": "Bearer its-own"}):
-        await there.post("/mcp/com.example/sky", {}, headers=SKY | more)
-
-    assert [each.get("authorization") for each in there.replicas[1].requests] == [
-        None,
-        "Bearer its-own",
-    ]
+        assert await there.urls("com.example/sky") == [f"{there.replicas[1].origin}/mcp"]
+        await there.ask("/mcp/com.example/sky/server-card")
 
 
 @staged
@@ -72,7 +60,7 @@ async def test_nobody_takes_the_name_of_a_server_that_they_may_not_register(ther
 
 
 @staged
-async def test_a_second_service_does_not_get_the_calls_of_a_name_that_is_in_use(
+async def test_second_service_cannot_take_over_a_listed_name(
     there: Scene,
 ) -> None:
     first = await there.add("bank", name="com.bank/sky")
@@ -80,5 +68,5 @@ async def test_a_second_service_does_not_get_the_calls_of_a_name_that_is_in_use(
     there.client.headers.update(SKY)
     await there.add("sky", name="com.bank/sky", version="9")
 
-    admin = {"authorization": f"Bearer {TOKENS['ann']}"}
-    assert (await there.post("/mcp/com.bank/sky", {}, headers=admin)).json() == {"port": first.port}
+    there.client.headers["authorization"] = f"Bearer {TOKENS['ann']}"
+    assert await there.urls("com.bank/sky") == [f"{first.origin}/mcp"]

@@ -104,7 +104,7 @@ async def test_a_client_from_pypi_finds_a_server(there: Scene, package: str) -> 
 
 
 @asynchronous
-async def test_the_typescript_sdk_keeps_its_session_with_one_replica() -> None:
+async def test_the_typescript_sdk_calls_a_listed_replica() -> None:
     async with fleet(MCP_SERVER, 2) as there:
         package = "@modelcontextprotocol/client@2.6.0"
         ports = (await asyncio.to_thread(run_js, package, TYPESCRIPT_SDK, there.url)).split()

@@ -25,35 +25,41 @@ async def tell_of_agents(
             for name in REPLICAS
         )
     )
-    sdk: Any = importlib.import_module("mcp")
     async with httpx2.AsyncClient(base_url=f"http://{http_address}") as http:
-        await _until_listed(http, "/api/v1/services/tools", "instances", 2)
-        (entry,) = await _until_listed(http, "/v0.1/servers", "servers", 1)
-        url = entry["server"]["remotes"][0]["url"]
-        screen.say(f"GET /v0.1/servers has one entry, at {url}")
+        urls = await _wait_for_urls(http, 2)
+        screen.say(f"GET /v0.1/servers lists {' and '.join(urls)}")
         found = await http.post("/search", json={"query": {"text": "who is it?"}})
         screen.claim("ARD's search finds it, too", len(found.json()["results"]) == 1)
-        async with sdk.Client(url) as client:
-            screen.claim("both replicas answer there", await _who(client) == set(REPLICAS))
-            processes.kill(first)
-            screen.say(f"kill -9 {first.process.pid}")
-            screen.claim("the other one answers every call", await _who(client) == {second.name})
+        screen.claim("each URL leads to one replica", await _call_each(urls) == set(REPLICAS))
+        processes.kill(first)
+        screen.say(f"kill -9 {first.process.pid}")
+        urls = await _wait_for_urls(http, 1)
+        screen.claim("only the live replica is listed", await _call_each(urls) == {second.name})
         screen.say(f"kill -9 {second.process.pid}")
         began = time.monotonic()
         processes.kill(second)
-        await _until_listed(http, "/v0.1/servers", "servers", 0)
+        await _wait_for_urls(http, 0)
         screen.say(f"GET /v0.1/servers is empty after {ms_since(began)}")
         screen.measured("an MCP server that is killed: unlisted", ms_since(began))
 
 
-async def _who(client: Any) -> set[str]:
-    return {(await client.call_tool("who")).content[0].text for _ in range(30)}
+async def _call_each(urls: list[str]) -> set[str]:
+    """Call each URL with the official SDK, and return the names of the replicas that respond."""
+    sdk: Any = importlib.import_module("mcp")
+    names: set[str] = set()
+    for url in urls:
+        async with sdk.Client(url) as client:
+            names.add((await client.call_tool("who")).content[0].text)
+    return names
 
 
-async def _until_listed(http: httpx2.AsyncClient, path: str, field: str, count: int) -> list[Any]:
+async def _wait_for_urls(http: httpx2.AsyncClient, count: int) -> list[str]:
     end_s = time.monotonic() + PATIENCE_S
-    while len(listed := list((await http.get(path)).json()[field])) != count:
+    while True:
+        servers = (await http.get("/v0.1/servers")).json()["servers"]
+        urls = [remote["url"] for entry in servers for remote in entry["server"]["remotes"]]
+        if len(urls) == count:
+            return urls
         if time.monotonic() > end_s:
-            raise DemoFailure(f"{path} has {len(listed)} {field}, where there should be {count}")
+            raise DemoFailure(f"/v0.1/servers lists {len(urls)} URLs instead of {count}")
         await asyncio.sleep(0.002)
-    return listed

@@ -1,9 +1,9 @@
-"""A listing as each specification writes it.  Its addresses lead to this node, not to replicas."""
+"""Render a listing in the format of each specification."""
 
 from typing import Any, Final
-from urllib.parse import quote
 
-from waypost.doors.agents.listings import Listing, reversed_domain
+from waypost.descriptions import HTTP_BINDINGS
+from waypost.doors.agents.listings import AgentReplica, Listing, reversed_domain
 from waypost.registry.audit_trail import time_text
 
 Card = dict[str, Any]
@@ -14,36 +14,32 @@ _SUMMARY_CHARS_MAX: Final = 100
 _QUERIES_MAX: Final = 5
 
 
-def url_of(listing: Listing, origin: str, *, is_pinned: bool = False) -> str:
-    """Where it is called.  Unless it is pinned, the address follows the latest version."""
-    protocol, name, version, _ = listing.key
-    return f"{origin}/{protocol}/{name}" + (f"/versions/{quote(version)}" if is_pinned else "")
-
-
-def server_json(listing: Listing, url: str) -> Card:
-    """The ``server.json`` of the MCP registry."""
+def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
+    """Build the ``server.json``, with one remote for each distinct URL of the replicas."""
     given, described = listing.fields(), listing.described
     remote: Card = {"type": "streamable-http"}
     remote = next((r for r in given.get("remotes", ()) if r.get("type") == remote["type"]), remote)
     remote.pop("variables", None)  # they were parts of its own URL
     if title := given.pop("title", ""):
         given["title"] = title[:_SUMMARY_CHARS_MAX]
+    urls = dict.fromkeys(replica.mcp_url() for replica in replicas)
     return {
         "$schema": f"{_SCHEMAS}/2025-12-11/server.schema.json",
         **given,
         "description": (described.description.strip() or described.name)[:_SUMMARY_CHARS_MAX],
-        "remotes": [remote | {"url": url}],
+        "remotes": [remote | {"url": url} for url in urls],
     }
 
 
-def server_card(listing: Listing, url: str) -> Card:
+def server_card(listing: Listing) -> Card:
     """An MCP Server Card (SEP-2127)."""
-    card = server_json(listing, url) | {"$schema": f"{_SCHEMAS}/v1/server-card.schema.json"}
+    card = server_json(listing, listing.live)
+    card["$schema"] = f"{_SCHEMAS}/v1/server-card.schema.json"
     card.pop("packages", None)
     return card
 
 
-def agent_card(listing: Listing, url: str) -> Card:
+def agent_card(listing: Listing) -> Card:
     """An agent card of A2A 1.0.  One that came as 0.3 keeps its fields for older clients."""
     card: Card = {"capabilities": {}, "skills": []}
     card |= {"defaultInputModes": ["text/plain"], "defaultOutputModes": ["text/plain"]}
@@ -51,21 +47,29 @@ def agent_card(listing: Listing, url: str) -> Card:
     card.pop("signatures", None)  # they cover the addresses, which are replaced
     card.pop("additionalInterfaces", None)
     card["skills"] = [{"description": s["name"], "tags": [s["id"]]} | s for s in card["skills"]]
+    interfaces = dict.fromkeys(
+        (replica.a2a_url(each.url), each.protocol_binding, each.protocol_version, each.tenant)
+        for replica in listing.live
+        for each in replica.described.interfaces
+    )
     card["supportedInterfaces"] = [
         {
             "url": url,
-            "protocolBinding": each.protocol_binding,
-            "protocolVersion": ".".join(each.protocol_version.split(".")[:2]),
-            **({"tenant": each.tenant} if each.tenant else {}),
+            "protocolBinding": binding,
+            "protocolVersion": ".".join(version.split(".")[:2]),
+            **({"tenant": tenant} if tenant else {}),
         }
-        for each in listing.described.interfaces
+        for url, binding, version, tenant in interfaces
     ]
-    return card | {"url": url} if "url" in card else card
+    if "url" in card and listing.described.preferred_transport in HTTP_BINDINGS:
+        # A2A 0.3 has a single URL. The card's fields are those of the newest replica.
+        card["url"] = listing.live[-1].a2a_url(card["url"])
+    return card
 
 
 def ard_entry(listing: Listing, origin: str, domain: str) -> Card:
     """An entry that ARD 0.91 and AI Catalog 0.9 both accept."""
-    described, url = listing.described, url_of(listing, origin)
+    described, url = listing.described, f"{origin}/{listing.key.protocol}/{listing.key.name}"
     if listing.key.protocol == "mcp":
         publisher, name = listing.key.name.split("/")
         identifier, title = f"{reversed_domain(publisher)}:{name}", described.title or name
@@ -78,7 +82,7 @@ def ard_entry(listing: Listing, origin: str, domain: str) -> Card:
     queries = list(dict.fromkeys(filter(None, queries)))
     if len(queries) < 2:  # ARD asks for two to five
         queries += [described.description or title, f"use {title}"]
-    tags = {tag for each in listing.replicas.values() for tag in each.record.instance.tags}
+    tags = {tag for each in listing.replicas for tag in each.record.instance.tags}
     return {
         "identifier": f"urn:air:{identifier}",
         "displayName": title,

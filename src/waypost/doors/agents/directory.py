@@ -39,7 +39,6 @@ class AgentDirectory:
         self._deleted: dict[ListingKey, None] = {}
         self._compared: dict[ServiceName, tuple[Revision | None, Revision | None]] = {}
         """The revisions of each service's instances and checks, when it was last compared."""
-        self._unreachable: set[str] = set()
         self._revision: Revision = 0
         self._asked_ms = 0
         self._reading = asyncio.Lock()
@@ -69,17 +68,6 @@ class AgentDirectory:
             known = [each for each in known if each.key.service == owner]
         shown = [each for each in known if shows(each.key.service)]
         return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
-
-    def current(self, listing: Listing, replica: AgentReplica) -> AgentReplica | None:
-        """Bring a listing up to date, and return a replica as it is now; None if it has gone."""
-        self._compare(listing.key.service)
-        found = listing.replicas.get(replica.record.instance.id)
-        return found if found is not None and found.mark == replica.mark else None
-
-    def set_reachable(self, replica: AgentReplica, *, is_reachable: bool) -> None:
-        """Take what a call has found out before the replica's next check."""
-        (self._unreachable.discard if is_reachable else self._unreachable.add)(replica.mark)
-        self._compared.pop(replica.record.instance.service, None)
 
     async def catch_up(self) -> None:
         """Learn of the entries that have come or gone since the last request."""
@@ -136,24 +124,19 @@ class AgentDirectory:
                 self._retire(key)
 
     def _fill(self, listing: Listing, described: Iterable[tuple[Record, str]]) -> None:
-        listing.alive, listing.replicas = set(), {}
-        protocol, latest, answering = listing.key.protocol, listing.text, list[Record]()
+        listing.alive, listing.replicas, listing.live = set(), [], []
+        protocol, latest = listing.key.protocol, listing.text
         for record, text in described:
             states = self._registry.catalog.checks.own(key_of(record))
             state = next((each for each in states if protocol_of(each.check) == protocol), None)
             if state is None or state.check.method == "DELETE":  # any answer to that passes
                 continue
             replica = AgentReplica(record, state.check, read_description(protocol, text))
-            listing.replicas[record.instance.id] = replica
-            if state.status == "passing":
-                answering.append(record)
-                is_unreachable = self._unreachable and replica.mark in self._unreachable
-                if is_pickable(record) and not is_unreachable:
-                    listing.alive.add(record.instance.id)
-                    latest = text
-        # If none is known to be alive, a call still tries those that are only in doubt.
-        alive = [each for each in answering if each.instance.id in listing.alive]
-        listing.pool.replace(alive or answering)
+            listing.replicas.append(replica)
+            if state.status == "passing" and is_pickable(record):
+                listing.alive.add(record.instance.id)
+                listing.live.append(replica)
+                latest = text
         listing.note(latest, _now_ms())
 
     def _listing(self, key: ListingKey, text: str) -> Listing:

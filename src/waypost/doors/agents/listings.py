@@ -4,19 +4,20 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from hashlib import sha256
-from time import monotonic_ns
 from typing import Any, Final, NamedTuple
+from urllib.parse import quote, urlsplit
 
 import msgspec
 
-from waypost import chance
-from waypost.balance import Pool
 from waypost.descriptions import (
     PROTOCOLS,
     VERSION,
     AgentProtocol,
     Described,
     mcp_path_of,
+    mcp_url_of,
+    origin_of_instance,
+    public_base_url_of,
     read_description,
     text_of,
 )
@@ -26,6 +27,8 @@ from waypost.model import Instance, InstanceId, Record, ServiceName, validate_se
 
 _SEMANTIC: Final = re.compile(r"v?(\d+(?:\.\d+)*)(?:-([^+]*))?(?:\+.*)?")
 _LABEL_CHARS_MAX: Final = 100
+_URL_PUNCTUATION: Final = "%/?:@!$&'()*+,;="
+"""Characters that RFC 3986 allows in a path or a query, and '%' to preserve existing escapes."""
 
 
 class ListingKey(NamedTuple):
@@ -37,17 +40,29 @@ class ListingKey(NamedTuple):
 
 
 class AgentReplica(msgspec.Struct, frozen=True):
-    """An instance that is checked by a call of its protocol.  Calls go where that check goes."""
+    """An instance with the health check that calls its protocol."""
 
     record: Record
     check: Check
     described: Described
 
-    @property
-    def mark(self) -> str:
-        """Names it in a session's id: the same on all nodes, and without telling its address."""
+    def url(self, path: str, query: str) -> str:
+        """Return the URL at which clients reach a path on this replica."""
         instance = self.record.instance
-        return _hash(f"{instance.service}\n{instance.id}\n{instance.host}\n{instance.port}", 16)
+        base = public_base_url_of(instance) or origin_of_instance(instance)
+        target = path.removeprefix("/") + (f"?{query}" if query else "")
+        return f"{base}/{quote(target, _URL_PUNCTUATION)}"
+
+    def mcp_url(self) -> str:
+        """Return the URL of the replica's MCP endpoint."""
+        # The check has the path that is known to work, but its query may contain a token.
+        query = mcp_url_of(self.record.instance, self.described).query
+        return self.url(urlsplit(self.check.target).path, query)
+
+    def a2a_url(self, declared: str) -> str:
+        """Return the replica's URL for an interface URL declared in its agent card."""
+        parts = urlsplit(declared)
+        return self.url(parts.path, parts.query)
 
 
 class Listing:
@@ -62,11 +77,10 @@ class Listing:
         """In Unix time; 0 if it has never been listed."""
         self.alive: set[InstanceId] = set()
         self.is_listed = False
-        self.replicas: dict[InstanceId, AgentReplica] = {}
-        """Also those that are ill or draining, because they keep their sessions."""
-        self.flips_slash = False
-        """Whether its replicas redirect to their path with a slash added or removed at the end."""
-        self.pool = Pool("weighted", random=chance.draw, clock=monotonic_ns)
+        self.replicas: list[AgentReplica] = []
+        """All replicas, including unhealthy and draining ones."""
+        self.live: list[AgentReplica] = []
+        """The replicas whose URLs are listed, oldest first."""
 
     def note(self, text: str, at_ms: int) -> None:
         """Take a description and a change of ``alive``, and their time if a client can see them."""
@@ -100,6 +114,7 @@ def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKe
             text = _made_up(instance, domain)
         if text:
             with suppress(Invalid):
+                public_base_url_of(instance)  # if invalid, don't list the private address instead
                 read = read_description(protocol, text)
                 if protocol == "mcp":
                     yield ListingKey(protocol, read.name, read.version, instance.service), text

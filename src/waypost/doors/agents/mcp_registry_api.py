@@ -9,19 +9,18 @@ from typing import Final
 import msgspec
 from starlette.requests import Request
 
-from waypost.doors.agents.cards import Card, server_json, url_of
+from waypost.doors.agents.cards import Card, server_json
 from waypost.doors.agents.directory import AgentDirectory
 from waypost.doors.agents.directory_door import (
     DirectoryDoor,
     cursor_at,
     document,
     json_answer,
-    origin_of,
     page_size,
     position_of,
     read_time_ms,
 )
-from waypost.doors.agents.listings import Listing
+from waypost.doors.agents.listings import AgentReplica, Listing
 from waypost.doors.web.door import Answer, Handler
 from waypost.doors.web.errors import UnknownRoute
 from waypost.doors.web.requests import query_pairs, read_number
@@ -35,6 +34,8 @@ NAME_PATTERN: Final = "[^/]++/[^/]++"
 
 class _ServerVersion(msgspec.Struct, frozen=True):
     listing: Listing
+    live: list[AgentReplica]
+    """A snapshot, because the listing can change while the rest of the page is collected."""
     is_latest: bool
     updated_ms: int
 
@@ -45,16 +46,15 @@ class _ServerVersion(msgspec.Struct, frozen=True):
     def is_called(self, version: str) -> bool:
         return self.is_latest if version == "latest" else version in ("", self.listing.key.version)
 
-    def response(self, origin: str) -> Card:
+    def response(self) -> Card:
         official = {
-            "status": "active" if self.listing.is_listed else "deleted",
+            "status": "active" if self.live else "deleted",
             "publishedAt": time_text(self.listing.published_ms),
             "updatedAt": time_text(self.updated_ms),
             "isLatest": self.is_latest,
         }
-        url = url_of(self.listing, origin, is_pinned=not self.is_latest)
         return {
-            "server": server_json(self.listing, url),
+            "server": server_json(self.listing, self.live),
             "_meta": {"io.modelcontextprotocol.registry/official": official},
         }
 
@@ -69,7 +69,7 @@ def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_Server
         updated_ms = max(updated_ms, each.updated_ms)
         if each is first[each.key.version] and (each.is_listed or with_deleted):
             at_ms = updated_ms if each.is_listed else each.updated_ms
-            found[each.key.version] = _ServerVersion(each, each is listings[0], at_ms)
+            found[each.key.version] = _ServerVersion(each, each.live, each is listings[0], at_ms)
     return list(found.values())
 
 
@@ -117,7 +117,7 @@ class McpRegistryDoor(DirectoryDoor):
 
     async def _one(self, request: Request, name: str, version: str = "latest") -> Answer:
         found = await self._find(request, name, version)
-        return document(request, found[0].response(origin_of(request)))
+        return document(request, found[0].response())
 
     async def _find(self, request: Request, name: str, version: str) -> list[_ServerVersion]:
         await self.directory.catch_up()
@@ -138,6 +138,5 @@ def _includes_deleted(request: Request) -> bool:
 
 
 def _page(request: Request, versions: list[_ServerVersion], more: dict[str, str]) -> Answer:
-    origin = origin_of(request)
-    servers = [each.response(origin) for each in versions]
+    servers = [each.response() for each in versions]
     return document(request, {"servers": servers, "metadata": {"count": len(servers), **more}})

@@ -104,7 +104,7 @@ class HttpDoor(ABC, Generic[_Route]):
     preflight: WholeAnswer | None = None
     """The answer to ``OPTIONS``, if pages of other sites may use this door (CORS).
 
-    Browsers ask for it without a token.  Such a door calls ``check_origin`` itself where it must.
+    Browsers ask for it without a token.  The origin is not checked, so every route must be a read.
     """
     has_login = False
     """Whether its clients say who they are in a way of their own: see ``proofs_of``."""
