@@ -20,10 +20,13 @@ async def listed_urls(there: Fleet) -> list[str]:
 @asynchronous
 async def test_mcp_listing_leads_to_the_live_replicas(mode: str) -> None:
     from mcp import Client
+    from mcp.types import TextContent
 
     async def call(url: str) -> int:
         async with Client(url, mode=mode) as client:
-            return int((await client.call_tool("look")).content[0].text)
+            (content,) = (await client.call_tool("look")).content
+        assert isinstance(content, TextContent)
+        return int(content.text)
 
     async with fleet(MCP_SERVER, 2) as there:
         ports = await asyncio.gather(*map(call, await listed_urls(there)))

@@ -287,11 +287,15 @@ async def test_only_live_replicas_have_urls(there: Scene) -> None:
     assert deleted["server"]["remotes"] == []
 
 
+@pytest.mark.parametrize("source", ["meta", "remotes"])
 @staged
-async def test_url_keeps_the_declared_path_and_query(there: Scene) -> None:
-    replica = await there.add(remotes=[{"type": "streamable-http", "url": "http://x/v2/?a=b%20c"}])
+async def test_url_keeps_the_declared_path_and_query(there: Scene, source: str) -> None:
+    remotes = [{"type": "streamable-http", "url": "http://x/v2/?a=b%20c"}]
+    body = {"meta": {"mcp": "/v2/?a=b%20c"}} if source == "meta" else None
+    replica = await there.add(body=body, remotes=remotes)
 
-    assert await there.urls() == [f"{replica.origin}/v2/?a=b%20c"]
+    name = "internal.waypost/clock" if body else "com.example/clock"
+    assert await there.urls(name) == [f"{replica.origin}/v2/?a=b%20c"]
     (state,) = there.registry.catalog.checks.own(("clock", str(replica.port)))
     assert state.check.target == f"{replica.origin}/v2/?a=b%20c"
 
@@ -337,7 +341,8 @@ async def test_public_base_url_replaces_the_replica_addresses(there: Scene) -> N
 async def test_invalid_public_base_url_is_rejected(there: Scene) -> None:
     hosts = ("", "u:p@a", "a?b", "a/#b", "a b", "a:0", "a:65536")
     for url in ("", "example.com", "ftp://a", *(f"https://{host}" for host in hosts)):
-        body = {"host": "127.0.0.1", "port": 1, "meta": {"mcp": "/mcp", "public_base_url": url}}
+        meta = {"mcp": "/mcp", "public_base_url": url}
+        body: dict[str, object] = {"host": "127.0.0.1", "port": 1, "meta": meta}
         response = await there.ask("/api/v1/services/a/instances/1", 400, method="PUT", json=body)
         assert "public_base_url" in response.text
 
