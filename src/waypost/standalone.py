@@ -20,6 +20,7 @@ from waypost.cluster.first_secret import open_keys
 from waypost.doors.native.server import NativeServer
 from waypost.errors import Invalid, Rejected
 from waypost.identities import Mode
+from waypost.ip import is_loopback
 from waypost.pki.client_certificates import ClientCertificates
 from waypost.pki.door_certificate import DoorCertificate, SignedByRegistry, UsersFiles
 from waypost.probes.probe import Probes
@@ -30,7 +31,7 @@ from waypost.registry.metrics import Metric
 from waypost.registry.node import KEYS_BYTES_MAX
 from waypost.registry.securing import wait_until_secured
 from waypost.registry.verbs import NodeRegistry
-from waypost.transport.allowed_addresses import AllowedAddresses, is_loopback
+from waypost.transport.allowed_addresses import AllowedAddresses
 from waypost.transport.dialer import Dialer
 from waypost.transport.port import NativePort
 

@@ -28,6 +28,8 @@ from waypost.model import (
 )
 
 PROTOCOL_VERSION: Final = 1
+WRITES_PER_CLIENT: Final = 16
+"""The number of recent writes per client that the server deduplicates."""
 
 # What a client asks.
 HELLO: Final = 1

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.catalog.feed import check_invariants, instance
 
-from waypost.catalog.origins import WRITES_PER_CLIENT, Origins
+from waypost.catalog.origins import Origins
 from waypost.catalog.snapshot_format import digest, dump, load
 from waypost.catalog.state import Catalog
 from waypost.commands import (
@@ -21,6 +21,7 @@ from waypost.commands import (
     encode_batch,
     encode_part,
 )
+from waypost.wire import WRITES_PER_CLIENT
 
 CLIENTS = ("c-1", "c-2", "c-3")
 

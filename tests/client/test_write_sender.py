@@ -16,10 +16,10 @@ from tests.client.scripted import (
 )
 
 from waypost import wire
-from waypost.catalog.origins import WRITES_PER_CLIENT
 from waypost.client.registry import Registry
 from waypost.commands import Deregister, Refused
 from waypost.errors import Overloaded, ProtocolViolation, TimedOut, Unavailable, UnknownInstance
+from waypost.wire import WRITES_PER_CLIENT
 
 Test = Callable[[Registry, ScriptedNode, list[ScriptedNode]], Coroutine[Any, Any, None]]
 

@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost import wire
-from waypost.catalog.origins import WRITES_PER_CLIENT
 from waypost.catalog.state import Catalog
 from waypost.client.write_sender import WriteBatch, WriteWindow
 from waypost.commands import Command, Detach, LogBatch, Origin, Refused
+from waypost.wire import WRITES_PER_CLIENT
 
 
 def writes() -> WriteWindow[int]:

@@ -24,9 +24,9 @@ import msgspec
 from waypost.commands import ActFor, LogBatch, Origin, Outcome, Part, Refused, commands_of
 from waypost.errors import TooOld
 from waypost.model import Revision
+from waypost.wire import WRITES_PER_CLIENT
 
 CLIENTS_MAX: Final = 65_536
-WRITES_PER_CLIENT: Final = 16
 BULK_MAX: Final = 1 << 20
 """Outcomes of all writes with several commands, and ``_BULK_WRITE`` more for each such write."""
 _BULK_WRITE: Final = 8

@@ -55,7 +55,7 @@ from waypost.catalog.eviction import Bucket
 from waypost.catalog.history import CHANGES_MAX, Block, EntryChanges, History
 from waypost.catalog.keys import Pair
 from waypost.catalog.lock_sessions import LockSession
-from waypost.catalog.origins import FIELDS, WRITES_PER_CLIENT, PackedOutcomes, Window
+from waypost.catalog.origins import FIELDS, PackedOutcomes, Window
 from waypost.catalog.ownership import Share, Thing
 from waypost.catalog.rows import pack
 from waypost.catalog.service_records import ServiceEntry, ServiceTable
@@ -76,6 +76,7 @@ from waypost.model import (
     ServiceName,
     SessionId,
 )
+from waypost.wire import WRITES_PER_CLIENT
 
 MAGIC: Final = "waypost catalog"
 VERSION: Final = 4

@@ -19,6 +19,7 @@ from waypost.cluster.directory_identity import has_cluster
 from waypost.commands import Command, PutInvite
 from waypost.errors import WaypostError
 from waypost.identities import INVITE_PREFIX, sha256_of
+from waypost.ip import is_loopback
 from waypost.pki.cluster_secret import draw_invite
 from waypost.pki.node_keys import secret_path
 from waypost.registry.callers import OperatorCaller
@@ -26,7 +27,6 @@ from waypost.registry.identity_verbs import INVITE_MS
 from waypost.registry.node import Node
 from waypost.registry.verbs import write_for
 from waypost.standalone import NATIVE_PORT, Standalone
-from waypost.transport.allowed_addresses import is_loopback
 
 
 def read_join(text: str | None) -> tuple[tuple[str, ...], ConnectionString | None]:

@@ -27,7 +27,7 @@ from waypost.cli.terminal import say
 from waypost.client.admin import read_certificate, read_status
 from waypost.client.connection_string import parse_connection_string
 from waypost.errors import Unavailable, WaypostError
-from waypost.transport.allowed_addresses import is_loopback
+from waypost.ip import is_loopback
 
 KEY_HEADER: Final = "X-Waypost-Key"
 _PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")

@@ -12,7 +12,7 @@ from waypost.client.addresses import Address
 from waypost.client.connection import ClientOrigin, Connection, open_connection
 from waypost.client.connection_string import parse_connection_string
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
-from waypost.transport.allowed_addresses import is_loopback
+from waypost.ip import is_loopback
 
 CONNECT_S: Final = 3.0
 CHANGE_S: Final = 30.0

@@ -15,7 +15,6 @@ from typing import Final, Generic, TypeAlias, TypeVar
 import msgspec
 
 from waypost import wire
-from waypost.catalog.origins import WRITES_PER_CLIENT
 from waypost.client.backoff import Retry
 from waypost.client.channel import Channel
 from waypost.client.connection import Connection, error_of
@@ -29,6 +28,7 @@ from waypost.errors import (
     WaypostError,
 )
 from waypost.model import Revision
+from waypost.wire import WRITES_PER_CLIENT
 
 _HEAD_BYTES: Final = 16
 _T = TypeVar("_T")

@@ -25,8 +25,8 @@ from msgspec import structs
 
 from waypost.catalog.state import Catalog
 from waypost.health_checks import DIALLED_KINDS, Check, CheckKey, NodeName
+from waypost.ip import is_loopback
 from waypost.probes.probe import where
-from waypost.transport.allowed_addresses import is_loopback
 
 _MASK: Final = 2**64 - 1
 

@@ -19,9 +19,10 @@ from weakref import WeakValueDictionary
 
 from waypost.errors import Denied, Unauthenticated, WaypostError
 from waypost.identities import ANYONE, LOCAL, WARN_OF_END_MS
+from waypost.ip import is_loopback
 from waypost.registry.callers import Caller, caller_of
 from waypost.registry.limits import Limits, Usage
-from waypost.transport.allowed_addresses import is_loopback, network_of
+from waypost.transport.allowed_addresses import network_of
 
 if TYPE_CHECKING:
     from waypost.registry.node import Node

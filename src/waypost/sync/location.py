@@ -9,8 +9,8 @@ from urllib.parse import parse_qsl
 import msgspec
 
 from waypost.errors import Invalid, none_of
+from waypost.ip import is_loopback
 from waypost.sync.entries import digest
-from waypost.transport.allowed_addresses import is_loopback
 
 _ACCESS: Final = ("tls", "ca", "cert", "key", "insecure")
 SCHEMES: Final[dict[str, tuple[int, tuple[str, ...]]]] = {

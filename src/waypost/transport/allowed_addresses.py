@@ -21,14 +21,13 @@ from ipaddress import (
     IPv4Network,
     IPv6Address,
     IPv6Network,
-    ip_address,
     ip_network,
 )
 from typing import Final, Literal
 
 from waypost.errors import Invalid
+from waypost.ip import Address, is_loopback, read_address
 
-Address = IPv4Address | IPv6Address
 Network = IPv4Network | IPv6Network
 Verdict = Literal["always", "registrant", "never"]
 """``registrant``: only for a registration that came from this address."""
@@ -116,26 +115,10 @@ class AllowedAddresses:
         return "registrant" if self._own_host and self._networks else "never"
 
 
-def is_loopback(host: str) -> bool:
-    """Whether a host is this machine's loopback interface, by its address or as ``localhost``."""
-    found = read_address(host)
-    return host == "localhost" if found is None else found.is_loopback
-
-
 def network_of(host: str) -> str:
     """What counts as one client where only the address is known.  In IPv6 that is a whole /64."""
     found = read_address(host)
     return str(IPv6Network((found, 64), False) if isinstance(found, IPv6Address) else found or host)
-
-
-@lru_cache(maxsize=65_536)
-def read_address(text: str) -> Address | None:
-    """Read an address, an IPv4-mapped one as IPv4; None if it is not one."""
-    try:
-        found = ip_address(text.partition("%")[0])
-    except ValueError:
-        return None
-    return (isinstance(found, IPv6Address) and found.ipv4_mapped) or found
 
 
 def _is_never_allowed(address: Address) -> bool:

@@ -16,13 +16,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from waypost.errors import Rejected
-from waypost.transport.allowed_addresses import (
-    ANYWHERE,
-    Address,
-    AllowedAddresses,
-    is_loopback,
-    read_address,
-)
+from waypost.ip import Address, is_loopback, read_address
+from waypost.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost.transport.host_names import HostNames
 
 CONNECTIONS_PER_ADDRESS_MAX: Final = 256

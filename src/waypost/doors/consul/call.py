@@ -29,12 +29,12 @@ from waypost.errors import (
     UnknownService,
 )
 from waypost.health_checks import NodeName
+from waypost.ip import is_loopback
 from waypost.model import PLAIN_QUERY, Revision
 from waypost.registry.check_verbs import validate_check_command
 from waypost.registry.log_errors import unwrap
 from waypost.registry.own_service import OWN_SERVICE
 from waypost.registry.verbs import NodeRegistry
-from waypost.transport.allowed_addresses import is_loopback
 from waypost.wire import Resolve
 
 if TYPE_CHECKING:

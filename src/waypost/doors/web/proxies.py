@@ -6,7 +6,7 @@ from typing import Final
 
 from starlette.types import Scope
 
-from waypost.transport.allowed_addresses import read_address
+from waypost.ip import read_address
 
 _OF_PROXIES: Final = (b"forwarded", b"x-forwarded-for", b"via")
 

@@ -32,13 +32,13 @@ from waypost.errors import (
     WaypostError,
 )
 from waypost.identities import Mode
+from waypost.ip import is_loopback
 from waypost.pki.client_certificates import ClientCertificates
 from waypost.pki.door_certificate import DoorCertificate
 from waypost.registry.callers import Caller
 from waypost.registry.limits import share_of
 from waypost.registry.node import Node
 from waypost.registry.verbs import NodeRegistry
-from waypost.transport.allowed_addresses import is_loopback
 from waypost.transport.tls_listener import HandshakeQueue, TlsListener, listen
 from waypost.wire import Resolve
 

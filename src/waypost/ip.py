@@ -1,0 +1,22 @@
+"""Parse IP addresses and recognize loopback hosts."""
+
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address
+
+Address = IPv4Address | IPv6Address
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a host is this machine's loopback interface, by its address or as ``localhost``."""
+    found = read_address(host)
+    return host == "localhost" if found is None else found.is_loopback
+
+
+@lru_cache(maxsize=65_536)
+def read_address(text: str) -> Address | None:
+    """Read an address, an IPv4-mapped one as IPv4; None if it is not one."""
+    try:
+        found = ip_address(text.partition("%")[0])
+    except ValueError:
+        return None
+    return (isinstance(found, IPv6Address) and found.ipv4_mapped) or found
