@@ -26,8 +26,8 @@ $(VENV)/.made:
 	$(BIN)/python -m pip install --quiet --upgrade "pip>=25.1"
 	@touch $@
 
-$(VENV)/.package: $(VENV)/.made pyproject.toml setup.py $(wildcard src/waypost/compiled/*.[ch])
-	rm -f src/waypost/compiled/*.so
+$(VENV)/.package: $(VENV)/.made pyproject.toml setup.py $(wildcard src/waypost/_server/catalog/speedups/*.[ch])
+	rm -f src/waypost/_server/catalog/speedups/*.so
 	$(BIN)/python -m pip install --quiet --editable .
 	@touch $@
 
@@ -100,5 +100,5 @@ format: $(STAMP)  ## Format in place
 	$(BIN)/ruff check --fix .
 
 clean:  ## Remove what the other goals made
-	rm -rf build dist src/waypost/compiled/*.so
+	rm -rf build dist src/waypost/_server/catalog/speedups/*.so
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

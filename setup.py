@@ -8,11 +8,11 @@ from pathlib import Path
 
 from setuptools import Extension, setup
 
-FOLDER = Path("src/waypost/compiled")
+FOLDER = Path("src/waypost/_server/catalog/speedups")
 
 if os.environ.get("WAYPOST_PURE", "") in ("", "0"):
     extension = Extension(
-        "waypost.compiled._extension",
+        "waypost._server.catalog.speedups._extension",
         sources=sorted(map(str, FOLDER.glob("*.c"))),
         depends=sorted(map(str, FOLDER.glob("*.h"))),
         extra_compile_args=["-O3", "-Wall", "-Wextra", "-fvisibility=hidden"],

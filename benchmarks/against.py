@@ -29,7 +29,7 @@ from benchmarks import consul, dns, doors, load, tls
 from benchmarks.clusters import etcd_cluster, our_cluster
 from benchmarks.etcd import posted, put_bodies, register_ten, wrk
 from benchmarks.servers import Ours, etcd, etcd_version, ours, processor_s
-from waypost import compiled
+from waypost._server.catalog import speedups
 
 ROOT = Path(__file__).parents[1]
 RATIO_MIN = 0.95
@@ -249,7 +249,7 @@ def main(names: list[str], commit: str, rounds: int) -> int:
     has_pgo = "--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS")
     has_pgo |= sys.base_prefix == "/usr" and Path("/etc/debian_version").exists()
     print(
-        f"Python {sys.version.split()[0]} {'with' if has_pgo else 'without'} PGO, {compiled.BUILD}"
+        f"Python {sys.version.split()[0]} {'with' if has_pgo else 'without'} PGO, {speedups.BUILD}"
     )
     pairs: Pairs = {}
     with checked_out(commit) as other:

@@ -11,11 +11,11 @@ from pathlib import Path
 import uvloop
 
 from benchmarks.servers import PYTHON, ours
-from waypost import wire
-from waypost.commands import Command, PutCheck, Register
-from waypost.health_checks import Check
+from waypost._protocol import wire
+from waypost._protocol.commands import Command, PutCheck, Register
+from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.health_checks import Check
 from waypost.model import Instance
-from waypost.transport.frames import FrameReader, encode_frame
 
 COUNT = 10_000
 FAILING = 500

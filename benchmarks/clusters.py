@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from benchmarks.servers import PYTHON
-from waypost.cli.demo.ports import free_ports
+from waypost._cli.demo.ports import free_ports
 
 C = TypeVar("C", bound="Cluster")
 NAMES = ("a", "b", "c")

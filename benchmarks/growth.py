@@ -16,7 +16,7 @@ from pathlib import Path
 
 from benchmarks.operations import Doors, contents
 from benchmarks.servers import Ours, ours
-from waypost import wire
+from waypost._protocol import wire
 
 SIZES = (100, 10_000, int(os.environ.get("WAYPOST_SCALE", "1000000")))
 ROUNDS = 21

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.servers import processor_s
-from waypost import wire
-from waypost.commands import Register
+from waypost._protocol import wire
+from waypost._protocol.commands import Register
+from waypost._protocol.frames import encode_frame
 from waypost.model import Instance
-from waypost.transport.frames import encode_frame
 
 INSTANCES = 10_240
 BULK = 128

@@ -14,9 +14,7 @@ import os
 import time
 from collections.abc import Iterator
 
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     Command,
     Deregister,
@@ -27,6 +25,8 @@ from waypost.commands import (
     encode_batch,
     encode_part,
 )
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import Catalog
 from waypost.model import Instance
 
 BATCH = 250

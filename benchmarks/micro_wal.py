@@ -14,12 +14,12 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 
-from waypost.consensus.core import Ballot, Boot, Entry, Write
-from waypost.consensus.entry import KIND_BATCH, encode, parse
-from waypost.consensus.solo import SoloCore
-from waypost.storage.disk import File, RealDisk
-from waypost.storage.simdisk import SimDisk
-from waypost.storage.wal import Wal
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import Ballot, Boot, Entry, Write
+from waypost._consensus.core.entry import KIND_BATCH, encode, parse
+from waypost._consensus.core.solo import SoloCore
+from waypost._consensus.storage.disk import File, RealDisk
+from waypost._consensus.storage.wal import Wal
 
 BALLOT = Ballot(1, 1, 1)
 SIZES = (100, 1_000, 20_000, 200_000)

@@ -18,10 +18,10 @@ from tests.doors.nacos.peer import STREAM, UNARY, Peer, payload, read
 
 from benchmarks import doors, load
 from benchmarks.servers import Ours, ours, processor_s
-from waypost import wire
+from waypost._protocol import wire
+from waypost._protocol.frames import encode_frame
+from waypost._server.transport.fd_limits import raise_files_max
 from waypost.model import Instance
-from waypost.transport.files import raise_files_max
-from waypost.transport.frames import encode_frame
 
 ROUNDS = 5
 SECONDS = 4

@@ -16,11 +16,11 @@ from typing import Any
 
 from dns import message, query
 
-from waypost import wire
-from waypost.commands import Command, Deregister, PutCheck, PutNode, Register, SetHealth
-from waypost.health_checks import Check, NodeEntry
+from waypost._protocol import wire
+from waypost._protocol.commands import Command, Deregister, PutCheck, PutNode, Register, SetHealth
+from waypost._protocol.frames import encode_frame
+from waypost._protocol.health_checks import Check, NodeEntry
 from waypost.model import Instance
-from waypost.transport.frames import encode_frame
 
 ONE = "/api/v1/services/s0/instances/one"
 APP = "/eureka/apps/S0"

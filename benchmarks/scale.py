@@ -15,14 +15,14 @@ import tempfile
 import time
 from pathlib import Path
 
-from waypost.cli.serve import tune_gc
-from waypost.cluster.bootstrap import NodeConfig, open_node
-from waypost.commands import Command, Outcome, Register, encode_part
+from waypost._cli.serve.command import tune_gc
+from waypost._protocol.commands import Command, Outcome, Register, encode_part
+from waypost._server.app import new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.registry.node import Node
 from waypost.errors import WaypostError
-from waypost.log.member_engine import MemberEngine
 from waypost.model import Instance
-from waypost.registry.node import Node
-from waypost.standalone import new_event_loop
 
 INSTANCES = int(os.environ.get("WAYPOST_SCALE", "1000000"))
 SERVICES = max(1, INSTANCES // 1000)

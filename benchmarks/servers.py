@@ -12,7 +12,7 @@ import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 
-from waypost.cli.demo.ports import free_ports
+from waypost._cli.demo.ports import free_ports
 
 PYTHON = sys.executable
 ANY_PORTS = ("--port", "0", "--http-port", "0", "--dns-port", "0")

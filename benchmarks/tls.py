@@ -22,11 +22,11 @@ from pathlib import Path
 import waypost
 from benchmarks.clusters import NAMES, OurCluster, takes_writes, wait_for
 from benchmarks.servers import PYTHON
-from waypost import wire
-from waypost.client.admin import ask_access, read_status
-from waypost.client.connection import ClientOrigin, open_connection
-from waypost.client.connection_string import parse_connection_string
-from waypost.transport.files import raise_files_max
+from waypost._client.admin import ask_access, read_status
+from waypost._client.connection import ClientOrigin, open_connection
+from waypost._protocol import wire
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._server.transport.fd_limits import raise_files_max
 
 CLIENTS = 3_000
 PROCESSES = 3

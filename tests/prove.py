@@ -26,8 +26,8 @@ class Proof(NamedTuple):
 PROOFS = (
     Proof("known bugs, put back", 0.32, ["-m", "tests.mutants"], "--seconds"),
     Proof("compiled or not", 0.04, ["-m", "tests.compiled.test_against_python"], "--seconds"),
-    Proof("raft, simulated", 0.14, ["-m", "waypost", "simulate", "--engine", "raft"], "--seeds"),
-    Proof("paxos, simulated", 0.14, ["-m", "waypost", "simulate", "--engine", "paxos"], "--seeds"),
+    Proof("raft, simulated", 0.14, ["-m", "simulator", "--engine", "raft"], "--seeds"),
+    Proof("paxos, simulated", 0.14, ["-m", "simulator", "--engine", "paxos"], "--seeds"),
     Proof("raft, walking", 0.06, ["-m", "tests.consensus.walk", "--engine", "raft"], "--seconds"),
     Proof("paxos, walking", 0.06, ["-m", "tests.consensus.walk", "--engine", "paxos"], "--seconds"),
     Proof("epochs, walking", 0.06, ["-m", "tests.epochs.walk"], "--seconds"),

@@ -8,9 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost import wire
-from waypost.access import lock_session_id_of, may, may_ask, session_of
-from waypost.commands import (
+from waypost._protocol import wire
+from waypost._protocol.commands import (
     ActFor,
     AddProof,
     AdmitNode,
@@ -53,8 +52,9 @@ from waypost.commands import (
     Sweep,
     Transact,
 )
-from waypost.health_checks import Check, NodeEntry
-from waypost.identities import ANYONE, Grants, Identity, covers, covers_all
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.identities import ANYONE, Grants, Identity, covers, covers_all
+from waypost._server.catalog.permissions import lock_session_id_of, may, may_ask, session_of
 from waypost.model import Attachment, Instance
 
 INSTANCE = Instance("orders", "o-1", "10.0.0.1", 80)

@@ -2,8 +2,8 @@ import os
 import random
 
 import waypost
-from waypost.chance import draw
-from waypost.testing.temporary import TemporaryRegistry
+from waypost._client.rng import draw
+from waypost.testing._registry import TemporaryRegistry
 
 
 def test_a_program_that_seeds_its_random_numbers_gets_the_same_with_a_client_beside(

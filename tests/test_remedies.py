@@ -6,8 +6,8 @@ from pathlib import Path
 import click
 import pytest
 
-from waypost.cli.main import commands
-from waypost.doors.http.routes import OPERATIONS
+from waypost._cli.main import commands
+from waypost._server.api.rest.routes import OPERATIONS
 
 SOURCE = Path(__file__).parent.parent / "src" / "waypost"
 COMMAND = re.compile(r"['`]waypost ((?:[a-z-]+ ?)+)")

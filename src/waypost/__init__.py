@@ -18,26 +18,26 @@ from importlib import import_module
 __version__ = "0.1.0"
 
 _HOMES = {
-    "connect": "waypost.client.connect",
-    "Balancer": "waypost.calls.balancer",
-    "explain": "waypost.calls.call_report",
-    "description_of": "waypost.descriptions",
+    "connect": "waypost._client.connect",
+    "Balancer": "waypost.integrations._outbound.balancer",
+    "explain": "waypost.integrations._outbound.call_report",
+    "description_of": "waypost._protocol.agents.descriptions",
     "LoadReport": "waypost.model",
-    "Answer": "waypost.client.registry",
-    "Registration": "waypost.client.registration",
-    "Registry": "waypost.client.registry",
-    "Service": "waypost.client.service",
-    "ServiceList": "waypost.client.registry",
-    "Watch": "waypost.client.live_views",
-    "BlockingRegistration": "waypost.client.blocking",
-    "BlockingRegistry": "waypost.client.blocking",
-    "BlockingService": "waypost.client.blocking",
-    "BlockingWatch": "waypost.client.blocking",
+    "Answer": "waypost._client.registry",
+    "Registration": "waypost._client.registration",
+    "Registry": "waypost._client.registry",
+    "Service": "waypost._client.service",
+    "ServiceList": "waypost._client.registry",
+    "Watch": "waypost._client.live_views",
+    "BlockingRegistration": "waypost._client.blocking",
+    "BlockingRegistry": "waypost._client.blocking",
+    "BlockingService": "waypost._client.blocking",
+    "BlockingWatch": "waypost._client.blocking",
     "ServiceConsumer": "waypost.simple",
     "ServiceProvider": "waypost.simple",
     "ServiceRegistry": "waypost.simple",
     "Change": "waypost.model",
-    "Check": "waypost.client.check",
+    "Check": "waypost._client.check",
     "Health": "waypost.model",
     "Instance": "waypost.model",
     "Record": "waypost.model",
@@ -67,7 +67,7 @@ _SERVERS = ("asgi", "celery", "gunicorn", "wsgi")
 def __getattr__(name: str) -> object:
     if name in _CALLERS or name in _SERVERS:
         try:
-            return import_module(f"waypost.{name}")
+            return import_module(f"waypost.integrations.{name}")
         except ModuleNotFoundError as error:
             error.add_note(f"waypost.{name} needs it: install Waypost with its extra [{name}]")
             raise

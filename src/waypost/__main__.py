@@ -2,6 +2,6 @@
 
 import sys
 
-from waypost.cli.main import main
+from waypost._cli.main import main
 
 sys.exit(main())

@@ -23,19 +23,19 @@ from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
+from waypost._client.blocking import BlockingRegistration, BlockingService
+from waypost._client.check import Check
+from waypost._client.connect import connect
+from waypost._client.options import TIMEOUT_S
+from waypost._client.service import Service
 from waypost.balance import DEFAULT_POLICY, Endpoint
-from waypost.client.blocking import BlockingRegistration, BlockingService
-from waypost.client.check import Check
-from waypost.client.connect import connect
-from waypost.client.connect_options import TIMEOUT_S
-from waypost.client.service import Service
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService
 from waypost.model import Instance, validate_host, validate_service
 
 if TYPE_CHECKING:
     import httpx2
 
-    from waypost.standalone import StandaloneThread
+    from waypost._server.app import StandaloneThread
 
 log = logging.getLogger("waypost")
 
@@ -428,7 +428,7 @@ def _origin(url: str) -> str:
 
 
 def _start_embedded() -> "StandaloneThread":
-    from waypost.cluster.bootstrap import NodeConfig
-    from waypost.standalone import StandaloneThread
+    from waypost._server.app import StandaloneThread
+    from waypost._server.cluster.bootstrap import NodeConfig
 
     return StandaloneThread(NodeConfig(), native_port=0, http_port=None).start()

@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from waypost.calls.balancer import close_shared_clients
+from waypost.integrations._outbound.balancer import close_shared_clients
 
 
 @pytest.fixture(autouse=True)

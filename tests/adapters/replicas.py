@@ -14,7 +14,7 @@ from typing import Any
 from cryptography.hazmat.primitives.serialization import Encoding
 
 import waypost
-from waypost.pki import certificates
+from waypost._protocol import certificates
 
 
 def asynchronous(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:

@@ -11,15 +11,15 @@ import pytest
 import waypost
 from tests.adapters.callers import caller
 from tests.adapters.replicas import asynchronous, replicas, until
-from waypost.serving.model_servers import open_requests
-from waypost.testing.temporary import TemporaryRegistry
+from waypost.integrations._inbound.model_servers import open_requests
+from waypost.testing._registry import TemporaryRegistry
 
 URL = "http://orders/"
 
 
 @asynchronous
 async def test_retries_add_a_fifth_to_a_service_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("waypost.calls.route._KEPT_EACH_S", 1)
+    monkeypatch.setattr("waypost.integrations._outbound.route._KEPT_EACH_S", 1)
     async with replicas(*["503"] * 600) as there, caller("aiohttp", there.balancer()) as call:
         with waypost.explain() as reports:
             assert {(await call("GET", URL)).status for _ in range(200)} == {503}
@@ -149,7 +149,7 @@ def test_the_requests_of_all_engines_of_a_model_server_are_added_up() -> None:
 async def test_a_burst_leaves_an_instance_that_hangs_whatever_the_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("waypost.calls.route.RETRIES_SPARE", 0)
+    monkeypatch.setattr("waypost.integrations._outbound.route.RETRIES_SPARE", 0)
     with socket.create_server(("127.0.0.1", 0)) as hung:
         async with replicas(count=1) as there:
             there.ports.append(hung.getsockname()[1])
@@ -176,7 +176,7 @@ async def test_a_copy_of_a_session_uploads_to_an_instance_that_reads_late(
 ) -> None:
     import requests
 
-    monkeypatch.setattr("waypost.calls.urllib3_call.CONNECT_S", 0.05)
+    monkeypatch.setattr("waypost.integrations._outbound.urllib3_call.CONNECT_S", 0.05)
     async with replicas() as there:
         (original := requests.Session()).mount(
             "http://", waypost.requests.Adapter(there.balancer())

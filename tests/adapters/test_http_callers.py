@@ -9,8 +9,8 @@ import pytest
 import waypost
 from tests.adapters.callers import CALLERS, caller
 from tests.adapters.replicas import asynchronous, certified, replicas, until
-from waypost.calls import instance_pools
-from waypost.testing.temporary import TemporaryRegistry
+from waypost.integrations._outbound import instance_pools
+from waypost.testing._registry import TemporaryRegistry
 
 pytestmark = pytest.mark.parametrize("name", CALLERS)
 URL = "http://orders/items/a%2Fb?x=1"
@@ -197,7 +197,7 @@ async def test_connections_to_an_instance_that_left_end_after_its_last_answer(
 async def test_a_slow_write_is_not_hedged_as_soon_as_a_read(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("waypost.calls.route.HEDGE_S_MIN", 0.25)
+    monkeypatch.setattr("waypost.integrations._outbound.route.HEDGE_S_MIN", 0.25)
     async with replicas("slow") as there, caller(name, there.balancer()) as call:
         await call("DELETE", URL)
 

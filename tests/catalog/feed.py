@@ -1,8 +1,6 @@
 """A catalog with a log in front of it: give it commands, it numbers the entries."""
 
-from waypost.catalog.rows import pack
-from waypost.catalog.state import Applied, Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     Command,
     LogBatch,
@@ -12,7 +10,9 @@ from waypost.commands import (
     encode_batch,
     encode_part,
 )
-from waypost.health_checks import SEVERITIES
+from waypost._protocol.health_checks import SEVERITIES
+from waypost._server.catalog.rows import pack
+from waypost._server.catalog.state import Applied, Catalog
 from waypost.model import Change, Instance, Record
 
 

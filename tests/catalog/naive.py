@@ -7,7 +7,7 @@ from fractions import Fraction
 from math import ceil
 from typing import Any
 
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     Command,
     Deregister,

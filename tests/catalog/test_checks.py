@@ -8,8 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.catalog.feed import Feed, check_invariants, instance
 
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.commands import (
+from waypost._protocol.commands import (
     Command,
     Deregister,
     Detach,
@@ -27,7 +26,14 @@ from waypost.commands import (
     commands_of,
     decode_batch,
 )
-from waypost.health_checks import CHECKS_PER_OWNER_MAX, Check, CheckState, NodeEntry, cut_output
+from waypost._protocol.health_checks import (
+    CHECKS_PER_OWNER_MAX,
+    Check,
+    CheckState,
+    NodeEntry,
+    cut_output,
+)
+from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost.model import HEALTHS
 
 CHECK = Check("http", kind="http", target="http://10.0.0.1:8080/")

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.catalog.eviction import WINDOW_MS, Bucket, draw
+from waypost._server.catalog.eviction import WINDOW_MS, Bucket, draw
 
 
 @pytest.mark.parametrize(

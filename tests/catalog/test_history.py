@@ -7,10 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.catalog.feed import Feed, instance
 
-from waypost.catalog.history import BYTES_MAX, Author, EntryChanges, History, _opened
-from waypost.catalog.rows import pack
-from waypost.catalog.snapshot_format import dump, load
-from waypost.commands import Register
+from waypost._protocol.commands import Register
+from waypost._server.catalog.history import BYTES_MAX, Author, EntryChanges, History, _opened
+from waypost._server.catalog.rows import pack
+from waypost._server.catalog.snapshot_format import dump, load
 from waypost.errors import CorruptData
 from waypost.model import Change, Instance, Record
 

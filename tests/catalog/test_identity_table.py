@@ -2,8 +2,7 @@
 
 from tests.catalog.feed import Feed, instance
 
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.commands import (
+from waypost._protocol.commands import (
     IDENTITY_CHANGED,
     ActFor,
     AddProof,
@@ -16,7 +15,8 @@ from waypost.commands import (
     SetAccess,
     Sweep,
 )
-from waypost.identities import PROOFS_MAX, Grants, Identity
+from waypost._protocol.identities import PROOFS_MAX, Grants, Identity
+from waypost._server.catalog.snapshot_format import digest, dump, load
 
 ADMIN = PutIdentity("ann", Grants(admin=True), b"a" * 32)
 ORDERS = PutIdentity("orders", Grants(register=("orders",)), b"o" * 32)

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from tests.catalog.feed import Feed, check_invariants, instance
 
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     Command,
     Deregister,
@@ -17,7 +17,7 @@ from waypost.commands import (
     ReportCheck,
     SetHealth,
 )
-from waypost.health_checks import CHECKS_PER_OWNER_MAX, Check
+from waypost._protocol.health_checks import CHECKS_PER_OWNER_MAX, Check
 from waypost.model import Health, is_pickable
 
 HTTP = Check("http", kind="http", target="http://10.0.0.1:8080/")

@@ -6,14 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from waypost.catalog.draft import READ_BYTES_MAX, Miss
-from waypost.catalog.events import EVENTS_MAX
-from waypost.catalog.keys import Pair
-from waypost.catalog.lock_sessions import LOCK_SESSIONS_MAX, session_of
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.catalog.state import Applied, Catalog
-from waypost.catalog.transactions import OPERATIONS_MAX, Transacted, decode_transacted
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     CheckKey,
     CloseLockSession,
@@ -42,8 +35,15 @@ from waypost.commands import (
     encode_batch,
     encode_part,
 )
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._server.catalog.draft import READ_BYTES_MAX, Miss
+from waypost._server.catalog.events import EVENTS_MAX
+from waypost._server.catalog.keys import Pair
+from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX, session_of
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.catalog.transactions import OPERATIONS_MAX, Transacted, decode_transacted
 from waypost.errors import UnknownHolder
-from waypost.health_checks import Check, NodeEntry
 from waypost.model import Instance
 
 

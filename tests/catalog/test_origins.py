@@ -6,10 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.catalog.feed import check_invariants, instance
 
-from waypost.catalog.origins import Origins
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     Command,
     Deregister,
     LogBatch,
@@ -21,7 +18,10 @@ from waypost.commands import (
     encode_batch,
     encode_part,
 )
-from waypost.wire import WRITES_PER_CLIENT
+from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._server.catalog.deduplication import Origins
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import Catalog
 
 CLIENTS = ("c-1", "c-2", "c-3")
 

@@ -3,10 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.catalog.ownership import KEY, LOCK_SESSION, SESSION
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     ActFor,
     Attach,
     CloseLockSession,
@@ -27,8 +24,11 @@ from waypost.commands import (
     RevokeIdentity,
     Transact,
 )
-from waypost.health_checks import Check
-from waypost.identities import OPERATOR, Grants, Quota
+from waypost._protocol.health_checks import Check
+from waypost._protocol.identities import OPERATOR, Grants, Quota
+from waypost._server.catalog.ownership import KEY, LOCK_SESSION, SESSION
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import Catalog
 from waypost.model import Instance
 
 QUOTA = Quota(instances=2, checks=2, bytes=12_000)

@@ -1,7 +1,7 @@
 import pytest
 from tests.catalog.feed import instance
 
-from waypost.catalog.queries import select
+from waypost._protocol.queries import select
 from waypost.model import HEALTHS, Health, Instance, Query, Record
 
 

@@ -1,7 +1,7 @@
 from tests.catalog.feed import Feed, check_invariants, instance
 
-from waypost.catalog.sessions import HELD_ROOM_MIN, SHARDS, Session, SessionTable, shard_of
-from waypost.commands import Register
+from waypost._protocol.commands import Register
+from waypost._server.catalog.sessions import HELD_ROOM_MIN, SHARDS, Session, SessionTable, shard_of
 
 
 def session(session_id: str, node: str = "n-1") -> Session:

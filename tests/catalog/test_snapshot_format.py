@@ -10,11 +10,7 @@ from hypothesis import strategies as st
 from tests.catalog.feed import Feed, check_invariants, instance
 from tests.catalog.workload import batches
 
-from waypost.catalog.eviction import Bucket
-from waypost.catalog.keys import Pair
-from waypost.catalog.snapshot_format import CHUNK_BYTES, digest, dump, load
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     Expire,
     LogBatch,
@@ -26,8 +22,12 @@ from waypost.commands import (
     SetHealth,
     Suspect,
 )
+from waypost._protocol.health_checks import Check, CheckState, NodeEntry
+from waypost._server.catalog.eviction import Bucket
+from waypost._server.catalog.keys import Pair
+from waypost._server.catalog.snapshot_format import CHUNK_BYTES, digest, dump, load
+from waypost._server.catalog.state import Catalog
 from waypost.errors import CorruptData
-from waypost.health_checks import Check, CheckState, NodeEntry
 from waypost.model import Record
 
 

@@ -7,10 +7,7 @@ import pytest
 from tests.catalog.feed import Feed, check_invariants, instance
 from tests.catalog.workload import batches
 
-from waypost.catalog.history import History
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.catalog.state import COMMANDS, Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     Command,
     Deregister,
@@ -23,6 +20,9 @@ from waypost.commands import (
     Suspect,
     Sweep,
 )
+from waypost._server.catalog.history import History
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import COMMANDS, Catalog
 from waypost.errors import ERRORS_BY_CODE
 from waypost.model import Health
 
@@ -834,8 +834,8 @@ def test_the_same_entries_give_the_same_bytes() -> None:
 def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
     program = (
         "from tests.catalog.workload import batches\n"
-        "from waypost.catalog.snapshot_format import dump\n"
-        "from waypost.catalog.state import Catalog\n"
+        "from waypost._server.catalog.snapshot_format import dump\n"
+        "from waypost._server.catalog.state import Catalog\n"
         "import hashlib, msgspec\n"
         "catalog = Catalog()\n"
         "told = hashlib.sha256()\n"

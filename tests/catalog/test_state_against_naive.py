@@ -15,10 +15,7 @@ from hypothesis.stateful import (
 from tests.catalog.feed import check_invariants
 from tests.catalog.naive import Entry, Naive
 
-from waypost.catalog.history import History
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     Command,
     Deregister,
@@ -33,6 +30,9 @@ from waypost.commands import (
     encode_batch,
     encode_part,
 )
+from waypost._server.catalog.history import History
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import Catalog
 from waypost.model import HEALTHS, Instance, Record
 
 SERVICES = st.sampled_from(["orders", "carts"])

@@ -5,11 +5,7 @@ from hypothesis import strategies as st
 from msgspec import structs
 from tests.catalog.feed import Feed, instance
 
-from waypost.catalog.draft import Miss
-from waypost.catalog.snapshot_format import digest, dump, load
-from waypost.catalog.state import Catalog
-from waypost.catalog.transactions import Transacted, TransactionEntry, decode_transacted
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     CheckKey,
     Command,
@@ -31,7 +27,11 @@ from waypost.commands import (
     commands_of,
     decode_batch,
 )
-from waypost.health_checks import Check, NodeEntry
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._server.catalog.draft import Miss
+from waypost._server.catalog.snapshot_format import digest, dump, load
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.transactions import Transacted, TransactionEntry, decode_transacted
 
 NODES = st.sampled_from(["m-1", "m-2"])
 VERBS = st.sampled_from(["get", "set", "set", "set", "delete"])

@@ -1,8 +1,6 @@
 """What the log decides about invites and the keys of nodes."""
 
-from waypost.catalog.snapshot_format import dump, load
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     AdmitNode,
     Command,
     DismissNode,
@@ -11,6 +9,8 @@ from waypost.commands import (
     RotateSecret,
     Secure,
 )
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.catalog.state import Catalog
 
 
 def succeeds(catalog: Catalog, at_ms: int, command: Command) -> bool:

@@ -6,9 +6,7 @@ from typing import Literal
 
 from msgspec import structs
 
-from waypost.catalog.lock_sessions import session_of
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     Attach,
     CheckKey,
     CloseLockSession,
@@ -35,7 +33,9 @@ from waypost.commands import (
     Sweep,
     Transact,
 )
-from waypost.health_checks import Check, CheckStatus, NodeEntry
+from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
+from waypost._server.catalog.lock_sessions import session_of
+from waypost._server.catalog.state import Catalog
 from waypost.model import HEALTHS, Instance
 
 STATUSES: tuple[CheckStatus, ...] = ("passing", "warning", "critical")

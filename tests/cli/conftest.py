@@ -5,9 +5,9 @@ import pytest
 from tests.cli.programs import World
 
 import waypost
-from waypost.client.blocking import BlockingRegistry
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.standalone import StandaloneThread
+from waypost._client.blocking import BlockingRegistry
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from typing import Any
 
 import pytest
 
-from waypost.cli import main
+from waypost._cli import main
 
 WAYPOST = [sys.executable, "-m", "waypost"]
 PATIENCE_S = 120.0

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import World
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.pki.cluster_secret import draw_cluster_secret
-from waypost.standalone import StandaloneThread
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.pki.cluster_secret import draw_cluster_secret
 
 OWN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 from tests.cli.programs import World
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.pki.cluster_secret import draw_cluster_secret
-from waypost.standalone import StandaloneThread
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.pki.cluster_secret import draw_cluster_secret
 
 
 def test_a_client_that_knows_what_ca_prints_trusts_https_and_each_way_to_ask_says_the_same(

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import Running, Terminal, World, eventually, relatives
 
-from waypost.cli.demo.doors_story import Sightings, missing_clients
-from waypost.cli.demo.ledger import trouble_in
-from waypost.cli.demo.processes import DemoProcess
-from waypost.cli.demo.screen import DemoScreen
+from waypost._cli.demo.doors_story import Sightings, missing_clients
+from waypost._cli.demo.ledger import trouble_in
+from waypost._cli.demo.processes import DemoProcess
+from waypost._cli.demo.screen import DemoScreen
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks into /proc")
 

@@ -6,8 +6,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from waypost.cli.options import with_options
-from waypost.cli.serve_options import DOOR_OPTIONS, door_arguments
+from waypost._cli.options import with_options
+from waypost._cli.serve.options import DOOR_OPTIONS, door_arguments
 
 
 def told(*arguments: str) -> dict[str, Any]:

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import World
 
-from waypost.cli import doctor
-from waypost.cli.doctor import Finding, Seen, judge_together, parse_members
-from waypost.client.addresses import Address
+from waypost._cli import doctor
+from waypost._cli.doctor import Finding, Seen, judge_together, parse_members
+from waypost._protocol.addresses import Address
+from waypost._protocol.wire import ClusterState, MemberView, NodeStatus
 from waypost.errors import Invalid
-from waypost.wire import ClusterState, MemberView, NodeStatus
 
 
 def status(name: str, **other: object) -> NodeStatus:

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import WAYPOST, World, eventually
 
-from waypost import compiled
-from waypost.cli.demo.ports import free_ports
-from waypost.cli.main import COMMANDS
+from waypost._cli.demo.ports import free_ports
+from waypost._cli.main import COMMANDS
+from waypost._server.catalog import speedups
 
 HEAVY = ("asyncio", "httptools", "starlette", "httpx2", "rich", "uvloop", "msgspec")
 
@@ -20,7 +20,7 @@ def imported_by(code: str) -> set[str]:
 
 
 def test_the_version_is_told_without_importing_anything_heavy() -> None:
-    code = "import sys; sys.argv[1:] = ['--version']; from waypost.cli.main import main; main()"
+    code = "import sys; sys.argv[1:] = ['--version']; from waypost._cli.main import main; main()"
 
     assert not imported_by(code) & set(HEAVY)
 
@@ -28,7 +28,7 @@ def test_the_version_is_told_without_importing_anything_heavy() -> None:
 def test_a_client_command_never_imports_a_server() -> None:
     clients = [COMMANDS[name] for name in COMMANDS if name not in ("serve", "bench", "demo")]
     modules = {command.partition(":")[0] for command in clients}
-    code = f"import waypost.client.connect, {', '.join(sorted(modules))}"
+    code = f"import waypost._client.connect, {', '.join(sorted(modules))}"
 
     assert not imported_by(code) & {"httptools", "starlette", "httpx2", "uvloop"}
 
@@ -38,7 +38,7 @@ def test_python_m_waypost_is_waypost(world: World) -> None:
 
     assert done.code == 0
     assert done.out.startswith("waypost 0.")
-    assert done.out.endswith(f" ({compiled.BUILD})\n")
+    assert done.out.endswith(f" ({speedups.BUILD})\n")
 
 
 def test_the_help_lists_every_command(world: World) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost.cli.port_holder import find_holder
+from waypost._cli.port_holder import find_holder
 
 HEAD = "  sl  local_address rem_address   st tx_queue:rx_queue tr:when retrnsmt uid timeout inode"
 

@@ -16,7 +16,7 @@ import pytest
 from tests.cli.programs import Running, Terminal, World, eventually
 
 import waypost
-from waypost.cluster.inspection import inspect_directory
+from waypost._server.cluster.inspection import inspect_directory
 
 NAMES = ("a", "b", "c")
 

@@ -10,7 +10,7 @@ import pytest
 from tests.cli.programs import World, eventually, is_alive
 
 import waypost
-from waypost.client.blocking import BlockingRegistry
+from waypost._client.blocking import BlockingRegistry
 
 PROGRAM = """
     import json, os, signal, socket, sys, time

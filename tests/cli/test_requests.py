@@ -5,10 +5,10 @@ import threading
 
 from tests.cli.programs import World
 
-from waypost import wire
-from waypost.client.addresses import parse_addresses
-from waypost.client.blocking import BlockingRegistry
-from waypost.client.connection import ClientOrigin, open_connection
+from waypost._client.blocking import BlockingRegistry
+from waypost._client.connection import ClientOrigin, open_connection
+from waypost._protocol import wire
+from waypost._protocol.addresses import parse_addresses
 
 
 def test_services_are_listed_in_numbers(

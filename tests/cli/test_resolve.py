@@ -3,7 +3,7 @@ import json
 import pytest
 from tests.cli.programs import World
 
-from waypost.client.blocking import BlockingRegistry
+from waypost._client.blocking import BlockingRegistry
 
 
 def register(registry: BlockingRegistry, service: str, *ids: str, **more: object) -> None:

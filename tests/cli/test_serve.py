@@ -15,7 +15,7 @@ from tests.cli.programs import Running, Terminal, World
 from tests.standing import go_on, stand_still
 
 import waypost
-from waypost.cli.demo.ports import free_ports
+from waypost._cli.demo.ports import free_ports
 
 FREE_PORTS = ("--port", "0", "--http-port", "0", "--dns-port", "0")
 
@@ -336,7 +336,7 @@ def test_a_disk_that_fails_ends_it_although_nobody_reads_its_errors(
 
 
 def test_a_bug_in_the_log_ends_it_with_what_to_report() -> None:
-    code = "from waypost.cli.serve import _die\ntry: 1/0\nexcept ArithmeticError as e: _die(e)"
+    code = "from waypost._cli.serve.command import _die\ntry: 1/0\nexcept ArithmeticError as e: _die(e)"
 
     ended = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=False

@@ -16,15 +16,15 @@ from hypothesis import strategies as st
 from tests.cli.programs import Stream, World
 from tests.client.scripted import Answer, scripted
 
-from waypost import wire
-from waypost.cli import output
-from waypost.cli.serve_log import OneLine
-from waypost.cli.terminal import say, visible, warn
-from waypost.health_checks import Check, CheckState
+from waypost._cli import output
+from waypost._cli.serve.log import OneLine
+from waypost._cli.terminal import say, visible, warn
+from waypost._protocol import wire
+from waypost._protocol.frames import encode_frame
+from waypost._protocol.health_checks import Check, CheckState
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import GENESIS, PEER_VERSION, Genesis
 from waypost.model import Instance, Record
-from waypost.transport import peer_frames
-from waypost.transport.frames import encode_frame
-from waypost.transport.peer_frames import GENESIS, PEER_VERSION, Genesis
 
 NASTY = "\x1b]0;owned\x07\r\x08\x9b2J\nhealth  passing\x85\u2028\u202egnissap\u2066\x7f"
 OBEYED = [chr(code) for code in (*range(32), *range(0x7F, 0xA0), 0x2028, 0x2029, 0x202E, 0x2067)]

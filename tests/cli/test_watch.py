@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.cli.programs import Terminal, World, eventually
 
 import waypost
-from waypost.client.blocking import BlockingRegistry
+from waypost._client.blocking import BlockingRegistry
 
 
 def register(registry: BlockingRegistry, service: str, instance_id: str) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import World
 
-from waypost.client.blocking import BlockingRegistry
+from waypost._client.blocking import BlockingRegistry
 
 LONG = "orders-7d9f8b6c5d-x2x4z.payments.svc.shops.invalid"
 

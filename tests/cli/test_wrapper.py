@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import WAYPOST, Running, Terminal, World, eventually, is_alive
 
-from waypost.client.blocking import BlockingRegistry
+from waypost._client.blocking import BlockingRegistry
 
 PROGRAM = """
     import os, signal, socket, sys, time

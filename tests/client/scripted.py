@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from waypost import wire
-from waypost.client.addresses import Address, parse_addresses
-from waypost.client.connect_options import ConnectOptions
-from waypost.client.registry import Registry
-from waypost.commands import Outcome, Register
-from waypost.transport.frames import FrameReader, encode_frame
+from waypost._client.options import ConnectOptions
+from waypost._client.registry import Registry
+from waypost._protocol import wire
+from waypost._protocol.addresses import Address, parse_addresses
+from waypost._protocol.commands import Outcome, Register
+from waypost._protocol.frames import FrameReader, encode_frame
 
 Answer = Callable[["Peer", int, bytes], None]
 

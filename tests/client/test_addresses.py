@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.client.addresses import ADDRESSES_MAX, Address, parse_addresses
+from waypost._protocol.addresses import ADDRESSES_MAX, Address, parse_addresses
 from waypost.errors import Invalid
 
 

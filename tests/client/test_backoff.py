@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from waypost.client import request_sender
-from waypost.client.backoff import BACKOFF, MOVE_AFTER_MS, Retry
+from waypost._client import request_sender
+from waypost._client.backoff import BACKOFF, MOVE_AFTER_MS, Retry
 from waypost.errors import Overloaded, ReadOnly, Unavailable
 
 NO_LEADER = Unavailable("no leader")

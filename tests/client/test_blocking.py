@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import waypost
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.errors import Invalid, NoInstance, Superseded, Unavailable
-from waypost.standalone import StandaloneThread
 
 
 @pytest.fixture(scope="module")

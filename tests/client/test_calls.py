@@ -8,10 +8,10 @@ from random import Random
 import pytest
 from tests.balance.records import record
 
+from waypost._client.live_views import LiveView
+from waypost._client.service import Service, went_well
+from waypost._client.thread import ClientLoop
 from waypost.balance import DEFAULT_POLICY, POLICIES
-from waypost.client.client_thread import ClientLoop
-from waypost.client.live_views import LiveView
-from waypost.client.service import Service, went_well
 from waypost.model import Query
 
 MS = 1_000_000

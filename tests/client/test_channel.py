@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from tests.client.scripted import Peer, ScriptedNode, attaches, registers_all, scripted
 
-from waypost import wire
-from waypost.client.addresses import Address
-from waypost.client.channel import Channel
-from waypost.client.connect_options import ConnectOptions
-from waypost.client.connection import Connection
+from waypost._client.channel import Channel
+from waypost._client.connection import Connection
+from waypost._client.options import ConnectOptions
+from waypost._protocol import wire
+from waypost._protocol.addresses import Address
 from waypost.errors import Unavailable
 
 

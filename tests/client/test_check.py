@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 import waypost
-from waypost.client.check import Check, complete_checks
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._client.check import Check, complete_checks
+from waypost._protocol.health_checks import Check as Declared
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.errors import Invalid
-from waypost.health_checks import Check as Declared
-from waypost.standalone import StandaloneThread
 
 
 def of(*checks: Check, host: str = "10.0.0.1") -> list[tuple[str, str, str]]:

@@ -9,8 +9,8 @@ import pytest
 from tests.client.test_blocking import run_python
 
 import waypost
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.standalone import StandaloneThread
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 
 
 @pytest.fixture(scope="module")

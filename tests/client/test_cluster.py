@@ -8,11 +8,11 @@ import pytest
 from tests.client.three import NAMES, Three, with_three
 
 import waypost
-from waypost.client.admin import ask_access
-from waypost.client.registry import Registry
+from waypost._client.admin import ask_access
+from waypost._client.registry import Registry
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
 from waypost.errors import Unauthenticated
-from waypost.identities import Grants, sha256_of, token_of
-from waypost.wire import AccessAsk
 
 
 async def connected_to(registry: Registry, three: Three) -> str:

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 import waypost
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.errors import Invalid, Unavailable
-from waypost.standalone import StandaloneThread
 
 
 @pytest.fixture(scope="module")

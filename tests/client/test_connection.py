@@ -5,16 +5,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 from tests.client.scripted import Peer, ScriptedNode, scripted
 
-from waypost import wire
-from waypost.client.addresses import Address
-from waypost.client.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
-from waypost.errors import (
-    Invalid,
-    Overloaded,
-    Superseded,
-    Unavailable,
-    WaypostError,
-)
+from waypost._client.connection import UNDER_WAY_MAX, ClientOrigin, Connection, open_connection
+from waypost._protocol import wire
+from waypost._protocol.addresses import Address
+from waypost.errors import Invalid, Overloaded, Superseded, Unavailable, WaypostError
 
 
 def talking(

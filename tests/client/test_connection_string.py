@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from waypost.client.addresses import parse_addresses
-from waypost.client.connection_string import parse_connection_string, without_token
+from waypost._protocol.addresses import parse_addresses
+from waypost._protocol.connection_string import parse_connection_string, without_token
+from waypost._protocol.identities import token_of
 from waypost.errors import Invalid, Unavailable, WaypostError
-from waypost.identities import token_of
 
 TOKEN = token_of(bytes(range(32)))
 OTHER = token_of(bytes(32))

@@ -2,9 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.catalog.state import Catalog
-from waypost.client.desired_state import DesiredInstance, DesiredState, Due
-from waypost.commands import (
+from waypost._client.desired_state import DesiredInstance, DesiredState, Due
+from waypost._protocol.commands import (
     Attach,
     Command,
     Deregister,
@@ -15,9 +14,10 @@ from waypost.commands import (
     Refused,
     Register,
 )
+from waypost._protocol.wire import Holding
+from waypost._server.catalog.state import Catalog
 from waypost.errors import Invalid, Rejected, Superseded
 from waypost.model import Instance
-from waypost.wire import Holding
 
 
 def desired(instance_id: str = "o1") -> DesiredInstance:

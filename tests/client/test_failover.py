@@ -4,8 +4,8 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.client.addresses import ADDRESSES_MAX, Address
-from waypost.client.failover import BACKOFF, LIVED_MS, Failover
+from waypost._client.failover import BACKOFF, LIVED_MS, Failover
+from waypost._protocol.addresses import ADDRESSES_MAX, Address
 
 A, B, C = (Address(name, 1) for name in "abc")
 

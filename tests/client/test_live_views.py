@@ -17,10 +17,10 @@ from tests.client.scripted import (
     scripted,
 )
 
-from waypost import wire
-from waypost.client import live_views
-from waypost.client.own_name import own_name
-from waypost.client.registry import Registry
+from waypost._client import live_views
+from waypost._client.consumer_name import own_name
+from waypost._client.registry import Registry
+from waypost._protocol import wire
 from waypost.errors import Invalid, NoInstance
 from waypost.model import Change
 

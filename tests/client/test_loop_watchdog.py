@@ -2,7 +2,7 @@
 
 import asyncio
 
-from waypost.client.loop_watchdog import LoopWatchdog
+from waypost._client.loop_watchdog import LoopWatchdog
 
 ASK_EVERY_S = 0.001
 

@@ -13,16 +13,16 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from waypost.client.connection import ClientOrigin, open_connection
-from waypost.client.connection_string import parse_connection_string
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._client.connection import ClientOrigin, open_connection
+from waypost._protocol import certificates
+from waypost._protocol.certificates import node_certificate, registry_key
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.identities import token_of
+from waypost._server.app import Standalone
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.operator_token import operator_token
 from waypost.errors import Unavailable
-from waypost.identities import token_of
-from waypost.pki import certificates
-from waypost.pki.certificates import node_certificate, registry_key
-from waypost.pki.cluster_secret import draw_cluster_secret
-from waypost.pki.operator_token import operator_token
-from waypost.standalone import Standalone
 
 TOKEN = token_of(bytes(range(32)))
 SECRET = draw_cluster_secret()

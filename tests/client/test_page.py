@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.standalone import StandaloneThread
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 
 pytestmark = pytest.mark.processes
 

@@ -8,8 +8,9 @@ from collections.abc import Awaitable, Callable, Iterator
 import pytest
 
 import waypost
-from waypost.client.registry import Registry
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._client.registry import Registry
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.errors import (
     Invalid,
     NoInstance,
@@ -18,7 +19,6 @@ from waypost.errors import (
     UnknownInstance,
     UnknownService,
 )
-from waypost.standalone import StandaloneThread
 
 
 @pytest.fixture(scope="module")

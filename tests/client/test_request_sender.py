@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from tests.client.scripted import Peer, ScriptedNode, connect_here, registers_all, scripted
 
-from waypost import wire
-from waypost.client.registry import Registry
-from waypost.client.request_sender import TOKENS_MAX
+from waypost._client.registry import Registry
+from waypost._client.request_sender import TOKENS_MAX
+from waypost._protocol import wire
 from waypost.errors import Invalid, Overloaded, TimedOut, Unavailable
 
 Test = Callable[[Registry, ScriptedNode, list[ScriptedNode]], Coroutine[Any, Any, None]]

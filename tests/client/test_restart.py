@@ -8,8 +8,8 @@ import pytest
 from tests.processes.programs import ProviderProcess, RegistryProcess
 
 import waypost
-from waypost.client import live_views
-from waypost.client.registry import Registry
+from waypost._client import live_views
+from waypost._client.registry import Registry
 from waypost.model import Change
 
 pytestmark = pytest.mark.processes

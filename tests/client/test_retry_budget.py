@@ -1,7 +1,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.client.request_sender import TOKENS_MAX, RetryBudget
+from waypost._client.request_sender import TOKENS_MAX, RetryBudget
 
 
 def test_a_client_that_only_fails_adds_little_more_than_a_fifth_to_the_load() -> None:

@@ -10,10 +10,10 @@ import pytest
 from tests.client.records import record
 from tests.client.scripted import Peer, scripted
 
-from waypost import wire
-from waypost.client import service_cache
-from waypost.client.connect import connect
-from waypost.client.service_cache import CachedService, ServiceCache, directory_default
+from waypost._client import service_cache
+from waypost._client.connect import connect
+from waypost._client.service_cache import CachedService, ServiceCache, directory_default
+from waypost._protocol import wire
 from waypost.errors import Unavailable
 
 

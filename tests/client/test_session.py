@@ -17,9 +17,9 @@ from tests.client.scripted import (
 )
 
 import waypost
-from waypost import wire
-from waypost.client.registry import Registry
-from waypost.commands import Deregister, Refused, Register
+from waypost._client.registry import Registry
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Refused, Register
 from waypost.errors import Invalid, Overloaded, TimedOut
 
 Test = Callable[[Registry, list[ScriptedNode]], Coroutine[Any, Any, None]]

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 import pytest
 
 import waypost
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.errors import Invalid, Unavailable
 from waypost.model import Change
-from waypost.standalone import StandaloneThread
 
 
 @pytest.fixture

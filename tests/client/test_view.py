@@ -3,7 +3,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.client.records import change, record
 
-from waypost.client.view import View
+from waypost._client.view import View
 from waypost.model import Change, Record
 
 

@@ -15,11 +15,11 @@ from tests.client.scripted import (
     scripted,
 )
 
-from waypost import wire
-from waypost.client.registry import Registry
-from waypost.commands import Deregister, Refused
+from waypost._client.registry import Registry
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Refused
+from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost.errors import Overloaded, ProtocolViolation, TimedOut, Unavailable, UnknownInstance
-from waypost.wire import WRITES_PER_CLIENT
 
 Test = Callable[[Registry, ScriptedNode, list[ScriptedNode]], Coroutine[Any, Any, None]]
 

@@ -4,11 +4,11 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost import wire
-from waypost.catalog.state import Catalog
-from waypost.client.write_sender import WriteBatch, WriteWindow
-from waypost.commands import Command, Detach, LogBatch, Origin, Refused
-from waypost.wire import WRITES_PER_CLIENT
+from waypost._client.write_sender import WriteBatch, WriteWindow
+from waypost._protocol import wire
+from waypost._protocol.commands import Command, Detach, LogBatch, Origin, Refused
+from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._server.catalog.state import Catalog
 
 
 def writes() -> WriteWindow[int]:

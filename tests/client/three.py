@@ -5,8 +5,8 @@ import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.standalone import Standalone
+from waypost._server.app import Standalone
+from waypost._server.cluster.bootstrap import NodeConfig
 
 NAMES = ("a", "b", "c")
 

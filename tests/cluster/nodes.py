@@ -5,12 +5,12 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from waypost.cli.demo.ports import free_ports
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._cli.demo.ports import free_ports
+from waypost._protocol.wire import ClusterAsk, ClusterState
+from waypost._server.app import Standalone
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.errors import Unavailable
 from waypost.model import Instance
-from waypost.standalone import Standalone
-from waypost.wire import ClusterAsk, ClusterState
 
 
 class World:

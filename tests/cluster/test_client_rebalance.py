@@ -1,6 +1,6 @@
 """How clients move between nodes that report their numbers to each other, step by step."""
 
-from waypost.cluster.client_rebalance import QUIET_NS, ClientRebalance
+from waypost._server.cluster.client_rebalance import QUIET_NS, ClientRebalance
 
 S = 1_000_000_000
 CALM_S = QUIET_NS // S

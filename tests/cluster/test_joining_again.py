@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from tests.cluster.nodes import World, tell
 
-from waypost.cluster.disaster_recovery import force, plan
-from waypost.cluster.restore import restore
-from waypost.wire import ClusterAsk
+from waypost._protocol.wire import ClusterAsk
+from waypost._server.cluster.disaster_recovery import force, plan
+from waypost._server.cluster.restore import restore
 
 
 async def lose_the_majority(world: World, engine: str = "raft") -> None:

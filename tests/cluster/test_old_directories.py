@@ -7,12 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from waypost.cluster.bootstrap import NodeConfig, open_node
-from waypost.cluster.inspection import inspect_directory
+from waypost._protocol.wire import Resolve
+from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.cluster.inspection import inspect_directory
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import CorruptData
 from waypost.model import Instance
-from waypost.registry.verbs import NodeRegistry
-from waypost.wire import Resolve
 
 SAMPLES = Path(__file__).parents[1] / "storage" / "samples"
 

@@ -8,15 +8,15 @@ from typing import cast
 
 import pytest
 
-from waypost.cli.demo.ports import free_ports
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.cluster.peer_nodes import Cluster
-from waypost.consensus.settings import Settings
+from waypost._cli.demo.ports import free_ports
+from waypost._consensus.core.settings import Settings
+from waypost._protocol.wire import ClusterAsk, Resolve
+from waypost._server.app import Standalone
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.peer_nodes import Cluster
+from waypost._server.registry.node import AGE_UNKNOWN_MS, Node
 from waypost.errors import Invalid, TooStale, Unavailable
 from waypost.model import Instance
-from waypost.registry.node import AGE_UNKNOWN_MS, Node
-from waypost.standalone import Standalone
-from waypost.wire import ClusterAsk, Resolve
 
 PATIENT = Settings(election=1_000_000_000, heartbeat=100_000_000)
 """Whoever closes its connections is replaced at once; who only waits for a processor is not."""

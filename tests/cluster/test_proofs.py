@@ -8,12 +8,12 @@ import pytest
 from tests.cluster.nodes import World, tell
 
 import waypost
-from waypost import wire
-from waypost.pki.cluster_secret import draw_cluster_secret, read_cluster_secret
-from waypost.pki.node_keys import NodeKeys
-from waypost.transport import peer_frames
-from waypost.transport.frames import FrameReader, encode_frame
-from waypost.transport.peer_frames import (
+from waypost._protocol import wire
+from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._server.pki.cluster_secret import draw_cluster_secret, read_cluster_secret
+from waypost._server.pki.node_keys import NodeKeys
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import (
     GENESIS,
     GENESIS_TOLD,
     PEER_HELLO,

@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 from tests.cluster.nodes import World, tell
 
-from waypost.client.admin import ask_access
-from waypost.cluster.restore import restore
+from waypost._client.admin import ask_access
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.cluster.restore import restore
+from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.transport.operator_socket import operator_line
 from waypost.errors import Invalid, Unauthenticated, Unavailable
-from waypost.identities import Grants, sha256_of, token_of
-from waypost.pki.cluster_secret import draw_cluster_secret
-from waypost.transport.operator_socket import operator_line
-from waypost.wire import AccessAsk
 
 STRANGER = AccessAsk("allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32)))
 

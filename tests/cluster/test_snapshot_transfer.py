@@ -2,12 +2,12 @@ import asyncio
 import random
 from collections.abc import Callable
 
-from waypost.cluster.snapshot_transfer import CHUNK_BYTES, SnapshotReceiver, SnapshotSender
-from waypost.consensus.core import Ballot, Snap
-from waypost.consensus.epoch import Epoch, Peer
-from waypost.storage.simdisk import SimDisk
-from waypost.storage.snapshots import SnapshotStore
-from waypost.transport.peer_frames import STREAM_BEGIN, STREAM_CHUNK, STREAM_END
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import Ballot, Snap
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._server.cluster.snapshot_transfer import CHUNK_BYTES, SnapshotReceiver, SnapshotSender
+from waypost._server.transport.peer_frames import STREAM_BEGIN, STREAM_CHUNK, STREAM_END
 
 SNAP = Snap(40, Ballot(1, 2, 3), 0, 77)
 EPOCH = Epoch(9, 1, "raft", {1: Peer("a", "h:1"), 2: Peer("b", "h:2")}, 1, 1)

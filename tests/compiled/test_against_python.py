@@ -16,10 +16,9 @@ from msgspec.structs import replace
 from tests.catalog.feed import Feed, check_invariants
 from tests.catalog.workload import batches
 
-from waypost import compiled, model, wire
-from waypost.catalog.snapshot_format import dump
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost import model
+from waypost._protocol import wire
+from waypost._protocol.commands import (
     ActFor,
     Attach,
     Command,
@@ -33,11 +32,14 @@ from waypost.commands import (
     commands_of,
     encode_part,
 )
-from waypost.identities import Grants, Quota
+from waypost._protocol.identities import Grants, Quota
+from waypost._server.catalog import speedups
+from waypost._server.catalog.snapshot_format import dump
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.operations.incarnations import with_new_incarnation
 from waypost.model import HEALTHS, Instance, validate_instance, validate_why
-from waypost.registry.incarnations import with_new_incarnation
 
-pytestmark = pytest.mark.skipif(not compiled.IS_INSTALLED, reason="it was not compiled")
+pytestmark = pytest.mark.skipif(not speedups.IS_INSTALLED, reason="it was not compiled")
 
 PLAIN = Instance("orders", "i-1", "10.0.0.1", 80, 1.0, "a", "1", ("x",), {"k": "v", "l": "w"})
 TEXTS = ["", "a", "x" * 31, "x" * 32, "x" * 255, "x" * 256, "x" * 70_000, "größe", "a\n"]
@@ -123,7 +125,7 @@ def test_it_does_the_frequent_cases_itself_even_while_a_snapshot_is_taken() -> N
         Deregister("orders", "i-1"),
     ]
 
-    assert compiled.extension.apply(catalog, encode_part(part)) == [3, 3, 0, 0]
+    assert speedups.extension.apply(catalog, encode_part(part)) == [3, 3, 0, 0]
     assert catalog.handed_back == 0
     assert list(snapshot) == before
 
@@ -156,8 +158,8 @@ def test_it_keeps_no_reference_that_it_should_give_back() -> None:
 
     def held_after(rounds: int) -> tuple[int, list[int]]:
         for _ in range(rounds):
-            compiled.extension.validate(encode_part(twice), "s-1", table.by_name)
-            compiled.extension.apply(catalog, encode_part(twice + leaving))
+            speedups.extension.validate(encode_part(twice), "s-1", table.by_name)
+            speedups.extension.apply(catalog, encode_part(twice + leaving))
         table.changes.clear()
         gc.collect()
         return sys.getallocatedblocks(), list(map(sys.getrefcount, shared))
@@ -173,9 +175,9 @@ def test_it_keeps_no_reference_that_it_should_give_back() -> None:
 
 def is_taken(body: bytes, catalog: Catalog) -> bool:
     """Whether the compiled part takes a write.  If so, Python must take it as it is, too."""
-    if count := compiled.extension.count(body):
+    if count := speedups.extension.count(body):
         assert len(commands_of(body)) == count
-    if count := compiled.extension.validate(body, "s-1", catalog.services.by_name):
+    if count := speedups.extension.validate(body, "s-1", catalog.services.by_name):
         commands = wire.decode_write(body)
         assert len(commands) == count
         assert msgspec.msgpack.encode(msgspec.msgpack.decode(body)) == body
@@ -256,7 +258,7 @@ def test_what_it_takes_of_damaged_writes_is_applied_as_python_applies_it(seed: i
 
 if __name__ == "__main__":
     end, seeds = time.monotonic() + float(sys.argv[-1]), 0
-    while compiled.IS_INSTALLED and time.monotonic() < end:
+    while speedups.IS_INSTALLED and time.monotonic() < end:
         seeds += 1
         test_a_log_gives_the_same_outcomes_and_snapshots_with_and_without_it(seeds)
         test_what_it_takes_of_damaged_writes_is_applied_as_python_applies_it(seeds)

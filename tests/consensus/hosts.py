@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from waypost.consensus.core import (
+from waypost._consensus.core.contract import (
     KIND_SEAL,
     NO_BALLOT,
     NO_SNAP,
@@ -24,11 +24,11 @@ from waypost.consensus.core import (
     Snap,
     Write,
 )
-from waypost.consensus.epoch import Epoch
-from waypost.consensus.messages import Ack, CoreMessage, Prepare, Promise
-from waypost.consensus.paxos import PaxosCore
-from waypost.consensus.raft import RaftCore
-from waypost.consensus.settings import Settings
+from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.core.messages import Ack, CoreMessage, Prepare, Promise
+from waypost._consensus.core.paxos import PaxosCore
+from waypost._consensus.core.raft import RaftCore
+from waypost._consensus.core.settings import Settings
 
 ENGINES: dict[str, type[RaftCore] | type[PaxosCore]] = {"raft": RaftCore, "paxos": PaxosCore}
 

@@ -34,10 +34,19 @@ import traceback
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
-from waypost.consensus.core import Ballot, Entry, Hard, Message, Ready, Snap, Status, Write
-from waypost.consensus.entry import KIND_BATCH, KIND_SEAL
-from waypost.consensus.epoch import Epoch, Peer
-from waypost.consensus.messages import (
+from waypost._consensus.core.contract import (
+    Ballot,
+    Entry,
+    Hard,
+    Message,
+    Ready,
+    Snap,
+    Status,
+    Write,
+)
+from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.core.messages import (
     Ack,
     Append,
     Handoff,
@@ -50,7 +59,7 @@ from waypost.consensus.messages import (
     Repair,
     Repaired,
 )
-from waypost.consensus.settings import Settings
+from waypost._consensus.core.settings import Settings
 
 from .hosts import Host, over_the_wire
 

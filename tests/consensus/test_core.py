@@ -1,7 +1,7 @@
 """The contract's own values."""
 
-from waypost.consensus.core import NO_SNAP, Boot, Core, Hard
-from waypost.consensus.solo import SoloCore
+from waypost._consensus.core.contract import NO_SNAP, Boot, Core, Hard
+from waypost._consensus.core.solo import SoloCore
 
 
 def test_an_empty_disk_boots_as_nothing_promised_and_nothing_known() -> None:

@@ -2,11 +2,11 @@
 
 import pytest
 
-from waypost.consensus.core import NO_SNAP, Ballot, Boot, Core, Hard
-from waypost.consensus.entry import KIND_BATCH, NO_BALLOT, encode
-from waypost.consensus.epoch import Epoch, Peer
-from waypost.consensus.messages import Append, Promise, Repaired
-from waypost.consensus.settings import LAN, Settings
+from waypost._consensus.core.contract import NO_SNAP, Ballot, Boot, Core, Hard
+from waypost._consensus.core.entry import KIND_BATCH, NO_BALLOT, encode
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.core.messages import Append, Promise, Repaired
+from waypost._consensus.core.settings import LAN, Settings
 from waypost.errors import CorruptData, Invalid
 
 from .hosts import ENGINES

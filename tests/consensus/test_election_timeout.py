@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.consensus.election_timeout import KEPT, LONGEST, PAUSE_FACTOR, ElectionTimeout
+from waypost._consensus.core.election_timeout import KEPT, LONGEST, PAUSE_FACTOR, ElectionTimeout
 
 T = 150
 

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.consensus.entry import (
+from waypost._consensus.core.entry import (
     HEADER_BYTES,
     KIND_BATCH,
     LOCAL_KINDS,

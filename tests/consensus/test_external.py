@@ -2,7 +2,7 @@
 
 import pytest
 
-from waypost.consensus.core import (
+from waypost._consensus.core.contract import (
     KIND_BATCH,
     KIND_SEAL,
     Ballot,
@@ -12,10 +12,10 @@ from waypost.consensus.core import (
     Ready,
     Snap,
 )
-from waypost.consensus.entry import encode
-from waypost.consensus.epoch import Epoch, Peer
-from waypost.consensus.external import TAKEN_WITHIN, ExternalCore
-from waypost.consensus.settings import LAN
+from waypost._consensus.core.entry import encode
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.core.external import TAKEN_WITHIN, ExternalCore
+from waypost._consensus.core.settings import LAN
 from waypost.errors import CorruptData
 
 SEAL = encode(1, Ballot(1, 1, 7), KIND_SEAL, b"the way out", 0)

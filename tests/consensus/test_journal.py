@@ -1,10 +1,10 @@
 """The stream of writes, and the gate."""
 
-from waypost.consensus.core import NO_SNAP, Ballot, Hard
-from waypost.consensus.entry import KIND_BATCH, encode
-from waypost.consensus.journal import Journal
-from waypost.consensus.log import Log
-from waypost.consensus.messages import Handoff
+from waypost._consensus.core.contract import NO_SNAP, Ballot, Hard
+from waypost._consensus.core.entry import KIND_BATCH, encode
+from waypost._consensus.core.journal import Journal
+from waypost._consensus.core.log import Log
+from waypost._consensus.core.messages import Handoff
 
 
 def put(log: Log, payload: bytes = b"x") -> None:

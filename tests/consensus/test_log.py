@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.consensus.core import NO_BALLOT, NO_SNAP, Ballot, Entry, Snap
-from waypost.consensus.entry import KIND_BATCH, KIND_SEAL, encode
-from waypost.consensus.log import Log
+from waypost._consensus.core.contract import NO_BALLOT, NO_SNAP, Ballot, Entry, Snap
+from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, encode
+from waypost._consensus.core.log import Log
 from waypost.errors import ProtocolViolation
 
 

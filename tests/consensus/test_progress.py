@@ -1,6 +1,6 @@
 """What a leader knows of one peer."""
 
-from waypost.consensus.progress import Progress
+from waypost._consensus.core.progress import Progress
 
 
 def test_an_older_ack_takes_nothing_back() -> None:

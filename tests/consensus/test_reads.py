@@ -1,12 +1,12 @@
 """Rounds, questions and freshness."""
 
-from waypost.consensus.core import Ballot, Boot, Snap
-from waypost.consensus.entry import KIND_BATCH
-from waypost.consensus.epoch import Epoch, Peer
-from waypost.consensus.follower import Follower
-from waypost.consensus.member_state import MemberState
-from waypost.consensus.reads import FollowerReads, Freshness, ReadRounds
-from waypost.consensus.settings import LAN
+from waypost._consensus.core.contract import Ballot, Boot, Snap
+from waypost._consensus.core.entry import KIND_BATCH
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.core.follower import Follower
+from waypost._consensus.core.member_state import MemberState
+from waypost._consensus.core.reads import FollowerReads, Freshness, ReadRounds
+from waypost._consensus.core.settings import LAN
 
 
 def test_a_read_is_not_confirmed_by_the_round_under_way_when_it_came() -> None:

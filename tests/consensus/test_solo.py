@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from waypost.consensus.core import (
+from waypost._consensus.core.contract import (
     FOREVER,
     KIND_BATCH,
     KIND_SEAL,
@@ -18,8 +18,8 @@ from waypost.consensus.core import (
     Snap,
     Write,
 )
-from waypost.consensus.entry import encode, parse
-from waypost.consensus.solo import SoloCore
+from waypost._consensus.core.entry import encode, parse
+from waypost._consensus.core.solo import SoloCore
 from waypost.errors import Invalid, ProtocolViolation
 
 

@@ -13,11 +13,11 @@ import time
 import zlib
 from typing import Any
 
-from waypost.consensus.core import Ballot, Entry, Hard, Ready, Snap
-from waypost.consensus.entry import KIND_BATCH, KIND_SEAL
-from waypost.consensus.epoch import Epoch, Peer
-from waypost.consensus.messages import CoreMessage
-from waypost.consensus.settings import Settings
+from waypost._consensus.core.contract import Ballot, Entry, Hard, Ready, Snap
+from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.core.messages import CoreMessage
+from waypost._consensus.core.settings import Settings
 
 from .hosts import Host, over_the_wire
 
@@ -123,7 +123,7 @@ class World:
             self._boot(nid, may_lead_first=True)
 
     def _earlier(self, last: int) -> list[Entry]:
-        from waypost.consensus.entry import encode
+        from waypost._consensus.core.entry import encode
 
         entries: list[Entry] = []
         chain = 0

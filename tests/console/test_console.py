@@ -10,10 +10,10 @@ from playwright.sync_api import Page, expect
 import waypost
 from tests.console.browser import VIEWS, chromium, demo, faults_of
 from tests.processes.cluster import ClusterProcesses
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Instance
-from waypost.standalone import StandaloneThread
-from waypost.testing.temporary import TemporaryRegistry
+from waypost.testing._registry import TemporaryRegistry
 
 
 def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> None:

@@ -16,16 +16,16 @@ from tests.contract.engines import Engine
 from tests.doors.native.peer import Peer
 from tests.log.etcd.servers import EtcdServer
 
-from waypost.cli.demo.ports import free_ports
-from waypost.client.connect import Connector, connect
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.consensus.settings import Settings
+from waypost._cli.demo.ports import free_ports
+from waypost._client.connect import Connector, connect
+from waypost._consensus.core.settings import Settings
+from waypost._protocol.wire import NodeStatus, Resolve
+from waypost._server.app import Standalone, new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.engine.etcd.external_log import EtcdEpoch
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import Unavailable, WaypostError
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.log.etcd.external_log import EtcdEpoch
-from waypost.log.member_engine import MemberEngine
-from waypost.standalone import Standalone, new_event_loop
-from waypost.wire import NodeStatus, Resolve
 
 _T = TypeVar("_T")
 PATIENCE_S = 40
@@ -46,7 +46,7 @@ class Cluster:
         self._directory = directory
         self._etcd = EtcdServer(directory).start() if engine.asks == "etcd" else None
         self._is_cut_off = False
-        import_module("waypost.doors.http.door")  # it takes a while: not on the nodes' loop
+        import_module("waypost._server.api.rest.app")  # it takes a while: not on the nodes' loop
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         self._thread.start()

@@ -7,7 +7,7 @@ import pytest
 from tests.contract.clusters import Cluster
 from tests.contract.engines import ENGINES, Engine, params
 
-from waypost.consensus.settings import Settings
+from waypost._consensus.core.settings import Settings
 
 CALM = Settings(election=1_000_000_000, heartbeat=100_000_000)
 """Nobody is lost there, and whoever else uses this machine should not make it seem so."""

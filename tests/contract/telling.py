@@ -8,8 +8,8 @@ from typing import Any
 from tests.contract.clusters import Cluster
 from tests.doors.native.peer import Peer
 
-from waypost import wire
-from waypost.client.registry import Registry
+from waypost._client.registry import Registry
+from waypost._protocol import wire
 from waypost.model import Change
 
 

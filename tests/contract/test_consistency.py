@@ -7,11 +7,11 @@ from tests.contract.clusters import Cluster
 from tests.contract.engines import ASKING, ELECTING, OF_SEVERAL, on
 from tests.contract.telling import told
 
-from waypost import wire
-from waypost.commands import Register
+from waypost._protocol import wire
+from waypost._protocol.commands import Register
+from waypost._protocol.wire import Resolve
 from waypost.errors import TooStale, Unavailable
 from waypost.model import Instance
-from waypost.wire import Resolve
 
 
 @told

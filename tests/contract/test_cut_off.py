@@ -12,10 +12,10 @@ from tests.contract.clusters import Cluster, until
 from tests.contract.engines import ASKING, on
 from tests.contract.telling import told
 
-from waypost import wire
-from waypost.cli.main import commands
+from waypost._cli.main import commands
+from waypost._protocol import wire
+from waypost._protocol.wire import ClusterAsk
 from waypost.errors import CutOff
-from waypost.wire import ClusterAsk
 
 LEASE_S = 4
 AHEAD = 1_000

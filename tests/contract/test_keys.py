@@ -8,12 +8,20 @@ from tests.contract.clusters import Cluster, eventually, until
 from tests.contract.engines import ASKING, KEEPING, OF_SEVERAL, OUTLIVING, on
 from tests.contract.telling import told
 
-from waypost.catalog.keys import Pair
-from waypost.commands import CheckKey, DropKey, OnNode, OnService, OpenLockSession, PutKey, ReadKey
+from waypost._protocol.commands import (
+    CheckKey,
+    DropKey,
+    OnNode,
+    OnService,
+    OpenLockSession,
+    PutKey,
+    ReadKey,
+)
+from waypost._protocol.health_checks import NodeEntry
+from waypost._server.catalog.keys import Pair
+from waypost._server.registry.operations.keys import KeyVerbs
 from waypost.errors import Unavailable, UnknownHolder, WaypostError
-from waypost.health_checks import NodeEntry
 from waypost.model import Instance
-from waypost.registry.key_verbs import KeyVerbs
 
 TTL_MS = 1_000
 

@@ -8,7 +8,7 @@ from tests.contract.engines import KEEPING, OUTLIVING, on
 from tests.contract.telling import following, told
 from tests.doors.native.peer import Peer
 
-from waypost import wire
+from waypost._protocol import wire
 
 TTL_MS = 1_000
 GRACE_MS = 200

@@ -8,8 +8,8 @@ from tests.contract.telling import told, watched
 from tests.doors.native.peer import Peer, number
 from tests.processes.cluster import Session
 
-from waypost import wire
-from waypost.commands import ClientCommand, Deregister, Register, SetHealth
+from waypost._protocol import wire
+from waypost._protocol.commands import ClientCommand, Deregister, Register, SetHealth
 from waypost.model import Instance
 
 LEFT_MAX = 4_000

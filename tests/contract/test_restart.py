@@ -7,7 +7,7 @@ from tests.contract.clusters import Cluster
 from tests.contract.engines import ELECTING, ENGINES, KEEPING, OF_SEVERAL, OUTLIVING, on
 from tests.contract.telling import following, told
 
-from waypost.client.registry import Registry
+from waypost._client.registry import Registry
 
 
 @on(KEEPING)

@@ -7,9 +7,9 @@ import pytest
 from tests.contract.clusters import Cluster, until
 from tests.contract.telling import Follower, following, told, watched
 
-from waypost import wire
-from waypost.client.check import Check
-from waypost.commands import Register
+from waypost._client.check import Check
+from waypost._protocol import wire
+from waypost._protocol.commands import Register
 from waypost.errors import Invalid, NoInstance, Superseded, UnknownInstance
 from waypost.model import Instance
 

@@ -9,7 +9,7 @@ from tests.contract.clusters import Cluster, eventually
 from tests.contract.engines import KEEPING, OF_SEVERAL, OUTLIVING, on
 from tests.contract.telling import following, told, watched
 
-from waypost import wire
+from waypost._protocol import wire
 from waypost.model import Change
 
 

@@ -19,9 +19,9 @@ import pytest
 import waypost
 from tests.adapters.replicas import asynchronous
 from tests.processes.cluster import ClusterProcesses, NodeProcess
-from waypost.client.admin import ask_access
-from waypost.identities import Grants
-from waypost.wire import AccessAsk
+from waypost._client.admin import ask_access
+from waypost._protocol.identities import Grants
+from waypost._protocol.wire import AccessAsk
 
 ROOT = Path(__file__).parents[2]
 RULES = ROOT / "deploy/alerts.yml"

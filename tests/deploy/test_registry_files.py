@@ -14,8 +14,8 @@ import pytest
 
 from tests.deploy.fleet import PROGRAMS
 from tests.network_guard.plugin import guard_environment
-from waypost.cli.serve import serve
-from waypost.cluster.scheduled_backups import worth_keeping
+from waypost._cli.serve.command import serve
+from waypost._server.cluster.scheduled_backups import worth_keeping
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

@@ -21,8 +21,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.standalone import StandaloneThread
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 
 ROOT = Path(__file__).parents[2]
 BLOCK_S = 60

@@ -7,10 +7,10 @@ import re
 import pytest
 from tests.docs.runner import ROOT
 
-from waypost import consensus
+from waypost._consensus import core as consensus
 
 CORES = [
-    importlib.import_module(f"waypost.consensus.{module.name}")
+    importlib.import_module(f"waypost._consensus.core.{module.name}")
     for module in pkgutil.iter_modules(consensus.__path__)
 ]
 
@@ -26,4 +26,4 @@ def test_every_function_and_file_that_the_page_names_exists(page: str) -> None:
     for owner, name in functions:
         assert hasattr(classes[owner], name), f"{owner} has no {name}"
     for file in files:
-        assert (ROOT / "src/waypost/consensus" / file).exists(), file
+        assert (ROOT / "src/waypost/_consensus/core" / file).exists(), file

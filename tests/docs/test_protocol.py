@@ -17,11 +17,13 @@ from tests.docs.runner import blocks_of
 from tests.doors.native.test_fuzz import ANSWERS, UNANSWERED
 from tests.doors.native.world import opened
 
-from waypost import commands, errors, health_checks, model, wire
-from waypost.catalog import origins
-from waypost.doors.native import connection, conversation
-from waypost.testing.temporary import TemporaryRegistry
-from waypost.transport.frames import encode_frame
+from waypost import errors, model
+from waypost._protocol import commands, health_checks, wire
+from waypost._protocol.frames import encode_frame
+from waypost._server.api.native import connection
+from waypost._server.api.native import handler as conversation
+from waypost._server.catalog import deduplication
+from waypost.testing._registry import TemporaryRegistry
 
 PAGE = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text()
 STRUCTS = {
@@ -143,7 +145,7 @@ def test_every_error_that_travels_is_told_and_whether_to_ask_again() -> None:
 def test_every_limit_is_what_the_code_has() -> None:
     told = {cells[0]: int(cells[1]) for cells in rows(section("Limits"))}
     known: dict[str, Any] = {}
-    for module in (health_checks, connection, conversation, model, origins, wire):
+    for module in (health_checks, connection, conversation, model, deduplication, wire):
         known |= vars(module)
 
     assert told == {name: known[name] for name in told}

@@ -8,10 +8,10 @@ from typing import Any
 
 import httpx2
 
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._server.app import Standalone, new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Health, Instance
-from waypost.registry.verbs import NodeRegistry
-from waypost.standalone import Standalone, new_event_loop
 
 
 class Mounted:

@@ -12,16 +12,16 @@ import msgspec
 import pytest
 from tests.doors.mounted import Mounted, served
 
-from waypost.commands import OpenLockSession, PutKey
-from waypost.doors.consul.routes import ROUTES
-from waypost.doors.eureka.door import EurekaDoor
-from waypost.doors.http.routes import OPERATIONS
-from waypost.doors.prometheus.door import PrometheusDoor
-from waypost.health_checks import Check, NodeEntry
-from waypost.identities import Grants, sha256_of, token_of
+from waypost._protocol.commands import OpenLockSession, PutKey
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.api.consul.routes import ROUTES
+from waypost._server.api.eureka.app import EurekaDoor
+from waypost._server.api.prometheus.app import PrometheusDoor
+from waypost._server.api.rest.routes import OPERATIONS
+from waypost._server.registry.auth.principals import CALLER, caller_of
 from waypost.model import Instance
-from waypost.registry.callers import CALLER, caller_of
-from waypost.wire import AccessAsk
 
 SECRET = "hunter2"
 Kind = Literal["change", "see", "list", "open"]
@@ -256,7 +256,7 @@ def operations(door: str, there: Mounted) -> Iterator[str]:
             yield f"{each.method} {each.path.replace(one, '{one}')}"
     elif door == "consul":
         for route in ROUTES:
-            if route.handler.__module__ != "waypost.doors.consul.unsupported":
+            if route.handler.__module__ != "waypost._server.api.consul.unsupported":
                 yield f"{route.method} {route.path}"
     else:
         router = (EurekaDoor if door == "eureka" else PrometheusDoor)(there.registry).router

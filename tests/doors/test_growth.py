@@ -12,11 +12,11 @@ import pytest
 from benchmarks.operations import LONG_OVER_HTTP, OVER_HTTP, Doors, Operations, contents
 from tests.doors.mounted import Mounted, mounted, served
 
-from waypost.doors.consul import unsupported
-from waypost.doors.consul.door import ConsulDoor
-from waypost.doors.eureka.door import EurekaDoor
-from waypost.doors.http.door import JsonDoor
-from waypost.registry import pieces
+from waypost._server.api.consul import unsupported
+from waypost._server.api.consul.app import ConsulDoor
+from waypost._server.api.eureka.app import EurekaDoor
+from waypost._server.api.rest.app import JsonDoor
+from waypost._server.registry import chunking
 
 FEW, MANY = 100, 6_400
 
@@ -66,7 +66,7 @@ def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
 def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pieces, "PIECE_S", 0.0005)
+    monkeypatch.setattr(chunking, "PIECE_S", 0.0005)
 
     found = asyncio.run(costs(2_500, Doors.long, 1))
 

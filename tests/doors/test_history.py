@@ -3,7 +3,7 @@
 from benchmarks.operations import INFO, INFO_REST
 from tests.doors.mounted import Mounted, served
 
-from waypost.catalog.rows import unpack
+from waypost._server.catalog.rows import unpack
 
 
 @served

@@ -15,10 +15,10 @@ from tests.doors.mounted import Mounted, mounted
 from tests.doors.native.peer import PATIENCE_S, Peer
 from tests.probes.servers import hangs, says, target
 
-from waypost import wire
-from waypost.commands import PutCheck, Register, RegisterChecked
+from waypost._protocol import wire
+from waypost._protocol.commands import PutCheck, Register, RegisterChecked
+from waypost._protocol.health_checks import Check
 from waypost.errors import Rejected
-from waypost.health_checks import Check
 from waypost.model import Instance
 
 EXPOSED = {"host": "0.0.0.0"}

@@ -4,10 +4,10 @@ import pytest
 from tests.doors.mounted import Mounted, served
 
 import waypost
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.doors.dns.names import Names, OfService
+from waypost._server.api.dns.names import Names, OfService
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Instance, validate_instance
-from waypost.standalone import StandaloneThread
 
 BODY = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 NAMES = (

@@ -8,7 +8,7 @@ with what every other was given: one log there is.
 import random
 from collections.abc import Callable
 
-from waypost.consensus.core import (
+from waypost._consensus.core.contract import (
     FOREVER,
     KIND_SEAL,
     NO_SNAP,
@@ -24,13 +24,13 @@ from waypost.consensus.core import (
     Token,
     Write,
 )
-from waypost.consensus.entry import parse
-from waypost.consensus.epoch import Epoch, Peer
-from waypost.consensus.external import Ask, ExternalCore
-from waypost.consensus.settings import LAN
-from waypost.consensus.solo import SoloCore
-from waypost.epochs.member import Member, MemberStatus
-from waypost.epochs.peer_messages import PeerMessage, decode_message, encode_message
+from waypost._consensus.core.entry import parse
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.core.external import Ask, ExternalCore
+from waypost._consensus.core.settings import LAN
+from waypost._consensus.core.solo import SoloCore
+from waypost._consensus.epochs.member import Member, MemberStatus
+from waypost._consensus.epochs.peer_messages import PeerMessage, decode_message, encode_message
 
 LINEAGE = 0xABC
 MS = 1_000_000

@@ -15,7 +15,7 @@ from itertools import islice
 from tests.epochs.cluster import MS, Cluster
 from tests.epochs.walk import Walk, make_core
 
-from waypost.consensus.core import Nid
+from waypost._consensus.core.contract import Nid
 
 STEPS = 46
 Fault = tuple[str, Nid]

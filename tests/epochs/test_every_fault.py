@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 from tests.epochs.every_fault import CHANGES, FAULTS, STEPS, pairs, tell
 
-from waypost.consensus.core import Nid
+from waypost._consensus.core.contract import Nid
 
 ONE_IN = 251
 """Of the pairs; prime, so that no kind of fault and no step is left out by the stride."""

@@ -5,8 +5,8 @@ import pytest
 from tests.epochs.cluster import Cluster
 from tests.epochs.walk import clustered
 
-from waypost.consensus.core import KIND_SEAL, Hard, Nid
-from waypost.epochs.peer_messages import InEpoch
+from waypost._consensus.core.contract import KIND_SEAL, Hard, Nid
+from waypost._consensus.epochs.peer_messages import InEpoch
 from waypost.errors import Invalid, Unavailable
 
 

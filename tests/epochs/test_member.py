@@ -5,7 +5,7 @@ import pytest
 from tests.epochs.cluster import Cluster, members
 from tests.epochs.walk import clustered
 
-from waypost.consensus.core import Hard
+from waypost._consensus.core.contract import Hard
 from waypost.errors import Invalid, Unavailable
 
 

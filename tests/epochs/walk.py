@@ -15,12 +15,12 @@ import time
 
 from tests.epochs.cluster import MS, Cluster, Node
 
-from waypost.consensus.core import Ballot, Boot, Core, Nid
-from waypost.consensus.epoch import Epoch
-from waypost.consensus.paxos import PaxosCore
-from waypost.consensus.raft import RaftCore
-from waypost.consensus.settings import LAN
-from waypost.consensus.solo import SoloCore
+from waypost._consensus.core.contract import Ballot, Boot, Core, Nid
+from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.core.paxos import PaxosCore
+from waypost._consensus.core.raft import RaftCore
+from waypost._consensus.core.settings import LAN
+from waypost._consensus.core.solo import SoloCore
 from waypost.errors import Invalid, Unavailable
 
 ENGINES = ("local", "raft", "paxos", "external")

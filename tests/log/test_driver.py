@@ -5,7 +5,7 @@ from typing import cast
 
 import pytest
 
-from waypost.consensus.core import (
+from waypost._consensus.core.contract import (
     KIND_BATCH,
     KIND_NOOP,
     Ballot,
@@ -16,10 +16,10 @@ from waypost.consensus.core import (
     Token,
     Write,
 )
-from waypost.consensus.entry import encode
-from waypost.epochs.member import Member, MemberStatus, Step
-from waypost.epochs.peer_messages import AskEpoch, PeerMessage
-from waypost.log.driver import Driver
+from waypost._consensus.core.entry import encode
+from waypost._consensus.driver import Driver
+from waypost._consensus.epochs.member import Member, MemberStatus, Step
+from waypost._consensus.epochs.peer_messages import AskEpoch, PeerMessage
 
 BALLOT = Ballot(1, 1, 1)
 

@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import pytest
 
-from waypost.cluster.bootstrap import NodeConfig, open_node
+from simulator.simdisk import SimDisk
+from waypost._protocol.wire import Resolve
+from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import ReadOnly, TimedOut, WaypostError
-from waypost.log.member_engine import MemberEngine
 from waypost.model import Instance
-from waypost.registry.node import Node
-from waypost.registry.verbs import NodeRegistry
-from waypost.storage.simdisk import SimDisk
-from waypost.wire import Resolve
 
 CONFIG = NodeConfig(name="a")
 
@@ -193,7 +193,7 @@ def test_on_a_full_disk_reads_go_on_writes_are_refused_and_space_brings_them_bac
         await world.node.stop()
 
     def wide(world: World) -> list:  # type: ignore[type-arg]
-        from waypost.commands import Register
+        from waypost._protocol.commands import Register
 
         meta = {f"key-{n}": "x" * 500 for n in range(60)}
         version = str(world.node.revision)

@@ -20,8 +20,8 @@ class Mutant(msgspec.Struct, frozen=True):
     """What it is set against, if not everything that runs cores, cheapest first."""
 
 
-_C = "waypost.consensus."
-_E = "waypost.epochs."
+_C = "waypost._consensus.core."
+_E = "waypost._consensus.epochs."
 
 MUTANTS: tuple[Mutant, ...] = (
     # Commit and log
@@ -463,7 +463,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "57",
         "a-write-that-comes-again-is-done-again",
-        "waypost.catalog.origins",
+        "waypost._server.catalog.deduplication",
         "if seq in seqs:",
         "if seq < 0:",
         ("tests/catalog/test_origins.py",),
@@ -592,7 +592,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "L1",
         "an-attachment-is-compared-with-the-revision",
-        "waypost.registry.liveness",
+        "waypost._server.registry.sessions.liveness",
         "        self.sessions.reconcile_changed(",
         "        self.sessions._unchecked = [\n"
         "            each for each in self.sessions._unchecked\n"
@@ -606,7 +606,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "D5",
         "entries-overtake-a-state-that-is-being-loaded",
-        "waypost.log.driver",
+        "waypost._consensus.driver",
         "if step.restore is not None or self._loading is not None:",
         "if step.restore is not None:",
         ("tests/log/test_driver.py",),
@@ -614,7 +614,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "D5",
         "answers-are-given-before-the-entry-is-applied",
-        "waypost.log.driver",
+        "waypost._consensus.driver",
         "        if step.entries:\n            try:\n",
         "        for token, _ in step.reads:\n            self._machine.caught_up(token)\n"
         "        if step.entries:\n            try:\n",
@@ -631,7 +631,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "G4",
         "an-answer-to-an-earlier-process-is-taken",
-        "waypost.registry.write_forwarding",
+        "waypost._server.registry.writes.forwarding",
         "self._last_token = clock()",
         "self._last_token = 0",
         ("tests/registry/test_write_forwarding.py",),
@@ -639,7 +639,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "58",
         "what-a-lost-leader-was-sent-is-forgotten",
-        "waypost.registry.write_forwarding",
+        "waypost._server.registry.writes.forwarding",
         "                del self._sent[token]\n                self._repeat_or_fail(sent)\n\n",
         "                del self._sent[token]\n\n",
         ("simulate",),
@@ -647,7 +647,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "D3",
         "an-fsync-that-was-not-made-is-reported",
-        "waypost.storage.wal",
+        "waypost._consensus.storage.wal",
         "            if sync:\n                segments.sync()\n",
         "            if sync and False:\n                segments.sync()\n",
         ("tests/storage/test_wal.py",),
@@ -656,7 +656,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S1",
         "the-secret-speaks-for-any-member",
-        "waypost.catalog.trust",
+        "waypost._server.catalog.trust",
         'if self.key_of(nid, members) not in (b"", key):',
         "if False:",
         ("simulate",),
@@ -664,7 +664,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S2",
         "an-invite-is-never-spent",
-        "waypost.catalog.trust",
+        "waypost._server.catalog.trust",
         'elif invite.node_key not in (b"", command.node_key):',
         "elif False:",
         ("simulate",),
@@ -672,7 +672,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S3",
         "the-door-has-the-last-word",
-        "waypost.catalog.identity_table",
+        "waypost._server.catalog.identities",
         "if identity is not None and identity.generation == acts_for.generation:",
         "if True:",
         ("simulate",),
@@ -680,7 +680,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S4",
         "numbers-of-writes-belong-to-nobody",
-        "waypost.registry.callers",
+        "waypost._server.registry.auth.principals",
         '"{name}/{origin.client}',
         '"{origin.client}',
         ("simulate",),
@@ -688,7 +688,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S5",
         "a-session-is-his-who-knows-its-id",
-        "waypost.access",
+        "waypost._server.catalog.permissions",
         'is_own = session.startswith(session_of(identity.name, ""))',
         "is_own = True",
         ("simulate",),

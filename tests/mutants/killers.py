@@ -61,7 +61,7 @@ def member(until: float) -> str:
 
 def simulate(until: float) -> str:
     """Seeds of the simulator."""
-    from waypost.simulator.run import run_seed
+    from simulator.run import run_seed
 
     seed = 0
     while time.monotonic() < until:

@@ -6,7 +6,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from waypost.pki.certificates import door_certificate, registry_certificate, registry_key
+from waypost._protocol.certificates import door_certificate, registry_certificate, registry_key
 
 AUTHORITY = registry_key(b"somebody else")
 AUTHORITY_PEM = registry_certificate(AUTHORITY).public_bytes(Encoding.PEM).decode()

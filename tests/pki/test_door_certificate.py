@@ -8,10 +8,15 @@ from pathlib import Path
 import pytest
 from tests.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 
+from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret
+from waypost._server.pki.node_keys import NodeKeys
+from waypost._server.pki.server_certificate import (
+    LIFE_S,
+    DoorCertificate,
+    SignedByRegistry,
+    UsersFiles,
+)
 from waypost.errors import Invalid
-from waypost.pki.cluster_secret import ClusterSecret, draw_cluster_secret
-from waypost.pki.door_certificate import LIFE_S, DoorCertificate, SignedByRegistry, UsersFiles
-from waypost.pki.node_keys import NodeKeys
 
 DAY_S = 86_400.0
 SECRET = ClusterSecret(draw_cluster_secret())

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.cluster.first_secret import open_keys
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.first_secret import open_keys
+from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.node_keys import NodeKeys, proof_of
 from waypost.errors import Invalid
-from waypost.pki.cluster_secret import draw_cluster_secret
-from waypost.pki.node_keys import NodeKeys, proof_of
 
 WORDS = "correct horse battery staple correct horse battery staple"
 

@@ -2,11 +2,12 @@
 
 import pytest
 
-from waypost import Check, Invalid, health_checks
-from waypost.client.check import complete_checks
-from waypost.descriptions import as_meta
-from waypost.probes.agent_probe import judge
-from waypost.probes.http_probe import HttpAnswer, request_of
+from waypost import Check, Invalid
+from waypost._client.check import complete_checks
+from waypost._protocol import health_checks
+from waypost._protocol.agents.descriptions import as_meta
+from waypost._server.probes.agent_probe import judge
+from waypost._server.probes.http_probe import HttpAnswer, request_of
 
 PACKAGE = {"registryType": "pypi", "identifier": "x", "transport": {"type": "stdio"}}
 

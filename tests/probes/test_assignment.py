@@ -8,11 +8,11 @@ import pytest
 from tests.cluster.test_peer_nodes import World, tell
 from tests.probes.servers import ok, target
 
-from waypost.catalog.state import Catalog
-from waypost.commands import LogBatch, Register
-from waypost.health_checks import Check
+from waypost._protocol.commands import LogBatch, Register
+from waypost._protocol.health_checks import Check
+from waypost._server.catalog.state import Catalog
+from waypost._server.probes.assignment import from_outside, owner_of, required_node, seed_of
 from waypost.model import Instance
-from waypost.probes.assignment import from_outside, owner_of, required_node, seed_of
 
 
 def test_localhost_is_looked_at_by_the_node_on_the_machine_of_the_instance(tmp_path: Path) -> None:

@@ -12,12 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.probes.servers import Conduct, Target, floods, hangs, ok, says, target
 
-from waypost.health_checks import OUTPUT_BYTES_MAX, Check, validate_check
-from waypost.probes import grpc_probe, http_probe
-from waypost.probes.probe import Probes
-from waypost.probes.probe_result import ProbeResult
-from waypost.transport.allowed_addresses import AllowedAddresses
-from waypost.transport.dialer import Dialer
+from waypost._protocol.health_checks import OUTPUT_BYTES_MAX, Check, validate_check
+from waypost._server.probes import grpc_probe, http_probe
+from waypost._server.probes.probe import Probes
+from waypost._server.probes.probe_result import ProbeResult
+from waypost._server.transport.allowed_addresses import AllowedAddresses
+from waypost._server.transport.dialer import Dialer
 
 
 def run(work: Awaitable[Any]) -> Any:

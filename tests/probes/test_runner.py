@@ -14,15 +14,15 @@ import uvloop
 from tests.doors.http.world import until
 from tests.probes.servers import hangs, ok, target
 
-from waypost.cluster.bootstrap import NodeConfig, open_node
-from waypost.health_checks import Check, CheckState
+from waypost._protocol.health_checks import Check, CheckState
+from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.probes.probe import Probes
+from waypost._server.probes.runner import CheckRunner
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.allowed_addresses import AllowedAddresses
+from waypost._server.transport.dialer import Dialer
 from waypost.model import Instance, Record
-from waypost.probes.probe import Probes
-from waypost.probes.runner import CheckRunner
-from waypost.registry.node import Node
-from waypost.registry.verbs import NodeRegistry
-from waypost.transport.allowed_addresses import AllowedAddresses
-from waypost.transport.dialer import Dialer
 
 
 class World:

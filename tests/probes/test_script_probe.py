@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 import uvloop
 
-from waypost.health_checks import OUTPUT_BYTES_MAX, Check
-from waypost.probes.probe import Probes
-from waypost.probes.probe_result import ProbeResult
-from waypost.probes.script_probe import PRINTED_BYTES_MAX, Scripts
-from waypost.transport.dialer import Dialer
+from waypost._protocol.health_checks import OUTPUT_BYTES_MAX, Check
+from waypost._server.probes.probe import Probes
+from waypost._server.probes.probe_result import ProbeResult
+from waypost._server.probes.script_probe import PRINTED_BYTES_MAX, Scripts
+from waypost._server.transport.dialer import Dialer
 
 
 def run(work: Awaitable[Any]) -> Any:

@@ -22,8 +22,8 @@ import msgspec
 
 from tests.processes.cluster import ClusterProcesses, Session
 from tests.processes.steady_load import SteadyLoad, told
-from waypost import wire
-from waypost.commands import Register
+from waypost._protocol import wire
+from waypost._protocol.commands import Register
 from waypost.model import Instance
 
 HOG: Final = "while True: pass"

@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import Protocol
 
 from tests.processes.namespaces import PORT
-from waypost import wire
-from waypost.cli.demo.ports import free_ports
-from waypost.client.connection import error_of
-from waypost.commands import Register
+from waypost._cli.demo.ports import free_ports
+from waypost._client.connection import error_of
+from waypost._protocol import wire
+from waypost._protocol.commands import Register
+from waypost._protocol.frames import Frame, FrameReader, encode_frame
 from waypost.errors import WaypostError
 from waypost.model import Instance
-from waypost.transport.frames import Frame, FrameReader, encode_frame
 
 
 class NodeProcess:

@@ -35,8 +35,8 @@ import msgspec
 from tests.processes.cluster import ClusterProcesses, NodeProcess, ask
 from tests.processes.namespaces import Network, enter
 from tests.processes.steady_load import Failed, SteadyLoad, told
+from waypost._protocol.wire import ClusterAsk
 from waypost.errors import WaypostError
-from waypost.wire import ClusterAsk
 
 Fault = Literal["kill", "stop", "partition", "wipe", "transfer"]
 

@@ -2,7 +2,7 @@
 
 Each client is the client library's own machinery (its channel, its writes, its questions), asked in
 an open loop: a request that is not answered delays no other one.  What comes of it is a history
-for ``waypost.simulator.checkers``.
+for ``simulator.checkers``.
 """
 
 import asyncio
@@ -13,21 +13,21 @@ from collections.abc import Sequence
 
 import msgspec
 
-from waypost import wire
-from waypost.client.addresses import parse_addresses
-from waypost.client.channel import Channel
-from waypost.client.connect_options import ConnectOptions
-from waypost.client.connection import Connection
-from waypost.client.request_sender import RequestSender
-from waypost.client.write_sender import WriteSender
-from waypost.commands import Deregister, Refused, Register
+from simulator.checkers.models import OK, UNKNOWN, ServicesModel
+from simulator.checkers.operations import OK as SOUND
+from simulator.checkers.operations import Operation, Result, Verdict, text
+from simulator.checkers.session_guarantees import check_monotonic, check_staleness
+from simulator.checkers.witness import check_witness
+from waypost._client.channel import Channel
+from waypost._client.connection import Connection
+from waypost._client.options import ConnectOptions
+from waypost._client.request_sender import RequestSender
+from waypost._client.write_sender import WriteSender
+from waypost._protocol import wire
+from waypost._protocol.addresses import parse_addresses
+from waypost._protocol.commands import Deregister, Refused, Register
 from waypost.errors import WaypostError
 from waypost.model import Instance
-from waypost.simulator.checkers.models import OK, UNKNOWN, ServicesModel
-from waypost.simulator.checkers.operations import OK as SOUND
-from waypost.simulator.checkers.operations import Operation, Result, Verdict, text
-from waypost.simulator.checkers.session_guarantees import check_monotonic, check_staleness
-from waypost.simulator.checkers.witness import check_witness
 
 CLIENTS = 4
 SERVICES = 256

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.processes.cluster import ClusterProcesses, Load, ask, linearizable
-from waypost.wire import ClusterAsk
+from waypost._protocol.wire import ClusterAsk
 
 Story = Callable[[ClusterProcesses], Awaitable[None]]
 

@@ -9,8 +9,8 @@ import pytest
 
 from tests.processes.cluster import Session
 from tests.processes.programs import RegistryProcess
-from waypost import wire
-from waypost.commands import Register
+from waypost._protocol import wire
+from waypost._protocol.commands import Register
 from waypost.model import Instance
 
 FILES = 128

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from tests.processes.programs import RegistryProcess
-from waypost import wire
-from waypost.commands import ClientCommand, Deregister, Refused, Register
+from waypost._protocol import wire
+from waypost._protocol.commands import ClientCommand, Deregister, Refused, Register
+from waypost._protocol.frames import FrameReader, encode_frame
 from waypost.model import Instance
-from waypost.transport.frames import FrameReader, encode_frame
 
 WRITERS = 8
 IDS = 20

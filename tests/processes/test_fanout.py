@@ -4,9 +4,9 @@ import asyncio
 from pathlib import Path
 
 from tests.processes.programs import RegistryProcess
-from waypost.cli.load import fan_out
-from waypost.client.connection_string import parse_connection_string
-from waypost.standalone import new_event_loop
+from waypost._cli.bench.load import fan_out
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._server.app import new_event_loop
 
 
 def test_a_thousand_watchers_see_each_change_once_and_in_order(tmp_path: Path) -> None:

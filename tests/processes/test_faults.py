@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from simulator.checkers.operations import Operation
 from tests.processes.faults import Fault, Report, run_rounds
 from tests.processes.namespaces import enter
 from tests.processes.steady_load import judge
-from waypost.simulator.checkers.operations import Operation
 
 GAP_MS_MAX = 3_000
 """For a machine that does much else; ``python -m tests.processes.faults`` measures."""

@@ -8,7 +8,7 @@ import pytest
 import waypost
 from tests.adapters.replicas import asynchronous
 from tests.processes.cluster import ClusterProcesses, Session
-from waypost import wire
+from waypost._protocol import wire
 
 
 @asynchronous

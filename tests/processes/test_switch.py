@@ -12,7 +12,7 @@ import waypost
 from tests.log.etcd.servers import EtcdServer
 from tests.processes.cluster import ClusterProcesses, ask
 from tests.processes.steady_load import SteadyLoad, _Client, told
-from waypost.wire import ClusterAsk
+from waypost._protocol.wire import ClusterAsk
 
 WATCHED = "watched"
 

@@ -26,7 +26,7 @@ from typing import Any
 import httpx
 
 import waypost
-import waypost.httpx
+import waypost.integrations.httpx
 from tests.processes.cluster import NodeProcess
 from tests.processes.namespaces import Network, enter
 

@@ -16,9 +16,9 @@ from tests.real_clients.eureka.programs import Client, java_client
 from tests.real_clients.over_http import eventually
 from tests.real_clients.prometheus.program import Prometheus
 from tests.real_clients.xds.providers import Provider
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.doors.xds.server import SERVICE
-from waypost.standalone import StandaloneThread
+from waypost._server.api.xds.server import SERVICE
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 
 
 class Secured:

@@ -2,8 +2,8 @@
 
 import pytest
 
+from waypost._server.registry.writes.admission import Admission, Kind
 from waypost.errors import Overloaded
-from waypost.registry.admission import Admission, Kind
 
 ORDER: list[Kind] = ["list", "watch", "register", "deregister"]
 

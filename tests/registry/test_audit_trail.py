@@ -9,8 +9,7 @@ from typing import Any
 import pytest
 from tests.catalog.feed import Feed
 
-from waypost.catalog.state import Applied
-from waypost.commands import (
+from waypost._protocol.commands import (
     ActFor,
     AddProof,
     Deregister,
@@ -20,10 +19,11 @@ from waypost.commands import (
     Register,
     Transact,
 )
-from waypost.identities import Grants
+from waypost._protocol.identities import Grants
+from waypost._server.catalog.state import Applied
+from waypost._server.registry.auth import audit_log
+from waypost._server.registry.auth.audit_log import AuditTrail, time_text
 from waypost.model import Instance
-from waypost.registry import audit_trail
-from waypost.registry.audit_trail import AuditTrail, time_text
 
 BY = ActFor("operator", 0, "http", "10.0.0.7")
 SECRET = b"what nobody else may read"
@@ -89,7 +89,7 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
         "id": "i2",
         "refused": "unknown-instance",
     }
-    (file,) = (tmp_path / audit_trail.FOLDER).iterdir()
+    (file,) = (tmp_path / audit_log.FOLDER).iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
     assert SECRET not in file.read_bytes()
 
@@ -103,7 +103,7 @@ def test_what_a_restart_applies_again_stands_there_once(tmp_path: Path, torn: by
             trail.applied(revision, applied)
         trail.close()
         assert [line["revision"] for line in told(tmp_path)] == list(range(1, known + 1))
-        (file,) = (tmp_path / audit_trail.FOLDER).iterdir()
+        (file,) = (tmp_path / audit_log.FOLDER).iterdir()
         with file.open("ab") as end:
             end.write(torn)
 
@@ -111,9 +111,9 @@ def test_what_a_restart_applies_again_stands_there_once(tmp_path: Path, torn: by
 def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit_trail, "FILE_BYTES_MAX", 1_000)
-    monkeypatch.setattr(audit_trail, "FILES_MAX", 3)
-    monkeypatch.setattr(audit_trail, "_PIECE_BYTES", 100)
+    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(audit_log, "FILES_MAX", 3)
+    monkeypatch.setattr(audit_log, "_PIECE_BYTES", 100)
     trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
     for revision, applied in entries(100):
         trail.applied(revision, applied)
@@ -125,7 +125,7 @@ def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
     assert [line["revision"] for line in told(tmp_path, time_text(WALL_MS + 95))] == [
         *range(95, 101)
     ]
-    assert len(os.listdir(tmp_path / audit_trail.FOLDER)) == 3
+    assert len(os.listdir(tmp_path / audit_log.FOLDER)) == 3
 
 
 def test_a_flood_of_denials_is_one_line_for_each_identity_and_minute(tmp_path: Path) -> None:

@@ -2,20 +2,20 @@ import asyncio
 
 import pytest
 
+from waypost._server.registry.writes import pending
 from waypost.errors import TimedOut
-from waypost.registry import awaited_writes
 
 
 def test_each_unanswered_write_times_out_at_its_own_deadline(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def story() -> None:
-        writes = awaited_writes.AwaitedWrites()
-        monkeypatch.setattr(awaited_writes, "WRITE_TIMEOUT_S", 0.01)
+        writes = pending.AwaitedWrites()
+        monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.01)
         ticket, answered = writes.expect()
-        monkeypatch.setattr(awaited_writes, "WRITE_TIMEOUT_S", 0.05)
+        monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.05)
         late_ticket, late = writes.expect()
-        monkeypatch.setattr(awaited_writes, "WRITE_TIMEOUT_S", 600)
+        monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 600)
         _, patient = writes.expect()
         writes.answered(ticket, 7, [1])
 

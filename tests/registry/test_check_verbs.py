@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import pytest
 from tests.doors.http.world import World, served
 
+from waypost._protocol.health_checks import Check, NodeEntry, validate_check
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance, UnknownNode
-from waypost.health_checks import Check, NodeEntry, validate_check
 from waypost.model import Instance
 
 CHECK = Check("http", kind="http", target="http://10.0.0.1:8080/health")

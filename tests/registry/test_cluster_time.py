@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.registry.cluster_time import ClusterTime
+from waypost._server.registry.writes.cluster_time import ClusterTime
 
 MS = 1_000_000
 

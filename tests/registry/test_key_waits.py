@@ -1,5 +1,5 @@
-from waypost.catalog.state import Touched
-from waypost.registry.key_waits import KeyWaits
+from waypost._server.catalog.state import Touched
+from waypost._server.registry.reads.key_waits import KeyWaits
 
 
 class Woken:

@@ -5,9 +5,9 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from waypost._server.registry.reads import linearizable as reads_module
+from waypost._server.registry.reads.linearizable import LinearizableReads
 from waypost.errors import ProtocolViolation, Unavailable
-from waypost.registry import linearizable_reads as reads_module
-from waypost.registry.linearizable_reads import LinearizableReads
 
 
 def with_rounds(test: Callable[[LinearizableReads, list[int]], Awaitable[None]]) -> None:

@@ -2,8 +2,8 @@
 
 from tests.adapters.replicas import asynchronous, until
 
+from waypost._server.registry.load_rounds import FRAMES_PER_S, LoadRounds
 from waypost.model import LoadReport
-from waypost.registry.load_rounds import FRAMES_PER_S, LoadRounds
 
 
 @asynchronous

@@ -1,8 +1,8 @@
 from collections.abc import Iterable
 
-from waypost.catalog.sessions import Session
-from waypost.commands import Command, Expire
-from waypost.registry.lost_nodes import LOOK_NS, LostNodes, NodeSessions
+from waypost._protocol.commands import Command, Expire
+from waypost._server.catalog.sessions import Session
+from waypost._server.registry.sessions.lost_nodes import LOOK_NS, LostNodes, NodeSessions
 
 S = 1_000_000_000
 

@@ -7,14 +7,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.catalog.history import History
-from waypost.catalog.state import Catalog
-from waypost.commands import Deregister, LogBatch, Register
+from waypost._protocol.commands import Deregister, LogBatch, Register
+from waypost._protocol.timestamps import read_moment
+from waypost._protocol.wire import Inspect
+from waypost._server.catalog.history import History
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.diagnostics.history import changes_of, service_at
 from waypost.errors import Invalid, TooOld
 from waypost.model import Instance
-from waypost.moments import read_moment
-from waypost.registry.insight.past import changes_of, service_at
-from waypost.wire import Inspect
 
 NAMES = st.sampled_from("ab")  # ids, too, so that a service's name stands in the rows of others
 COMMANDS = st.builds(Deregister, NAMES, NAMES) | st.builds(

@@ -4,10 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.catalog.snapshot_format import digest
-from waypost.catalog.state import Catalog
-from waypost.catalog.transactions import decode_transacted
-from waypost.commands import (
+from waypost._protocol.commands import (
     Command,
     Deregister,
     Origin,
@@ -18,9 +15,12 @@ from waypost.commands import (
     Transact,
     encode_part,
 )
+from waypost._server.catalog.snapshot_format import digest
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.transactions import decode_transacted
+from waypost._server.registry.writes.replica import BATCH_BYTES_MAX, Replica
 from waypost.errors import TimedOut, Unavailable, WaypostError
 from waypost.model import Instance
-from waypost.registry.replica import BATCH_BYTES_MAX, Replica
 
 
 class Heard:

@@ -1,9 +1,9 @@
 """The node that holds a client's connection decides whether the client is alive."""
 
-from waypost.catalog.sessions import HELD_ROOM_MIN, Session
-from waypost.commands import Command, Expire, Suspect
+from waypost._protocol.commands import Command, Expire, Suspect
+from waypost._server.catalog.sessions import HELD_ROOM_MIN, Session
+from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost.model import Attachment
-from waypost.registry.session_leases import OwnedSessions
 
 S = 1_000_000_000
 

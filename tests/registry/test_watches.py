@@ -5,12 +5,12 @@ import asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.catalog.history import History
-from waypost.catalog.rows import Records
-from waypost.catalog.state import Catalog
-from waypost.commands import Command, Deregister, LogBatch, Register
+from waypost._protocol.commands import Command, Deregister, LogBatch, Register
+from waypost._server.catalog.history import History
+from waypost._server.catalog.rows import Records
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.reads.watches import ALL, Burst, Watcher, Watches
 from waypost.model import Instance
-from waypost.registry.watches import ALL, Burst, Watcher, Watches
 
 
 class Reader:

@@ -1,8 +1,8 @@
-from waypost.commands import Command, Deregister, Origin, Outcome, encode_part
+from waypost._protocol.commands import Command, Deregister, Origin, Outcome, encode_part
+from waypost._server.registry.writes.forwarding import ANSWER_NS, HOLD_NS, Forwarding
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import FORWARD, Forward, Forwarded, ForwardFailed
 from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
-from waypost.registry.write_forwarding import ANSWER_NS, HOLD_NS, Forwarding
-from waypost.transport import peer_frames
-from waypost.transport.peer_frames import FORWARD, Forward, Forwarded, ForwardFailed
 
 PART: list[Command] = [Deregister("orders", "o-1")]
 

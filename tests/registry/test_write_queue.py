@@ -2,8 +2,7 @@
 
 from collections.abc import Callable
 
-from waypost.catalog.state import Catalog
-from waypost.commands import (
+from waypost._protocol.commands import (
     Deregister,
     DropKey,
     Origin,
@@ -13,10 +12,10 @@ from waypost.commands import (
     Transact,
     encode_part,
 )
-from waypost.errors import Unavailable, WaypostError
-from waypost.registry.replica import Replica
-from waypost.registry.write_queue import RETRY_S, WriteQueue
-from waypost.transport.peer_frames import (
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.writes.queue import RETRY_S, WriteQueue
+from waypost._server.registry.writes.replica import Replica
+from waypost._server.transport.peer_frames import (
     FORWARD,
     FORWARD_FAILED,
     FORWARDED,
@@ -25,6 +24,7 @@ from waypost.transport.peer_frames import (
     decode_forwarded,
     encode,
 )
+from waypost.errors import Unavailable, WaypostError
 
 
 class RefusingLog:

@@ -10,12 +10,12 @@ from typing import Any
 from tests.doors.mounted import Mounted, mounted
 from tests.doors.native.peer import Peer
 
-from waypost.client.admin import ask_access
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.identities import Grants, sha256_of
-from waypost.pki.operator_token import operator_token
-from waypost.standalone import Standalone, new_event_loop
-from waypost.wire import AccessAsk, AccessState
+from waypost._client.admin import ask_access
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.wire import AccessAsk, AccessState
+from waypost._server.app import Standalone, new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.pki.operator_token import operator_token
 
 
 def line_of(node: Standalone, token: str = "") -> str:

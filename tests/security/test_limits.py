@@ -11,14 +11,14 @@ from tests.doors.mounted import Mounted
 from tests.doors.native.peer import refusal
 from tests.security.secured import allow, bearer, connected, secured
 
-from waypost import wire
-from waypost.catalog import history
-from waypost.commands import Deregister, Register
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Register
+from waypost._server.app import Standalone
+from waypost._server.catalog import history
+from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, Usage
+from waypost._server.transport.tls_listener import HandshakeQueue
 from waypost.errors import Overloaded
 from waypost.model import Instance
-from waypost.registry.limits import UNFINISHED_BYTES_MAX, Limits, Usage
-from waypost.standalone import Standalone
-from waypost.transport.tls_listener import HandshakeQueue
 
 WHERE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 

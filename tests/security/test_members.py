@@ -14,24 +14,30 @@ from tests.cluster.test_proofs import answer, secret
 from tests.contract.clusters import eventually, until
 from tests.security.secured import administer, allow, connected, line_of
 
-from waypost import wire
-from waypost.catalog.snapshot_format import dump, load
-from waypost.client.admin import ask_access, ask_cluster, read_status
-from waypost.client.connection_string import parse_connection_string
-from waypost.cluster.peer_calls import STAGE
-from waypost.cluster.restore import restore
-from waypost.commands import RotateSecret
-from waypost.consensus.epoch import Peer
-from waypost.consensus.settings import LAN
-from waypost.epochs.peer_messages import EpochKnown, encode_message
+from waypost._client.admin import ask_access, ask_cluster, read_status
+from waypost._consensus.core.epoch import Peer
+from waypost._consensus.core.settings import LAN
+from waypost._consensus.epochs.peer_messages import EpochKnown, encode_message
+from waypost._protocol import wire
+from waypost._protocol.commands import RotateSecret
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.frames import encode_frame
+from waypost._protocol.identities import sha256_of
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.cluster.peer_calls import STAGE
+from waypost._server.cluster.restore import restore
+from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret, draw_invite
+from waypost._server.pki.node_keys import NodeKeys, secret_path
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import (
+    MEMBER,
+    PEER_HELLO,
+    PEER_VERSION,
+    PEER_WELCOME,
+    PeerHello,
+)
 from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
-from waypost.identities import sha256_of
 from waypost.model import Instance
-from waypost.pki.cluster_secret import ClusterSecret, draw_cluster_secret, draw_invite
-from waypost.pki.node_keys import NodeKeys, secret_path
-from waypost.transport import peer_frames
-from waypost.transport.frames import encode_frame
-from waypost.transport.peer_frames import MEMBER, PEER_HELLO, PEER_VERSION, PEER_WELCOME, PeerHello
 
 
 async def invite(world: World, name: str = "") -> dict[str, object]:
@@ -84,7 +90,7 @@ async def writes_go_on(world: World) -> AsyncIterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         for limit in ("CONNECT_S", "REPLACE_S"):  # a busy machine stalls for longer than these
-            patch.setattr(f"waypost.transport.peers.{limit}", 3.0)
+            patch.setattr(f"waypost._server.transport.peers.{limit}", 3.0)
         async with asyncio.TaskGroup() as group:
             for name in world.up:
                 group.create_task(write(name))

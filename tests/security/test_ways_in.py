@@ -10,15 +10,15 @@ import pytest
 from tests.doors.mounted import Mounted
 from tests.security.secured import administer, allow, bearer, connected, line_of, secured
 
-from waypost import wire
-from waypost.cli.ui import KEY_HEADER, PageServer, RegistryHttp
-from waypost.client.admin import read_audit, read_certificate
+from waypost._cli.ui import KEY_HEADER, PageServer, RegistryHttp
+from waypost._client.admin import read_audit, read_certificate
+from waypost._protocol import wire
+from waypost._protocol.certificates import draw_key, signing_request
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._server.app import Standalone
+from waypost._server.pki.operator_token import operator_token
+from waypost._server.transport.operator_socket import SOCKET_FILE
 from waypost.errors import Invalid, Rejected
-from waypost.identities import Grants, sha256_of
-from waypost.pki.certificates import draw_key, signing_request
-from waypost.pki.operator_token import operator_token
-from waypost.standalone import Standalone
-from waypost.transport.operator_socket import SOCKET_FILE
 
 SERVICES = "/v1/catalog/services"
 

@@ -2,8 +2,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.consensus.core import FOREVER
-from waypost.simulator.clocks import MachineClock
+from simulator.clocks import MachineClock
+from waypost._consensus.core.contract import FOREVER
 
 Act = tuple[str, int, int]
 acts = st.lists(

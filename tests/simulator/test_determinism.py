@@ -4,13 +4,13 @@ import sys
 
 import pytest
 
-from waypost.simulator.plan import Engine
-from waypost.simulator.run import run_seed
+from simulator.plan import Engine
+from simulator.run import run_seed
 
 SEEDS = (3, 11, 29)
 _PROGRAM = """
 import sys
-from waypost.simulator.run import run_seed
+from simulator.run import run_seed
 for seed in map(int, sys.argv[2:]):
     print(seed, run_seed(seed, sys.argv[1]).trace)
 """

@@ -2,11 +2,11 @@ from random import Random
 
 import pytest
 
-from waypost.consensus.core import KIND_BATCH, Ballot, Entry, Hard, Snap, Write
-from waypost.consensus.entry import encode
-from waypost.simulator.drive import MemoryDrive, WalDrive
-from waypost.simulator.image import Image
-from waypost.simulator.violation import Violation
+from simulator.drive import MemoryDrive, WalDrive
+from simulator.image import Image
+from simulator.violation import Violation
+from waypost._consensus.core.contract import KIND_BATCH, Ballot, Entry, Hard, Snap, Write
+from waypost._consensus.core.entry import encode
 
 BALLOT = Ballot(1, 1, 1)
 

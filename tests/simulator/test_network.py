@@ -2,8 +2,8 @@ from random import Random
 
 import msgspec
 
-from waypost.simulator.network import Network
-from waypost.simulator.plan import MS, Setting, draw_plan
+from simulator.network import Network
+from simulator.plan import MS, Setting, draw_plan
 
 
 class Arrivals:

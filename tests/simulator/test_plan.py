@@ -3,7 +3,7 @@ from typing import get_args
 
 import pytest
 
-from waypost.simulator.plan import ENGINES, LEADER, MS, FaultKind, draw_plan
+from simulator.plan import ENGINES, LEADER, MS, FaultKind, draw_plan
 
 
 def test_the_same_seed_is_the_same_plan() -> None:

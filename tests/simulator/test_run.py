@@ -3,11 +3,11 @@ import gc
 import pytest
 from msgspec import structs
 
-from waypost.registry.replica import Replica
-from waypost.simulator.many_seeds import Summary, run_all
-from waypost.simulator.plan import ENGINES, LEADER, MS, Engine, PlannedFault, draw_plan
-from waypost.simulator.report import story
-from waypost.simulator.run import run_plan
+from simulator.many_seeds import Summary, run_all
+from simulator.plan import ENGINES, LEADER, MS, Engine, PlannedFault, draw_plan
+from simulator.report import story
+from simulator.run import run_plan
+from waypost._server.registry.writes.replica import Replica
 
 
 @pytest.mark.timeout(600)  # a minute and a half of processor time

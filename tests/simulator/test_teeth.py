@@ -6,22 +6,23 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from waypost.catalog.draft import Draft, Miss
-from waypost.catalog.keys import Pair
-from waypost.cli import exits, main, simulate
-from waypost.commands import PutKey
-from waypost.consensus.core import Token
-from waypost.consensus.entry import Index, Nid
-from waypost.consensus.follower import Follower
-from waypost.consensus.leader import Leader
-from waypost.consensus.member_state import MemberState
-from waypost.consensus.messages import Prepare
-from waypost.consensus.raft import RaftCore
-from waypost.epochs.handover import Handover
-from waypost.simulator.plan import Engine, draw_plan
-from waypost.simulator.report import picture, story
-from waypost.simulator.run import run_seed
-from waypost.simulator.shrink import shrink
+from simulator import command as simulate
+from simulator.plan import Engine, draw_plan
+from simulator.report import picture, story
+from simulator.run import run_seed
+from simulator.shrink import shrink
+from waypost._cli import exits
+from waypost._consensus.core.contract import Token
+from waypost._consensus.core.entry import Index, Nid
+from waypost._consensus.core.follower import Follower
+from waypost._consensus.core.leader import Leader
+from waypost._consensus.core.member_state import MemberState
+from waypost._consensus.core.messages import Prepare
+from waypost._consensus.core.raft import RaftCore
+from waypost._consensus.epochs.handover import Handover
+from waypost._protocol.commands import PutKey
+from waypost._server.catalog.draft import Draft, Miss
+from waypost._server.catalog.keys import Pair
 
 SEEDS_MAX = 60
 Break = Callable[[pytest.MonkeyPatch], None]
@@ -128,8 +129,8 @@ def test_the_command_tells_of_a_failing_seed_and_draws_it(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ack_before_durable(monkeypatch)
-    command = ["simulate", "--seeds", "2", "--out", str(tmp_path)]
-    assert main.commands.main(command, standalone_mode=False) == exits.NOT_AS_WANTED
+    command = ["--seeds", "2", "--out", str(tmp_path)]
+    assert simulate.simulate.main(command, standalone_mode=False) == exits.NOT_AS_WANTED
     printed = capsys.readouterr()
     assert printed.out.count("\n") == 1
     assert '"failed":[0,1]' in printed.out
@@ -138,8 +139,8 @@ def test_the_command_tells_of_a_failing_seed_and_draws_it(
 
 
 def test_the_command_is_silent_about_what_holds(capsys: pytest.CaptureFixture[str]) -> None:
-    command = ["simulate", "--engine", "paxos", "--seeds", "2", "--first-seed", "40"]
-    assert main.commands.main(command, standalone_mode=False) == exits.OK
+    command = ["--engine", "paxos", "--seeds", "2", "--first-seed", "40"]
+    assert simulate.simulate.main(command, standalone_mode=False) == exits.OK
     printed = capsys.readouterr()
     assert '"failed":[]' in printed.out
     assert printed.err == ""

@@ -6,8 +6,8 @@ import httpx
 import pytest
 from tests.sites.world import World, ids, in_world, until
 
-from waypost.calls.balancer import Balancer
-from waypost.httpx import AsyncTransport
+from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations.httpx import AsyncTransport
 
 
 @in_world

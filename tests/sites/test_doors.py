@@ -13,8 +13,8 @@ from tests.doors.mounted import Mounted
 from tests.doors.nacos.peer import Peer, ports
 from tests.sites.world import World, in_world, until
 
-from waypost.doors.xds.resources import EDS
-from waypost.doors.xds.server import SERVICE
+from waypost._server.api.xds.resources import EDS
+from waypost._server.api.xds.server import SERVICE
 
 SPILLING = (
     "/nacos/v1/ns/instance/list?serviceName=orders",

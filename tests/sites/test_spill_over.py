@@ -10,10 +10,10 @@ from tests.security.secured import administer, allow, bearer, line_of
 from tests.sites.test_doors import dig
 from tests.sites.world import World, ids, in_world, until
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.commands import Register
+from waypost._protocol.commands import Register
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.errors import Denied, UnknownInstance
-from waypost.identities import Grants, sha256_of
 from waypost.model import Instance
 
 

@@ -10,10 +10,10 @@ from typing import Any
 from tests.doors.mounted import Mounted, mounted
 
 import waypost
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.doors.dns.settings import DnsSettings
+from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.app import new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Record
-from waypost.standalone import new_event_loop
 
 
 class Relay:

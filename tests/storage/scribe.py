@@ -5,11 +5,11 @@ from collections.abc import Callable
 
 import msgspec
 
-from waypost.consensus.core import NO_SNAP, Ballot, Boot, Entry, Hard, Snap, Write
-from waypost.consensus.entry import KIND_BATCH, encode
-from waypost.consensus.epoch import Epoch, Peer
-from waypost.storage.simdisk import SimDisk
-from waypost.storage.wal import Wal
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import NO_SNAP, Ballot, Boot, Entry, Hard, Snap, Write
+from waypost._consensus.core.entry import KIND_BATCH, encode
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.storage.wal import Wal
 
 CLUSTER, NODE = 0xC1, 1
 EPOCH = Epoch(CLUSTER, 1, "local", {NODE: Peer("local", "")}, 1)

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 from tests.storage.scribe import CLUSTER, EPOCH, NODE, Scribe, frames, payload
 
-from waypost.consensus.core import KIND_BATCH, Ballot, Snap
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import KIND_BATCH, Ballot, Snap
+from waypost._consensus.storage.disk import Disk, RealDisk
+from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._consensus.storage.wal import Wal
 from waypost.errors import Invalid
-from waypost.storage.disk import Disk, RealDisk
-from waypost.storage.simdisk import SimDisk
-from waypost.storage.snapshots import SnapshotStore
-from waypost.storage.wal import Wal
 
 
 @pytest.fixture(params=["real", "simulated"])
@@ -167,7 +167,7 @@ def test_a_second_process_is_told_who_has_the_directory_and_gets_it_when_that_on
 ) -> None:
     code = (
         "import sys\n"
-        "from waypost.storage.disk import RealDisk\n"
+        "from waypost._consensus.storage.disk import RealDisk\n"
         f"disk = RealDisk({str(tmp_path)!r})\n"
         "print('locked', flush=True)\n"
         "sys.stdin.read()\n"
@@ -243,9 +243,9 @@ def test_snapshots_are_written_on_one_thread_while_the_log_is_written_on_another
 
 def test_a_killed_process_has_lost_nothing_that_it_reported(tmp_path: Path) -> None:
     code = (
-        "from waypost.consensus.solo import SoloCore\n"
-        "from waypost.storage.disk import RealDisk\n"
-        "from waypost.storage.wal import Wal\n"
+        "from waypost._consensus.core.solo import SoloCore\n"
+        "from waypost._consensus.storage.disk import RealDisk\n"
+        "from waypost._consensus.storage.wal import Wal\n"
         f"disk = RealDisk({str(tmp_path)!r})\n"
         "wal, boot = Wal.open(disk, cluster=1, node=1, segment_bytes=65536)\n"
         "core = SoloCore(1, boot)\n"

@@ -16,14 +16,14 @@ from tests.storage.scribe import (
     segments,
 )
 
-from waypost.consensus.core import Ballot, Hard, Snap, Write
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import Ballot, Hard, Snap, Write
+from waypost._consensus.storage.disk import RealDisk
+from waypost._consensus.storage.heads import VERSION
+from waypost._consensus.storage.records import BODY_START
+from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._consensus.storage.wal import Wal
 from waypost.errors import CorruptData
-from waypost.storage.disk import RealDisk
-from waypost.storage.heads import VERSION
-from waypost.storage.records import BODY_START
-from waypost.storage.simdisk import SimDisk
-from waypost.storage.snapshots import SnapshotStore
-from waypost.storage.wal import Wal
 
 SAMPLE = Path(__file__).parent / "samples" / "member"
 """Commit b9afa33 wrote it; builds of format 2 must go on to open it."""

@@ -5,9 +5,9 @@ import zlib
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.consensus.core import KIND_BATCH, KIND_SEAL, Ballot, Hard, Snap
-from waypost.storage.heads import SegmentHead, decode_head, encode_head, head_version
-from waypost.storage.records import BODY_START, SECTOR
+from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, Hard, Snap
+from waypost._consensus.storage.heads import SegmentHead, decode_head, encode_head, head_version
+from waypost._consensus.storage.records import BODY_START, SECTOR
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)

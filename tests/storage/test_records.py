@@ -5,9 +5,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.consensus.core import KIND_BATCH, KIND_SEAL, Ballot, Entry, Hard, Snap
-from waypost.consensus.entry import NO_BALLOT, encode, pack
-from waypost.storage.records import (
+from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, Entry, Hard, Snap
+from waypost._consensus.core.entry import NO_BALLOT, encode, pack
+from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,
     FILLER,
     KIND_HARD,

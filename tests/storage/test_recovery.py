@@ -7,18 +7,13 @@ after it says that it was durable) or to an earlier one (below it).
 import pytest
 from tests.storage.scribe import Scribe, frames, opened, payload, segments
 
-from waypost.consensus.core import Boot, Write
-from waypost.consensus.entry import HEADER_BYTES
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import Boot, Write
+from waypost._consensus.core.entry import HEADER_BYTES
+from waypost._consensus.storage.heads import decode_head
+from waypost._consensus.storage.records import BODY_START, SECTOR, BatchHeader, batch_at
+from waypost._consensus.storage.recovery import chain_of
 from waypost.errors import CorruptData
-from waypost.storage.heads import decode_head
-from waypost.storage.records import (
-    BODY_START,
-    SECTOR,
-    BatchHeader,
-    batch_at,
-)
-from waypost.storage.recovery import chain_of
-from waypost.storage.simdisk import SimDisk
 
 SIZES = ((600, 700), (500,), (900, 300, 400))  # of the payloads in each batch
 

@@ -3,13 +3,13 @@
 import pytest
 from tests.storage.scribe import Scribe, frames, opened, payload, segments
 
-from waypost.consensus.core import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
-from waypost.consensus.entry import encode
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
+from waypost._consensus.core.entry import encode
+from waypost._consensus.storage.heads import decode_head
+from waypost._consensus.storage.records import BODY_START, SECTOR, batch_at
+from waypost._consensus.storage.wal import Wal
 from waypost.errors import CorruptData
-from waypost.storage.heads import decode_head
-from waypost.storage.records import BODY_START, SECTOR, batch_at
-from waypost.storage.simdisk import SimDisk
-from waypost.storage.wal import Wal
 
 
 class Scene:

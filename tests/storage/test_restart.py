@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 from tests.storage.scribe import CLUSTER, NODE, Scribe, frames, opened, payload, segments
 
-from waypost.consensus.core import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
-from waypost.consensus.entry import HEADER_BYTES
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
+from waypost._consensus.core.entry import HEADER_BYTES
+from waypost._consensus.storage.disk import RealDisk
+from waypost._consensus.storage.records import BATCH_HEADER_BYTES, SECTOR
+from waypost._consensus.storage.wal import Wal
 from waypost.errors import CorruptData, Invalid
-from waypost.storage.disk import RealDisk
-from waypost.storage.records import BATCH_HEADER_BYTES, SECTOR
-from waypost.storage.simdisk import SimDisk
-from waypost.storage.wal import Wal
 
 BALLOT = Ballot(1, 1, NODE)
 

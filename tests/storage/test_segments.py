@@ -16,8 +16,8 @@ from tests.storage.scribe import (
     segments,
 )
 
+from simulator.simdisk import SimDisk
 from waypost.errors import ReadOnly, StorageFailed
-from waypost.storage.simdisk import SimDisk
 
 
 def test_a_full_segment_is_sealed_and_the_prepared_one_taken() -> None:

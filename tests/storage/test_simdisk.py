@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from waypost.storage.simdisk import SECTOR, PowerLost, SimDisk
+from simulator.simdisk import SECTOR, PowerLost, SimDisk
 
 
 def disk_with(name: str = "a", size: int = 4 * SECTOR) -> tuple[SimDisk, int]:

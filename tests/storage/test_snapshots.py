@@ -11,11 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.storage.scribe import CLUSTER, EPOCH, NODE, payload
 
-from waypost.consensus.core import KIND_BATCH, KIND_SEAL, Ballot, Snap
-from waypost.consensus.epoch import encode_epoch
+from simulator.simdisk import PowerLost, SimDisk
+from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, Snap
+from waypost._consensus.core.epoch import encode_epoch
+from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
-from waypost.storage.simdisk import PowerLost, SimDisk
-from waypost.storage.snapshots import SnapshotStore
 
 BALLOT = Ballot(3, 2, 1)
 TOLD = encode_epoch(EPOCH)

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 import pytest
 from tests.storage.scribe import Scribe, calls_of, frames, opened, payload, read_back, segments
 
-from waypost.consensus.core import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
-from waypost.consensus.solo import SoloCore
+from simulator.simdisk import SimDisk
+from waypost._consensus.core.contract import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
+from waypost._consensus.core.solo import SoloCore
+from waypost._consensus.storage.records import BODY_START
+from waypost._consensus.storage.wal import Wal
 from waypost.errors import StorageFailed
-from waypost.storage.records import BODY_START
-from waypost.storage.simdisk import SimDisk
-from waypost.storage.wal import Wal
 
 
 def test_many_writes_are_one_append_and_one_sync() -> None:

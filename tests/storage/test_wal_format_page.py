@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from waypost.consensus.core import Ballot, Hard, Snap
-from waypost.storage import heads
+from waypost._consensus.core.contract import Ballot, Hard, Snap
+from waypost._consensus.storage import heads
 
 PAGE = (Path(__file__).parents[2] / "docs" / "wal-format.md").read_text()
 ROW = re.compile(r"^\| (\d+) \| (\d+) \| ([\w.]+) \|", re.MULTILINE)

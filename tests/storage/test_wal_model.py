@@ -15,11 +15,11 @@ from hypothesis.stateful import (
 )
 from tests.storage.scribe import CLUSTER, EPOCH, NODE, Scribe, frames, opened, payload
 
-from waypost.consensus.core import Write
+from simulator.simdisk import PowerLost, SimDisk
+from waypost._consensus.core.contract import Write
+from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._consensus.storage.wal import Wal
 from waypost.errors import ReadOnly, StorageFailed
-from waypost.storage.simdisk import PowerLost, SimDisk
-from waypost.storage.snapshots import SnapshotStore
-from waypost.storage.wal import Wal
 
 SIZES = st.integers(0, 1500)
 SEEDS = st.integers(0, 1000)

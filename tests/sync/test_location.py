@@ -2,9 +2,9 @@ from pathlib import Path
 
 import pytest
 
+from waypost._server.sync.backend import open_side
+from waypost._server.sync.location import parse_location
 from waypost.errors import Invalid
-from waypost.sync.location import parse_location
-from waypost.sync.side import open_side
 
 
 @pytest.mark.parametrize(

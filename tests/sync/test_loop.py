@@ -2,13 +2,13 @@ import asyncio
 
 import pytest
 
-from waypost.doors.nacos.instances import Host, instance_of
-from waypost.doors.nacos.names import read_name
+from waypost._server.interop.nacos.instances import Host, instance_of
+from waypost._server.interop.nacos.names import read_name
+from waypost._server.sync.backend import SingleWrites
+from waypost._server.sync.entries import SideEntry
+from waypost._server.sync.location import parse_location
+from waypost._server.sync.loop import Sync
 from waypost.model import Instance
-from waypost.sync.entries import SideEntry
-from waypost.sync.location import parse_location
-from waypost.sync.loop import Sync
-from waypost.sync.side import SingleWrites
 
 
 class Forgetful(SingleWrites):

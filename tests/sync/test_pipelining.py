@@ -6,8 +6,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import httpx2
 import pytest
 
+from waypost._server.sync.pipelining import PipelinedAnswer, get_each
 from waypost.errors import Unavailable
-from waypost.sync.pipelining import PipelinedAnswer, get_each
 
 
 def ask(paths: list[str], answers_per_connection: int) -> list[tuple[int, int, str]]:

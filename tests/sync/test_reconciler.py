@@ -8,11 +8,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from waypost._server.sync.backend import open_side
+from waypost._server.sync.entries import Services, SideEntry
+from waypost._server.sync.location import parse_location
+from waypost._server.sync.reconciler import RETRY_S, Reconciler, SyncStep
 from waypost.model import HEALTHS, Health, Instance, validate_instance
-from waypost.sync.entries import Services, SideEntry
-from waypost.sync.location import parse_location
-from waypost.sync.reconciler import RETRY_S, Reconciler, SyncStep
-from waypost.sync.side import open_side
 
 HOLD_S = 60
 URLS = [

@@ -13,8 +13,8 @@ from tests.standing import go_on, stand_still
 
 import waypost
 from waypost import ServiceConsumer, ServiceProvider, ServiceRegistry
-from waypost.client.blocking import BlockingRegistration, BlockingRegistry, BlockingService
-from waypost.testing.temporary import TemporaryRegistry
+from waypost._client.blocking import BlockingRegistration, BlockingRegistry, BlockingService
+from waypost.testing._registry import TemporaryRegistry
 
 
 @contextmanager
@@ -201,7 +201,7 @@ def test_a_provider_that_is_cut_off_ends_without_waiting_for_an_answer(
     waypost_registry: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("registration", "session"):
-        monkeypatch.setattr(f"waypost.client.{module}.GOODBYE_S", 100)
+        monkeypatch.setattr(f"waypost._client.{module}.GOODBYE_S", 100)
     with connected() as [provider]:
         registration = provide(provider, 1)
         waypost_registry.silence(registration)

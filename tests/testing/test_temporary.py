@@ -7,7 +7,7 @@ import pytest
 
 import waypost
 from waypost import testing
-from waypost.testing.temporary import TemporaryRegistry
+from waypost.testing._registry import TemporaryRegistry
 
 
 def test_an_asyncio_test_awaits_it_while_its_clients_run_on_the_same_loop() -> None:

@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from waypost._server.transport.allowed_addresses import AllowedAddresses
+from waypost._server.transport.dialer import CONNECTIONS_PER_ADDRESS_MAX, Dialer, NotDialled
 from waypost.errors import Invalid
-from waypost.transport.allowed_addresses import AllowedAddresses
-from waypost.transport.dialer import CONNECTIONS_PER_ADDRESS_MAX, Dialer, NotDialled
 
 EVERYWHERE = ["0.0.0.0/0", "::/0"]
 FORMS = (

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from waypost.transport.files import UNLIMITED, Files, raise_files_max
+from waypost._server.transport.fd_limits import UNLIMITED, Files, raise_files_max
 
 
 @pytest.fixture

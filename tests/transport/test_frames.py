@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from waypost._protocol.frames import FrameReader, encode_frame
 from waypost.errors import ProtocolViolation
-from waypost.transport.frames import FrameReader, encode_frame
 
 frames = st.lists(
     st.tuples(st.integers(0, 255), st.integers(0, 2**32 - 1), st.binary(max_size=200)), max_size=20

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from waypost.health_checks import Check
-from waypost.probes.probe import Probes
-from waypost.registry.reachability import Reachability
-from waypost.transport.dialer import Dialer
-from waypost.transport.host_names import THREADS_MAX, HostNames
+from waypost._protocol.health_checks import Check
+from waypost._server.probes.probe import Probes
+from waypost._server.registry.operations.reachability import Reachability
+from waypost._server.transport.dialer import Dialer
+from waypost._server.transport.host_names import THREADS_MAX, HostNames
 
 
 class NameServer:

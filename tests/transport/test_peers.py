@@ -7,17 +7,17 @@ from typing import cast
 
 import msgspec
 
-from waypost import wire
-from waypost.transport import peer_frames
-from waypost.transport.frames import FrameReader, encode_frame
-from waypost.transport.peer_frames import (
+from waypost._protocol import wire
+from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import (
     MEMBER,
     PEER_BYTES_MAX,
     PEER_HELLO,
     PEER_VERSION,
     PeerHello,
 )
-from waypost.transport.peers import UNFINISHED_BYTES_MAX, UNSENT_BYTES_MAX, Peers
+from waypost._server.transport.peers import UNFINISHED_BYTES_MAX, UNSENT_BYTES_MAX, Peers
 
 
 class Side:

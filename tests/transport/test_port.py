@@ -3,7 +3,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from waypost.transport.port import WAITING_BYTES_MAX, NativePort
+from waypost._server.transport.port import WAITING_BYTES_MAX, NativePort
 
 
 class Echo(asyncio.Protocol):

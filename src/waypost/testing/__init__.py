@@ -9,13 +9,13 @@ Imported by every run of pytest wherever Waypost is installed, so nothing is imp
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from waypost.testing.temporary import Opening
+    from waypost.testing._registry import Opening
 
 __all__ = ["registry"]
 
 
 def registry() -> "Opening":
     """Start a registry: ``with`` gives a ``TemporaryRegistry``, ``async with`` one to await."""
-    from waypost.testing.temporary import Opening
+    from waypost.testing._registry import Opening
 
     return Opening()

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from waypost.testing.temporary import TemporaryRegistry
+    from waypost.testing._registry import TemporaryRegistry
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def waypost_registry(
 
     What clients keep for a later start goes to a temporary directory instead of ``~/.cache``.
     """
-    from waypost.calls.balancer import close_shared_clients
+    from waypost.integrations._outbound.balancer import close_shared_clients
     from waypost.testing import registry
 
     with registry() as temporary:

@@ -17,9 +17,9 @@ from tests.doors.agents.scripted import (
 from tests.doors.mounted import mounted
 
 import waypost
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.descriptions import as_meta
-from waypost.doors.agents import directory
+from waypost._protocol.agents.descriptions import as_meta
+from waypost._server.api.agents import directory
+from waypost._server.cluster.bootstrap import NodeConfig
 
 EVER = "2000-01-01T00:00:00Z"
 SERVER_CARD = "application/mcp-server-card+json"

@@ -2,9 +2,9 @@
 
 from tests.doors.agents.scripted import CLOCK, Scene, staged
 
-from waypost.identities import Grants, sha256_of, token_of
-from waypost.registry.callers import CALLER, caller_of
-from waypost.wire import AccessAsk
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.registry.auth.principals import CALLER, caller_of
 
 GRANTS = {"ann": Grants(admin=True), "sky": Grants(register=("sky", "team/*"))}
 TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.doors.mounted import Mounted, served
 
-from waypost.doors.consul.names import is_plain_id, qualified_id
+from waypost._server.api.consul.names import is_plain_id, qualified_id
 from waypost.model import validate_instance_id
 
 ON = {"x-waypost-node": "web-1"}

@@ -7,10 +7,10 @@ from typing import Any
 import httpx2
 from tests.doors.mounted import Mounted, mounted, served
 
-from waypost.doors.consul.blocking_queries import Waits
-from waypost.doors.consul.door import ConsulDoor
-from waypost.health_checks import Check
-from waypost.standalone import new_event_loop
+from waypost._protocol.health_checks import Check
+from waypost._server.api.consul.app import ConsulDoor
+from waypost._server.api.consul.blocking_queries import Waits
+from waypost._server.app import new_event_loop
 
 WEB = "/v1/health/service/web"
 

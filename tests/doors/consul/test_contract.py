@@ -6,8 +6,8 @@ from typing import Any, cast
 
 from tests.doors.mounted import Mounted, served
 
-from waypost.doors.consul.call import read_headers
-from waypost.registry.verbs import NodeRegistry
+from waypost._server.api.consul.call import read_headers
+from waypost._server.registry.operations.services import NodeRegistry
 
 READ_HEADERS = {
     "x-consul-index",

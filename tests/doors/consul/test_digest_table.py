@@ -5,15 +5,15 @@ import asyncio
 import pytest
 from tests.doors.mounted import Mounted, served
 
-from waypost.doors.consul.blocking_queries import DigestTable, tags_digest
-from waypost.registry import pieces
+from waypost._server.api.consul.blocking_queries import DigestTable, tags_digest
+from waypost._server.registry import chunking
 
 
 @served
 async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_told(
     there: Mounted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "PIECE_S", -1)
+    monkeypatch.setattr(chunking, "PIECE_S", -1)
     names = [f"s{n}" for n in range(100)]
     await asyncio.gather(*(there.register(name, "i") for name in names))
     table = DigestTable(there.registry, tags_digest, lambda: 0)

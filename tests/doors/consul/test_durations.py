@@ -3,8 +3,8 @@
 import pytest
 from tests.doors.mounted import Mounted, served
 
-from waypost.doors.consul.durations import parse_ns, read_ns, shown
-from waypost.doors.consul.query import ConsulQuery
+from waypost._server.api.consul.durations import parse_ns, read_ns, shown
+from waypost._server.api.consul.query import ConsulQuery
 
 
 @pytest.mark.parametrize(

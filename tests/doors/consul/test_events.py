@@ -4,8 +4,8 @@ import uuid
 
 from tests.doors.mounted import Mounted, served
 
-from waypost.catalog.events import EVENTS_MAX
-from waypost.commands import FireEvent
+from waypost._protocol.commands import FireEvent
+from waypost._server.catalog.events import EVENTS_MAX
 
 
 async def fire(there: Mounted, name: str, payload: bytes = b"") -> int:

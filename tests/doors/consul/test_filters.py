@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.doors.consul.errors import ConsulError
-from waypost.doors.consul.filters import ANY, CHARS_MAX, parse
+from waypost._server.api.consul.errors import ConsulError
+from waypost._server.api.consul.filters import ANY, CHARS_MAX, parse
 
 FIELDS = {
     "Node": None,

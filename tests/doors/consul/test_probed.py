@@ -10,9 +10,9 @@ import pytest
 import uvloop
 from tests.doors.mounted import Mounted, mounted, served
 
-from waypost.commands import PutCheck
+from waypost._protocol.commands import PutCheck
+from waypost._protocol.health_checks import Check, validate_check
 from waypost.errors import Invalid
-from waypost.health_checks import Check, validate_check
 
 REGISTER = "/v1/agent/service/register"
 

@@ -9,10 +9,10 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from waypost.cluster.bootstrap import NodeConfig, open_node
-from waypost.doors.consul.door import ConsulDoor
-from waypost.doors.consul.routes import ROUTES
-from waypost.registry.verbs import NodeRegistry
+from waypost._server.api.consul.app import ConsulDoor
+from waypost._server.api.consul.routes import ROUTES
+from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.registry.operations.services import NodeRegistry
 
 
 class Caller:

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import httpx2
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.standalone import Standalone, new_event_loop
+from waypost._server.app import Standalone, new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
 
 PATHS = (
     "health/service/web",

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from tests.doors.mounted import Mounted, served
 
-from waypost.catalog.lock_sessions import session_of
-from waypost.commands import Attach
-from waypost.registry.log_errors import unwrap
+from waypost._protocol.commands import Attach
+from waypost._server.catalog.lock_sessions import session_of
+from waypost._server.registry.writes.errors import unwrap
 
 
 async def create(there: Mounted, **fields: object) -> str:

@@ -9,9 +9,9 @@ from typing import Any
 
 from dnslib import DNSRecord
 
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._server.app import Standalone, new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Instance
-from waypost.standalone import Standalone, new_event_loop
 
 
 class World:

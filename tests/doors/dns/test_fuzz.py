@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from tests.doors.dns.world import Door, instance
 
-from waypost.doors.dns.message import Bad, Question, read_query
+from waypost._server.api.dns.message import Bad, Question, read_query
 
 DOOR = Door()
 DOOR.known.put(instance("web", "a", "10.0.0.1"))

@@ -3,9 +3,9 @@
 from dnslib import RCODE
 from tests.doors.dns.serving import World, run, serving
 
-from waypost.identities import DNS, Grants, sha256_of, token_of
-from waypost.registry.callers import CALLER, caller_of
-from waypost.wire import AccessAsk
+from waypost._protocol.identities import DNS, Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.registry.auth.principals import CALLER, caller_of
 
 TOKEN = sha256_of(token_of(bytes(32)))
 

@@ -7,7 +7,7 @@ from dnslib import DNSRecord
 from tests.doors.dns.serving import World, frame, read_reply, run, serving
 from tests.doors.dns.world import code
 
-from waypost.doors.dns.metrics import DnsMetrics
+from waypost._server.api.dns.metrics import DnsMetrics
 
 
 def counted(world: World) -> dict[str, float]:

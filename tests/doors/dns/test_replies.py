@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.doors.dns.world import Door, code, instance, told
 
-from waypost.doors.dns import replies
-from waypost.doors.dns.replies import put_in_order
-from waypost.doors.dns.zone import DnsRecord
+from waypost._server.api.dns import replies
+from waypost._server.api.dns.replies import put_in_order
+from waypost._server.api.dns.zone import DnsRecord
 
 
 def full(count: int) -> Door:

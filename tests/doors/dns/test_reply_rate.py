@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from tests.doors.dns.serving import World, run, serving
 from tests.doors.dns.test_replies import full
 
-from waypost.doors.dns.message import PAYLOAD_MAX, write_truncated
-from waypost.doors.dns.reply_rate import BURST_S, BYTES_PER_S, NETWORKS_MAX, ReplyRate
+from waypost._server.api.dns.message import PAYLOAD_MAX, write_truncated
+from waypost._server.api.dns.reply_rate import BURST_S, BYTES_PER_S, NETWORKS_MAX, ReplyRate
 
 QUERY = bytes(DNSRecord.question("web.service.waypost", "SRV").pack())
 

@@ -15,15 +15,15 @@ from hypothesis import strategies as st
 from tests.doors.dns.serving import frame, read_reply, run, serving
 from tests.doors.dns.world import code, told
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.doors.dns import connection
-from waypost.doors.dns.connection import DnsConnection
-from waypost.doors.dns.forwarder import read_records, write_question
-from waypost.doors.dns.metrics import DnsMetrics
-from waypost.doors.dns.settings import DnsSettings
-from waypost.health_checks import NodeEntry
-from waypost.standalone import Standalone
-from waypost.transport.files import Files
+from waypost._protocol.health_checks import NodeEntry
+from waypost._server.api.dns import connection
+from waypost._server.api.dns.connection import DnsConnection
+from waypost._server.api.dns.forwarder import read_records, write_question
+from waypost._server.api.dns.metrics import DnsMetrics
+from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.app import Standalone
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.transport.fd_limits import Files
 
 
 def test_it_is_there_only_where_it_was_asked_for() -> None:
@@ -293,7 +293,7 @@ def test_other_names_are_asked_of_others_if_we_are_told_to_and_ours_never() -> N
 def test_an_answer_that_was_not_asked_for_is_none_and_the_next_server_is_asked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("waypost.doors.dns.forwarder.WAIT_S", 0.2)
+    monkeypatch.setattr("waypost._server.api.dns.forwarder.WAIT_S", 0.2)
 
     async def story() -> None:
         async with (

@@ -6,7 +6,7 @@ import pytest
 from dnslib import QTYPE
 from tests.doors.dns.world import Door, code, instance, told
 
-from waypost.doors.dns.settings import DnsSettings
+from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Health
 
 

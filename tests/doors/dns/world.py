@@ -6,10 +6,10 @@ from typing import Any
 
 from dnslib import DNSRecord
 
-from waypost.doors.dns.message import Question
-from waypost.doors.dns.replies import Replies
-from waypost.doors.dns.settings import DnsSettings
-from waypost.doors.dns.zone import Zone
+from waypost._server.api.dns.message import Question
+from waypost._server.api.dns.replies import Replies
+from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.api.dns.zone import Zone
 from waypost.model import Health, Instance, Record
 
 

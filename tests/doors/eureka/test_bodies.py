@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.doors.eureka.bodies import (
+from waypost._server.api.eureka.xml import decode_name, element, encode_name, parse
+from waypost._server.interop.eureka.bodies import (
     SECURE_PORT,
     STATUSES,
     TEXTS,
@@ -27,9 +28,8 @@ from waypost.doors.eureka.bodies import (
     status_of,
     ttl_ms_of,
 )
-from waypost.doors.eureka.bodies import info_of_record as shown
-from waypost.doors.eureka.names import app_of, id_of, instance_id_of, service_of
-from waypost.doors.eureka.xml import decode_name, element, encode_name, parse
+from waypost._server.interop.eureka.bodies import info_of_record as shown
+from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
 from waypost.errors import Invalid
 from waypost.model import (
     Instance,

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from tests.doors.mounted import Mounted, served
 
-from waypost.commands import Attach, Register, Suspect
-from waypost.doors.eureka.catalog_view import WINDOW_MS, CatalogView, Form
+from waypost._protocol.commands import Attach, Register, Suspect
+from waypost._server.api.eureka.catalog_view import WINDOW_MS, CatalogView, Form
 from waypost.model import HEALTHS, Instance
 
 FORMS: tuple[Form, ...] = ("json", "xml")

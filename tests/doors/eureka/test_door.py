@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from tests.doors.mounted import Mounted, served
 
-from waypost.commands import Attach, DropCheck, PutCheck, Register
-from waypost.health_checks import Check
+from waypost._protocol.commands import Attach, DropCheck, PutCheck, Register
+from waypost._protocol.health_checks import Check
 from waypost.model import Instance
 
 JSON = {"accept": "application/json"}

@@ -3,12 +3,12 @@ import asyncio
 import pytest
 from tests.doors.http.world import World, served, until
 
-from waypost.catalog.snapshot_format import digest, load
-from waypost.commands import Command, Register
+from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
+from waypost._consensus.storage.snapshots import chunks_of, read_snapshot_info
+from waypost._protocol.commands import Command, Register
+from waypost._server.catalog.snapshot_format import digest, load
+from waypost._server.registry.writes.admission import BACKUPS_MAX
 from waypost.model import Instance
-from waypost.registry.admission import BACKUPS_MAX
-from waypost.storage.read_only_disk import ReadOnlyDisk
-from waypost.storage.snapshots import chunks_of, read_snapshot_info
 
 PATH = "/api/v1/snapshot"
 

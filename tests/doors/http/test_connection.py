@@ -6,9 +6,9 @@ import re
 import pytest
 from tests.doors.http.world import INSTANCE, World, of, served
 
-from waypost.doors.web.exchange import head_of
+from waypost._server.api.http_server.exchange import head_of
+from waypost._server.registry.node import Node
 from waypost.errors import Unavailable
-from waypost.registry.node import Node
 
 ALIVE = b'{"status":"alive"}'
 

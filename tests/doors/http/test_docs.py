@@ -9,11 +9,11 @@ import pytest
 from tests.doors.http.world import World, served
 
 from waypost import errors
-from waypost.cli.demo.ports import free_ports
-from waypost.doors.http import errors as http_errors
-from waypost.doors.http.errors import problem_of
-from waypost.doors.http.routes import OPERATIONS
-from waypost.doors.web import errors as web_errors
+from waypost._cli.demo.ports import free_ports
+from waypost._server.api.http_server import errors as web_errors
+from waypost._server.api.rest import errors as http_errors
+from waypost._server.api.rest.errors import problem_of
+from waypost._server.api.rest.routes import OPERATIONS
 
 PAGE = (Path(__file__).parents[3] / "docs" / "http.md").read_text()
 _EXAMPLE = re.compile(r"^\$ (.*?)(?=^\$ |\Z)", re.DOTALL | re.MULTILINE)

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 from tests.doors.http.world import INSTANCE, World, check_problem, of, served
 
-from waypost.doors.http.errors import error_answer
-from waypost.doors.web import requests
+from waypost._protocol.wire import Resolve, Resolved
+from waypost._server.api.http_server import requests
+from waypost._server.api.rest.errors import error_answer
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import (
     CorruptData,
     Invalid,
@@ -27,8 +29,6 @@ from waypost.errors import (
     UnknownSession,
     WaypostError,
 )
-from waypost.registry.verbs import NodeRegistry
-from waypost.wire import Resolve, Resolved
 
 WEB_1 = of("web") + "/instances/web-1"
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from tests.doors.mounted import Mounted, mounted, served
 
-from waypost.doors.web.errors import UnknownHost
-from waypost.doors.web.hosts import Hosts, names_of_this_machine
-from waypost.standalone import new_event_loop
+from waypost._server.api.http_server.errors import UnknownHost
+from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
+from waypost._server.app import new_event_loop
 
 KNOWN = [
     "localhost",

@@ -13,13 +13,13 @@ from tests.doors.http.test_tokens import TOKEN, enforce
 from tests.doors.mounted import Mounted, mounted
 from tests.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.doors.web.hosts import addresses_of_this_machine
+from waypost._protocol.identities import sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.api.http_server.hosts import addresses_of_this_machine
+from waypost._server.app import new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.pki.cluster_secret import draw_cluster_secret
 from waypost.errors import Invalid
-from waypost.identities import sha256_of, token_of
-from waypost.pki.cluster_secret import draw_cluster_secret
-from waypost.standalone import new_event_loop
-from waypost.wire import AccessAsk
 
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
 

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.doors.http.world import World, of, served
 
-from waypost.doors.http.metrics import BUCKETS_S, HttpMetrics, exposition
-from waypost.registry.metrics import Metric
+from waypost._server.api.rest.metrics import BUCKETS_S, HttpMetrics, exposition
+from waypost._server.registry.metrics import Metric
 
 _SAMPLE: Final = re.compile(
     r"([a-zA-Z_:][a-zA-Z0-9_:]*)(?:\{((?:[a-z_]+=\"(?:[^\"\\\n]|\\[\\n\"])*\",?)*)\})? (\S+)"

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.doors.http.world import INSTANCE, World, of, served
 
-from waypost.doors.http.bodies import ID_SCHEMA, SERVICE_SCHEMA
-from waypost.doors.http.door import JsonDoor
-from waypost.doors.http.routes import OPERATIONS
+from waypost._server.api.rest.app import JsonDoor
+from waypost._server.api.rest.bodies import ID_SCHEMA, SERVICE_SCHEMA
+from waypost._server.api.rest.routes import OPERATIONS
 from waypost.errors import Invalid
 from waypost.model import validate_instance_id, validate_service
 

@@ -6,9 +6,9 @@ import json
 import pytest
 from tests.doors.http.world import INSTANCE, World, of, served
 
+from waypost._protocol.wire import Verified
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Health
-from waypost.registry.verbs import NodeRegistry
-from waypost.wire import Verified
 
 WEB_1 = of("web") + "/instances/web-1"
 

@@ -11,10 +11,10 @@ import pytest
 import schemathesis
 from tests.doors.http.world import world
 
-from waypost.doors.http.openapi import document
-from waypost.doors.http.routes import OPERATIONS
-from waypost.registry.verbs import NodeRegistry
-from waypost.transport.dialer import Dialer, NotDialled
+from waypost._server.api.rest.openapi import document
+from waypost._server.api.rest.routes import OPERATIONS
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.dialer import Dialer, NotDialled
 
 CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
 

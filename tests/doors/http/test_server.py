@@ -10,9 +10,9 @@ import httpx2
 import pytest
 from tests.doors.http.world import INSTANCE, World, of, served, server_of, world
 
-from waypost.doors.web import server
-from waypost.registry.verbs import NodeRegistry
-from waypost.wire import Resolve, Resolved
+from waypost._protocol.wire import Resolve, Resolved
+from waypost._server.api.http_server import server
+from waypost._server.registry.operations.services import NodeRegistry
 
 
 async def alive(host: str, port: int) -> bool:

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 from tests.doors.http.world import World, of, served, server_of, until
 
-from waypost.doors.http import streams
-from waypost.doors.web import server
+from waypost._server.api.http_server import server
+from waypost._server.api.rest import streams
 
 
 class Event(msgspec.Struct):

@@ -7,10 +7,10 @@ import httpx2
 import pytest
 from tests.doors.mounted import Mounted, served
 
-from waypost.identities import Grants, sha256_of, token_of
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.registry.auth.principals import CALLER, caller_of
 from waypost.model import Instance
-from waypost.registry.callers import CALLER, caller_of
-from waypost.wire import AccessAsk
 
 TOKEN = token_of(bytes(32))
 ORDERS = token_of(b"o" * 32)

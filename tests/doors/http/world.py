@@ -9,14 +9,14 @@ from typing import Any
 
 import httpx2
 
-from waypost.cluster.bootstrap import NodeConfig, open_node
-from waypost.doors.http.door import JsonDoor
-from waypost.doors.web.doors import Doors
-from waypost.doors.web.hosts import Hosts
-from waypost.doors.web.server import HttpServer
-from waypost.registry.node import Node
-from waypost.registry.verbs import NodeRegistry
-from waypost.standalone import new_event_loop
+from waypost._server.api.http_server.dispatcher import Doors
+from waypost._server.api.http_server.hosts import Hosts
+from waypost._server.api.http_server.server import HttpServer
+from waypost._server.api.rest.app import JsonDoor
+from waypost._server.app import new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 
 INSTANCE = {"host": "127.0.0.1", "port": 9, "ttl": 0}
 

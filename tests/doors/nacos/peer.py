@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import ngh2
 
-from waypost.transport.protobuf import FieldValues, message
+from waypost._server.interop.protobuf import FieldValues, message
 
 UNARY, STREAM = "/Request/request", "/BiRequestStream/requestBiStream"
 

@@ -10,9 +10,9 @@ from tests.doors.mounted import mounted
 from tests.doors.nacos.peer import UNARY, framed, payload, read
 from tests.doors.nacos.world import World, in_world, until
 
-from waypost.cli.demo.ports import free_ports
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.standalone import StandaloneThread
+from waypost._cli.demo.ports import free_ports
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 
 
 @in_world

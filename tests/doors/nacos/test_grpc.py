@@ -9,7 +9,7 @@ from unittest.mock import patch
 from tests.doors.nacos.peer import ports
 from tests.doors.nacos.world import World, in_world, until
 
-from waypost.doors.nacos.names import read_name
+from waypost._server.interop.nacos.names import read_name
 
 
 @in_world
@@ -190,7 +190,7 @@ async def test_spellings_and_clusters_do_not_fill_the_memory_and_no_push_is_lost
     await world.there.register("orders", "a", meta={f"k{n}": "v" * 500 for n in range(60)})
     first, greedy = await world.connect(), await world.connect()
     await first.subscribe("orders")
-    with patch("waypost.doors.nacos.catalog_view.CACHE_BYTES_MAX", 300_000):
+    with patch("waypost._server.api.nacos.catalog_view.CACHE_BYTES_MAX", 300_000):
         tracemalloc.start()
         try:
             for name in map("".join, itertools.product("oO", "rR", "dD", "eE", "rR", "sS")):

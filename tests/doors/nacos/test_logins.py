@@ -7,9 +7,9 @@ from tests.doors.nacos.peer import Peer
 from tests.doors.nacos.world import World, in_secured_world, in_world
 from tests.security.secured import administer, allow, bearer
 
-from waypost.doors.nacos import logins
-from waypost.doors.nacos.names import read_name
-from waypost.identities import Grants, sha256_of
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._server.api.nacos import logins
+from waypost._server.interop.nacos.names import read_name
 
 LIST = "GET /v1/ns/instance/list"
 SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}

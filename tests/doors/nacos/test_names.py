@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.doors.nacos.instances import Host, host_of, instance_of
-from waypost.doors.nacos.names import name_of, read_name
+from waypost._server.interop.nacos.instances import Host, host_of, instance_of
+from waypost._server.interop.nacos.names import name_of, read_name
 from waypost.errors import Invalid
 from waypost.model import Instance, Record, dotted_name
 

@@ -9,9 +9,9 @@ from typing import Any
 from tests.doors.mounted import Mounted, mounted
 from tests.doors.nacos.peer import Peer
 
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._server.app import new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Record
-from waypost.standalone import new_event_loop
 
 
 class World:

@@ -4,11 +4,11 @@ import asyncio
 import socket
 from typing import Any
 
-from waypost import wire
-from waypost.client.connection import error_of
-from waypost.commands import ClientCommand, Outcome, Refused, Register
+from waypost._client.connection import error_of
+from waypost._protocol import wire
+from waypost._protocol.commands import ClientCommand, Outcome, Refused, Register
+from waypost._protocol.frames import Frame, FrameReader, encode_frame
 from waypost.model import Instance
-from waypost.transport.frames import Frame, FrameReader, encode_frame
 
 PATIENCE_S = 60
 """Only a peer that is stuck takes so long, however busy the machine is."""

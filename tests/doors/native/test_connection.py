@@ -13,12 +13,12 @@ import uvloop
 from tests.doors.native.peer import Peer, number
 from tests.doors.native.world import World, native, opened, until
 
-from waypost import wire
-from waypost.commands import ClientCommand, Register
-from waypost.doors.native.connection import LINGER_S, WRITES_UNDER_WAY_MAX
+from waypost._protocol import wire
+from waypost._protocol.commands import ClientCommand, Register
+from waypost._protocol.frames import encode_frame
+from waypost._server.api.native.connection import LINGER_S, WRITES_UNDER_WAY_MAX
 from waypost.errors import Unavailable
 from waypost.model import Instance
-from waypost.transport.frames import encode_frame
 
 MEGABYTE = 1 << 20
 TEXT = "x" * 500

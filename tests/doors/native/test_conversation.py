@@ -8,12 +8,19 @@ import uvloop
 from tests.doors.native.peer import Peer, number, refusal
 from tests.doors.native.world import CLUSTER, World, native, opened, until
 
-from waypost import wire
-from waypost.commands import Deregister, PutCheck, Refused, RegisterChecked, ReportCheck, SetHealth
-from waypost.commands import Register as Reg
-from waypost.health_checks import Check
+from waypost._protocol import wire
+from waypost._protocol.commands import (
+    Deregister,
+    PutCheck,
+    Refused,
+    RegisterChecked,
+    ReportCheck,
+    SetHealth,
+)
+from waypost._protocol.commands import Register as Reg
+from waypost._protocol.frames import encode_frame
+from waypost._protocol.health_checks import Check
 from waypost.model import ID_CHARS_MAX, Instance, Query
-from waypost.transport.frames import encode_frame
 
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 

@@ -22,10 +22,10 @@ from hypothesis import strategies as st
 from tests.doors.native.peer import Peer
 from tests.doors.native.world import World, opened, until
 
-from waypost import wire
-from waypost.commands import Attach, Deregister, Register, SetHealth
+from waypost._protocol import wire
+from waypost._protocol.commands import Attach, Deregister, Register, SetHealth
+from waypost._protocol.frames import encode_frame
 from waypost.model import Instance, Query
-from waypost.transport.frames import encode_frame
 
 KINDS = sorted(
     each

@@ -7,10 +7,10 @@ from tests.doors.native.peer import Peer, number
 from tests.doors.native.world import World, native, until
 from tests.test_access import ANYTHING, REQUESTS
 
-from waypost import wire
-from waypost.commands import Deregister, Register, SetHealth
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Register, SetHealth
+from waypost._protocol.identities import ANYONE, Grants, sha256_of, token_of
 from waypost.errors import Denied, Rejected, Unauthenticated
-from waypost.identities import ANYONE, Grants, sha256_of, token_of
 from waypost.model import Instance
 
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)

@@ -9,11 +9,11 @@ import uvloop
 from tests.doors.native.test_connection import fill
 from tests.doors.native.world import World, native, until
 
-from waypost import wire
-from waypost.doors.native.server import LEAVING_MAX, NativeServer
-from waypost.registry.peer_interfaces import PeerNodes
-from waypost.registry.verbs import NodeRegistry
-from waypost.transport.peer_frames import GENESIS, GENESIS_TOLD
+from waypost._protocol import wire
+from waypost._server.api.native.server import LEAVING_MAX, NativeServer
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.transport.peer_frames import GENESIS, GENESIS_TOLD
 
 
 @native

@@ -5,11 +5,11 @@ import contextlib
 from tests.doors.native.peer import refusal
 from tests.doors.native.world import World, native, until
 
-from waypost import wire
-from waypost.commands import Attach, Register, RegisterChecked
-from waypost.health_checks import Check
+from waypost._protocol import wire
+from waypost._protocol.commands import Attach, Register, RegisterChecked
+from waypost._protocol.health_checks import Check
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import TTL_MS_MAX, Instance, resolvable
-from waypost.registry.verbs import NodeRegistry
 
 ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 

@@ -5,11 +5,11 @@ import asyncio
 from tests.doors.native.peer import Peer
 from tests.doors.native.world import World, native, opened, until
 
-from waypost import wire
-from waypost.catalog.history import History
-from waypost.commands import Deregister, Register, SetHealth
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Register, SetHealth
+from waypost._server.catalog.history import History
+from waypost._server.registry.node import BOOKMARK_NS
 from waypost.model import Change, Instance
-from waypost.registry.node import BOOKMARK_NS
 
 
 def told(changes: wire.Changes) -> list[tuple[str, str]]:

@@ -11,15 +11,15 @@ from typing import Any
 import uvloop
 from tests.doors.native.peer import Peer
 
-from waypost.catalog.history import History
-from waypost.catalog.state import Catalog
-from waypost.cluster.bootstrap import engine_in_memory
-from waypost.doors.native.connection import NativeConnection
-from waypost.doors.native.server import NativeServer
+from waypost._server.api.native.connection import NativeConnection
+from waypost._server.api.native.server import NativeServer
+from waypost._server.catalog.history import History
+from waypost._server.catalog.state import Catalog
+from waypost._server.cluster.bootstrap import engine_in_memory
+from waypost._server.registry.engine import Engine, EngineStatus
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Record
-from waypost.registry.engine import Engine, EngineStatus
-from waypost.registry.node import Node
-from waypost.registry.verbs import NodeRegistry
 
 CLUSTER = "0123456789abcdef"
 EPOCH_MS = 1_700_000_000_000

@@ -2,8 +2,8 @@
 
 from tests.doors.xds.world import World
 
-from waypost.doors.xds.delta import DeltaRequest, DeltaStream
-from waypost.doors.xds.resources import CDS, EDS, Kind
+from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
+from waypost._server.api.xds.resources import CDS, EDS, Kind
 
 
 class Stream(DeltaStream):

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.doors.xds.records import record
 
-from waypost.doors.xds.endpoints import (
+from waypost._server.api.xds.endpoints import (
     DRAINING,
     HEALTHY,
     UNHEALTHY,

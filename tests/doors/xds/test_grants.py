@@ -7,10 +7,10 @@ import pytest
 from envoy.config.cluster.v3 import cluster_pb2
 from tests.doors.xds.test_server import Registry, Stream, ports, registry
 
-from waypost.doors.xds.resources import CDS, EDS
-from waypost.identities import Grants, sha256_of, token_of
-from waypost.registry.callers import CALLER, caller_of
-from waypost.wire import AccessAsk
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.api.xds.resources import CDS, EDS
+from waypost._server.registry.auth.principals import CALLER, caller_of
 
 __all__ = ["registry"]
 TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in ("ann", "web")}

@@ -1,6 +1,6 @@
 import pytest
 
-from waypost.doors.xds.names import name_of, service_of
+from waypost._server.api.xds.names import name_of, service_of
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.doors.xds.world import KINDS, Client, World
 
-from waypost.doors.xds.delta import DeltaStream
-from waypost.doors.xds.resources import CDS, EDS, LDS, RDS
-from waypost.doors.xds.sotw import SotwStream
-from waypost.doors.xds.stream import NAMES_MAX, RESPONSE_BYTES_MAX
+from waypost._server.api.xds.delta import DeltaStream
+from waypost._server.api.xds.resources import CDS, EDS, LDS, RDS
+from waypost._server.api.xds.sotw import SotwStream
+from waypost._server.api.xds.stream import NAMES_MAX, RESPONSE_BYTES_MAX
 from waypost.errors import Overloaded
 
 BOTH = pytest.mark.parametrize("protocol", [SotwStream, DeltaStream])

@@ -14,11 +14,11 @@ from envoy.service.discovery.v3 import discovery_pb2
 from google.rpc import status_pb2
 from tests.doors.xds.records import record
 
-from waypost.doors.xds.delta import DeltaRequest
-from waypost.doors.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
-from waypost.doors.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, encode_resource
-from waypost.doors.xds.sotw import SotwRequest
-from waypost.doors.xds.stream import Response
+from waypost._server.api.xds.delta import DeltaRequest
+from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
+from waypost._server.api.xds.resources import CDS, EDS, IN_ORDER, LDS, RDS, encode_resource
+from waypost._server.api.xds.sotw import SotwRequest
+from waypost._server.api.xds.stream import Response
 from waypost.errors import Invalid
 
 CLASSES: dict[str, Any] = {

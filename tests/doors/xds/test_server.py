@@ -18,15 +18,15 @@ from envoy.service.discovery.v3 import discovery_pb2
 from google.rpc import status_pb2
 from tests.doors.xds.records import record
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.doors.xds import streams
-from waypost.doors.xds.resources import CDS, EDS, ResourceCache
-from waypost.doors.xds.server import SERVICE
-from waypost.doors.xds.streams import XdsStreams
+from waypost._server.api.xds import streams
+from waypost._server.api.xds.resources import CDS, EDS, ResourceCache
+from waypost._server.api.xds.server import SERVICE
+from waypost._server.api.xds.streams import XdsStreams
+from waypost._server.app import Standalone, StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.registry.node import AGE_UNKNOWN_MS, Node
 from waypost.errors import Unavailable
 from waypost.model import Instance
-from waypost.registry.node import AGE_UNKNOWN_MS, Node
-from waypost.standalone import Standalone, StandaloneThread
 
 
 class Registry:
@@ -297,7 +297,7 @@ def test_it_stops_at_once_though_streams_are_open(registry: Registry, stream: St
 
 
 def serve(code: str, *options: str) -> subprocess.CompletedProcess[str]:
-    program = f"import sys; {code}; from waypost.cli.main import main; sys.exit(main())"
+    program = f"import sys; {code}; from waypost._cli.main import main; sys.exit(main())"
     command = [sys.executable, "-c", program, "serve", "--port", "0", "--http-port", "0"]
     return subprocess.run(
         [*command, "--dns-port", "0", *options],
@@ -327,7 +327,7 @@ def test_a_port_that_is_taken_is_named_with_the_option() -> None:
 def test_a_door_that_is_closed_is_not_even_imported() -> None:
     code = (
         "import asyncio, sys\n"
-        "from waypost.cluster.bootstrap import NodeConfig\n"
+        "from waypost._server.cluster.bootstrap import NodeConfig\n"
         "from waypost.standalone import StandaloneThread\n"
         "StandaloneThread(NodeConfig(), native_port=0, http_port=0).start().stop()\n"
         "assert not {'grpc', 'envoy', 'google.protobuf'} & set(sys.modules)\n"

@@ -3,8 +3,8 @@
 import pytest
 from tests.doors.xds.world import World
 
-from waypost.doors.xds.resources import CDS, EDS, Kind
-from waypost.doors.xds.sotw import SotwRequest, SotwStream
+from waypost._server.api.xds.resources import CDS, EDS, Kind
+from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 
 
 def told(stream: SotwStream, request: SotwRequest) -> list[str] | None:

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 from tests.doors.xds.world import World
 
-from waypost.doors.xds.delta import DeltaRequest, DeltaStream
-from waypost.doors.xds.resources import CDS, EDS, LDS, RDS
-from waypost.doors.xds.sotw import SotwRequest, SotwStream
-from waypost.doors.xds.stream import Response
+from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
+from waypost._server.api.xds.resources import CDS, EDS, LDS, RDS
+from waypost._server.api.xds.sotw import SotwRequest, SotwStream
+from waypost._server.api.xds.stream import Response
 
 KINDS = {"LDS": LDS, "RDS": RDS, "CDS": CDS, "EDS": EDS}
 TRANSCRIPTS = sorted((Path(__file__).parent / "transcripts").glob("*.txt"))

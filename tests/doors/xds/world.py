@@ -2,11 +2,11 @@
 
 from collections import deque
 
-from waypost.doors.xds.delta import DeltaRequest, DeltaStream
-from waypost.doors.xds.names import name_of, service_of
-from waypost.doors.xds.resources import CDS, EDS, LDS, RDS, TOLD_WHOLE, Kind, Resource
-from waypost.doors.xds.sotw import SotwRequest, SotwStream
-from waypost.doors.xds.stream import Response
+from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
+from waypost._server.api.xds.names import name_of, service_of
+from waypost._server.api.xds.resources import CDS, EDS, LDS, RDS, TOLD_WHOLE, Kind, Resource
+from waypost._server.api.xds.sotw import SotwRequest, SotwStream
+from waypost._server.api.xds.stream import Response
 
 KINDS = (LDS, RDS, CDS, EDS)
 

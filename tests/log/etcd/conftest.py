@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 from tests.log.etcd.servers import EtcdServer
 
-from waypost.log.etcd.etcd_settings import EtcdSettings
+from waypost._server.interop.etcd.settings import EtcdSettings
 
 
 @pytest.fixture(scope="module")

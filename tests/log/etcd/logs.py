@@ -4,16 +4,16 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from waypost.catalog.snapshot_format import dump
-from waypost.catalog.state import Catalog
+from waypost._server.catalog.snapshot_format import dump
+from waypost._server.catalog.state import Catalog
+from waypost._server.engine.etcd.layout import keys_of
+from waypost._server.engine.etcd.log import EtcdLog
+from waypost._server.engine.etcd.log_reader import Found
+from waypost._server.engine.etcd.log_setup import find_epoch, open_epoch
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import TimedOut, WaypostError
-from waypost.log.etcd import rpc
-from waypost.log.etcd.etcd_client import EtcdClient
-from waypost.log.etcd.etcd_log import EtcdLog
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.log.etcd.layout import keys_of
-from waypost.log.etcd.log_reader import Found
-from waypost.log.etcd.log_setup import find_epoch, open_epoch
 
 
 class Heard:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.standing import go_on, stand_still
 
-from waypost.cli.demo.ports import free_ports
+from waypost._cli.demo.ports import free_ports
 
 ETCDCTL = {**os.environ, "ETCDCTL_API": "3"}
 

@@ -6,16 +6,23 @@ import pytest
 from tests.log.etcd.logs import Heard
 from tests.log.etcd.world import run
 
-from waypost.consensus.core import KIND_BATCH, KIND_SEAL
-from waypost.consensus.entry import Ballot
-from waypost.consensus.epoch import Epoch, Peer, Proposed, after, decode_proposed, encode_proposed
+from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
+from waypost._consensus.core.entry import Ballot
+from waypost._consensus.core.epoch import (
+    Epoch,
+    Peer,
+    Proposed,
+    after,
+    decode_proposed,
+    encode_proposed,
+)
+from waypost._server.engine.etcd.layout import ballot_in, keys_of
+from waypost._server.engine.etcd.log import EtcdLog
+from waypost._server.engine.etcd.log_setup import clear, find_epoch, open_epoch
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import CorruptData, Invalid, Unavailable
-from waypost.log.etcd import rpc
-from waypost.log.etcd.etcd_client import EtcdClient
-from waypost.log.etcd.etcd_log import EtcdLog
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.log.etcd.layout import ballot_in, keys_of
-from waypost.log.etcd.log_setup import clear, find_epoch, open_epoch
 
 MEMBERS = {7: Peer("a", "127.0.0.1:1"), 8: Peer("b", "127.0.0.1:2")}
 EPOCH = Epoch(0xABC, 4, "etcd", MEMBERS, 1_001, 7, Ballot(3, 2, 7), MEMBERS)

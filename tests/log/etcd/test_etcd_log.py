@@ -7,13 +7,13 @@ from tests.log.etcd.logs import Forgetful, Holding, opened, writer
 from tests.log.etcd.servers import EtcdServer
 from tests.log.etcd.world import run, until
 
-from waypost.consensus.core import KIND_BATCH, KIND_SEAL
+from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
+from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX
+from waypost._server.engine.etcd.snapshots import write_snapshot
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailable
-from waypost.log.etcd import rpc
-from waypost.log.etcd.etcd_client import EtcdClient
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.log.etcd.etcd_snapshots import write_snapshot
-from waypost.log.etcd.layout import BATCH_BYTES_MAX
 
 
 def test_two_writers_hear_all_entries_in_the_same_order(settings: EtcdSettings) -> None:

@@ -4,9 +4,9 @@ import asyncio
 
 from tests.log.etcd.world import Member, member, run, until
 
-from waypost.commands import Attach, Command, Outcome, Register, encode_part
+from waypost._protocol.commands import Attach, Command, Outcome, Register, encode_part
+from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import WaypostError
-from waypost.log.etcd.etcd_settings import EtcdSettings
 from waypost.model import Instance
 
 TTL_MS = 3_000

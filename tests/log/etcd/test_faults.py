@@ -11,10 +11,10 @@ from tests.log.etcd.logs import writer
 from tests.log.etcd.servers import EtcdServer, three
 from tests.log.etcd.world import run, until
 
+from waypost._server.engine.etcd.log_setup import find_epoch
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import CorruptData, TimedOut, Unavailable
-from waypost.log.etcd.etcd_client import EtcdClient
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.log.etcd.log_setup import find_epoch
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ import asyncio
 
 from tests.log.etcd.world import member, run, until
 
-from waypost.log.etcd.etcd_settings import EtcdSettings
+from waypost._server.interop.etcd.settings import EtcdSettings
 
 
 def test_what_was_acknowledged_is_there_after_a_restart(settings: EtcdSettings) -> None:

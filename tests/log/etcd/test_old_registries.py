@@ -6,10 +6,10 @@ from pathlib import Path
 
 from tests.log.etcd.world import member, run
 
-from waypost.log.etcd import rpc
-from waypost.log.etcd.etcd_client import EtcdClient
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.log.etcd.log_setup import find_epoch
+from waypost._server.engine.etcd.log_setup import find_epoch
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
 
 SAMPLE = Path(__file__).parent / "samples" / "registry.json"
 """Its transactions in their order: keys below the prefix, and their values."""

@@ -6,9 +6,9 @@ from pathlib import Path
 from click.testing import CliRunner
 from tests.log.etcd.world import Member, member, run, until
 
-from waypost.cli.serve import serve
-from waypost.log.etcd import rpc
-from waypost.log.etcd.etcd_settings import EtcdSettings
+from waypost._cli.serve.command import serve
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.settings import EtcdSettings
 
 PAGE = (Path(__file__).parents[3] / "docs" / "etcd.md").read_text()
 

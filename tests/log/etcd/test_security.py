@@ -12,16 +12,16 @@ from tests.log.etcd.servers import EtcdServer
 from tests.log.etcd.world import run
 from tests.security.secured import allow, line_of
 
-from waypost.client.admin import read_status
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._client.admin import read_status
+from waypost._protocol.wire import ClusterAsk
+from waypost._server.app import Standalone
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.engine.etcd.preflight import preflight
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.pki.cluster_secret import draw_cluster_secret
 from waypost.errors import Invalid, TimedOut, Unauthenticated
-from waypost.log.etcd import rpc
-from waypost.log.etcd.etcd_client import EtcdClient
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.log.etcd.preflight import preflight
-from waypost.pki.cluster_secret import draw_cluster_secret
-from waypost.standalone import Standalone
-from waypost.wire import ClusterAsk
 
 
 class Certificates:

@@ -7,11 +7,11 @@ import pytest
 from tests.cluster.test_peer_nodes import World, has, register, tell
 from tests.log.etcd.servers import EtcdServer
 
-from waypost.cluster.disaster_recovery import force, plan
+from waypost._protocol.wire import ClusterAsk, ClusterState
+from waypost._server.app import Standalone
+from waypost._server.cluster.disaster_recovery import force, plan
+from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import Invalid, Unavailable
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.standalone import Standalone
-from waypost.wire import ClusterAsk, ClusterState
 
 
 async def switch(node: Standalone, engine: str, settings: EtcdSettings) -> ClusterState:

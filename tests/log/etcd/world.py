@@ -4,14 +4,14 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from waypost.cluster.bootstrap import NodeConfig, open_node
-from waypost.log.etcd.etcd_settings import EtcdSettings
-from waypost.log.etcd.external_log import EtcdEpoch
-from waypost.log.member_engine import MemberEngine
+from waypost._protocol.wire import Resolve
+from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.engine.etcd.external_log import EtcdEpoch
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Instance
-from waypost.registry.node import Node
-from waypost.registry.verbs import NodeRegistry
-from waypost.wire import Resolve
 
 
 class Member:

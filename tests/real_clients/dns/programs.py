@@ -14,10 +14,10 @@ from tests.processes.cluster import free_ports
 from tests.real_clients.life import FATES, SERVICE
 from tests.real_clients.program import LOOKS_EVERY_S, Program, installed
 
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.doors.dns.settings import DnsSettings
+from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Health, Instance
-from waypost.standalone import StandaloneThread
 
 HOSTS = {fate: f"127.0.0.{at}" for at, fate in enumerate(FATES, 2)}
 """Where each instance is."""

@@ -10,7 +10,7 @@ from tests.real_clients.dns.sid import current
 from tests.real_clients.over_http import eventually
 from tests.real_clients.program import Program
 
-from waypost.doors.dns.settings import DnsSettings
+from waypost._server.api.dns.settings import DnsSettings
 
 PAGE = Path(__file__).parents[3] / "docs/doors/dns.md"
 SETTINGS = Path("/etc/systemd")

@@ -12,7 +12,7 @@ from tests.real_clients.dns.sid import current
 from tests.real_clients.over_http import eventually
 from tests.real_clients.program import installed
 
-from waypost.cli.demo.ports import free_ports
+from waypost._cli.demo.ports import free_ports
 
 PAGE = Path(__file__).parents[3] / "docs/doors/dns.md"
 SERVICE = "orders"

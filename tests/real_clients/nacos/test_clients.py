@@ -10,9 +10,9 @@ from tests.processes.cluster import ClusterProcesses, ask, free_ports
 from tests.real_clients.nacos.programs import Client
 from tests.real_clients.over_http import Api, eventually
 
-from waypost.doors.nacos.names import read_name
+from waypost._protocol.wire import ClusterAsk
+from waypost._server.interop.nacos.names import read_name
 from waypost.errors import WaypostError
-from waypost.wire import ClusterAsk
 
 pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles them
 

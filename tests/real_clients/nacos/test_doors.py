@@ -15,9 +15,9 @@ from tests.real_clients.nacos.programs import Client
 from tests.real_clients.test_by_tls import Secured, registry  # noqa: F401
 
 import waypost
-from waypost.cluster.bootstrap import NodeConfig
-from waypost.doors.xds.server import SERVICE
-from waypost.standalone import StandaloneThread
+from waypost._server.api.xds.server import SERVICE
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 
 pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles them
 

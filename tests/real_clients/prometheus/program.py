@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from tests.real_clients.program import LOOKS_EVERY_S, Program, installed
 
-from waypost.cli.demo.ports import free_ports
+from waypost._cli.demo.ports import free_ports
 
 GLOBAL = "global: {scrape_interval: 200ms, scrape_timeout: 200ms}\n"
 

@@ -21,7 +21,7 @@ from kazoo.exceptions import NoNodeError
 from tests.real_clients.cached import cached
 from tests.real_clients.program import Program, installed
 
-from waypost.cli.demo.ports import free_ports
+from waypost._cli.demo.ports import free_ports
 
 HERE = Path(__file__).parent
 JAVA = ["java", "-Xmx300m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]

@@ -12,9 +12,9 @@ from tests.real_clients.over_http import eventually
 from tests.real_clients.xds.clients import Caller, Envoy, EnvoyOfPage, js_client, python_client
 from tests.real_clients.xds.providers import Provider
 
-from waypost.cluster.bootstrap import NodeConfig
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Health, Instance
-from waypost.standalone import StandaloneThread
 
 Make = Callable[[Path, list[str], str], Caller]
 GRPC: dict[str, Make] = {

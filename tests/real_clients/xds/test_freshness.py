@@ -9,8 +9,8 @@ from envoy.service.discovery.v3 import discovery_pb2
 from tests.processes.cluster import ClusterProcesses
 from tests.real_clients.over_http import Api, eventually
 
-from waypost.doors.xds.resources import EDS
-from waypost.doors.xds.server import SERVICE
+from waypost._server.api.xds.resources import EDS
+from waypost._server.api.xds.server import SERVICE
 
 
 @pytest.fixture

@@ -5,8 +5,8 @@ from collections.abc import Hashable
 from itertools import permutations
 from typing import Any
 
-from waypost.simulator.checkers.models import UNKNOWN, Model
-from waypost.simulator.checkers.operations import Operation
+from simulator.checkers.models import UNKNOWN, Model
+from simulator.checkers.operations import Operation
 
 HEALTHS = ("passing", "critical", "draining")
 

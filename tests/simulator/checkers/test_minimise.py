@@ -4,10 +4,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.simulator.checkers.histories import random_history
 
-from waypost.simulator.checkers.minimise import ddmin, minimise, until
-from waypost.simulator.checkers.models import ServicesModel
-from waypost.simulator.checkers.operations import Operation
-from waypost.simulator.checkers.wgl import check_linearizable
+from simulator.checkers.minimise import ddmin, minimise, until
+from simulator.checkers.models import ServicesModel
+from simulator.checkers.operations import Operation
+from simulator.checkers.wgl import check_linearizable
 
 
 @given(st.lists(st.integers(0, 9), max_size=30), st.sets(st.integers(0, 9), min_size=1, max_size=3))

@@ -1,9 +1,9 @@
 import msgspec
 from tests.simulator.checkers.histories import op
 
-from waypost.simulator.checkers.models import RegistryModel
-from waypost.simulator.checkers.operations import Operation
-from waypost.simulator.checkers.witness import check_witness
+from simulator.checkers.models import RegistryModel
+from simulator.checkers.operations import Operation
+from simulator.checkers.witness import check_witness
 
 
 def verdict(*history: Operation) -> str:

@@ -2,11 +2,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.simulator.checkers.histories import op, random_history
 
-from waypost.simulator.checkers.session_guarantees import (
-    check_monotonic,
-    check_once,
-    check_staleness,
-)
+from simulator.checkers.session_guarantees import check_monotonic, check_once, check_staleness
 
 
 def read(client: str, index: int, call: int, back: int, stale: int | None = None):

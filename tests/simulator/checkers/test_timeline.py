@@ -3,10 +3,10 @@ from xml.etree import ElementTree
 
 from tests.simulator.checkers.histories import op, random_history
 
-from waypost.simulator.checkers.models import ServicesModel
-from waypost.simulator.checkers.operations import decode_history, encode_history
-from waypost.simulator.checkers.timeline import Mark, draw
-from waypost.simulator.checkers.wgl import check_linearizable
+from simulator.checkers.models import ServicesModel
+from simulator.checkers.operations import decode_history, encode_history
+from simulator.checkers.timeline import Mark, draw
+from simulator.checkers.wgl import check_linearizable
 
 HISTORY = [
     op("x", "register", "a", "1", at=(0, 100)),

@@ -2,7 +2,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost.simulator.checkers.watch_order import WatchEvent, WatchHistory, check_watch
+from simulator.checkers.watch_order import WatchEvent, WatchHistory, check_watch
 
 LOG = [
     WatchEvent(1, "web", "up a"),

@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.simulator.checkers.histories import has_an_order, op, random_history
 
-from waypost.simulator.checkers.models import Cell, Counter, ServicesModel
-from waypost.simulator.checkers.operations import Operation
-from waypost.simulator.checkers.wgl import check_linearizable
+from simulator.checkers.models import Cell, Counter, ServicesModel
+from simulator.checkers.operations import Operation
+from simulator.checkers.wgl import check_linearizable
 
 A = ("a", "1", "passing")
 

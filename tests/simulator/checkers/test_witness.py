@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.simulator.checkers.histories import op, random_history
 
-from waypost.simulator.checkers.models import ServicesModel
-from waypost.simulator.checkers.operations import Operation
-from waypost.simulator.checkers.witness import UNPLACED_MAX, check_witness
+from simulator.checkers.models import ServicesModel
+from simulator.checkers.operations import Operation
+from simulator.checkers.witness import UNPLACED_MAX, check_witness
 
 A = ("a", "1", "passing")
 B = ("b", "1", "passing")

@@ -1,0 +1,115 @@
+"""Reduces a failing history to a small one that still fails.
+
+``ddmin`` is delta debugging by Zeller and Hildebrandt ("Simplifying and isolating failure-inducing
+input", 2002).  Not every operation can be removed from a history: without the write, a read of its
+value fails although the store is correct.  ``minimise`` only removes what cannot make a
+linearizable history fail:
+
+* everything after a given time (operations that are open then have no answer);
+* whole instances of a service, from the answers too;
+* reads.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
+
+import msgspec
+
+from simulator.checkers.operations import Operation
+
+T = TypeVar("T")
+Fails = Callable[[Sequence[Operation]], bool]
+
+TRIES_MAX: Final = 2_000
+
+
+def ddmin(items: Sequence[T], fails: Callable[[list[T]], bool], tries: int = TRIES_MAX) -> list[T]:
+    """Remove items that the failure does not need; with enough tries, all others matter."""
+    kept = list(items)
+    parts = 2
+    while kept:
+        size = -(-len(kept) // parts)
+        smaller = False
+        for start in range(0, len(kept), size):
+            if tries == 0:
+                return kept
+            tries -= 1
+            rest = kept[:start] + kept[start + size :]
+            if fails(rest):
+                kept, parts, smaller = rest, max(parts - 1, 2), True
+                break
+        if not smaller:
+            if size == 1:
+                return kept
+            parts = min(parts * 2, len(kept))
+    return kept
+
+
+def minimise(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
+    """Return the smallest history found for which ``fails`` is still true; it must be true now."""
+    assert fails(operations), "nothing to minimise: the history does not fail"
+    kept = _cut(operations, fails)
+    names = sorted({name for operation in kept for name in _instances(operation)})
+    needed = ddmin(names, lambda some: fails(_only(kept, some)))
+    kept = _only(kept, needed)
+    reads = [op for op in kept if op.kind in ("resolve", "read")]
+    few = ddmin(reads, lambda some: fails(_without(kept, reads, some)))
+    return _without(kept, reads, few)
+
+
+def until(operations: Sequence[Operation], moment: int) -> list[Operation]:
+    """Return what was called by a given time, without the answers that came later."""
+    return [
+        op
+        if op.back is not None and op.back <= moment
+        else msgspec.structs.replace(op, back=None, result=None)
+        for op in operations
+        if op.call <= moment
+    ]
+
+
+def _cut(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
+    """Cut the history after the first answer with which it fails: it still fails after that."""
+    moments = sorted({op.back for op in operations if op.back is not None})
+    low, high = 0, len(moments) - 1
+    while low < high:
+        middle = (low + high) // 2
+        if fails(until(operations, moments[middle])):
+            high = middle
+        else:
+            low = middle + 1
+    cut = until(operations, moments[low]) if moments else list(operations)
+    return cut if fails(cut) else list(operations)
+
+
+def _instances(operation: Operation) -> list[str]:
+    """Return the instances that an operation names, by service and id."""
+    if operation.kind in ("register", "deregister", "health"):
+        return [f"{operation.key} {operation.args[0]}"]
+    if isinstance(operation.result, tuple):
+        return [f"{operation.key} {row[0]}" for row in operation.result]
+    return []
+
+
+def _only(operations: Sequence[Operation], names: Sequence[str]) -> list[Operation]:
+    """Return the history as if these were the only instances."""
+    wanted = set(names)
+    kept: list[Operation] = []
+    for op in operations:
+        if op.kind in ("register", "deregister", "health"):
+            if f"{op.key} {op.args[0]}" in wanted:
+                kept.append(op)
+        elif isinstance(op.result, tuple):
+            rows = tuple(row for row in op.result if f"{op.key} {row[0]}" in wanted)
+            kept.append(msgspec.structs.replace(op, result=rows))
+        else:
+            kept.append(op)
+    return kept
+
+
+def _without(
+    operations: Sequence[Operation], among: Sequence[Operation], needed: Sequence[Operation]
+) -> list[Operation]:
+    """Remove the operations that are in ``among`` and not in ``needed``."""
+    dropped = {id(op) for op in among} - {id(op) for op in needed}
+    return [op for op in operations if id(op) not in dropped]

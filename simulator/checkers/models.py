@@ -1,0 +1,152 @@
+"""Sequential specifications: what a registry may answer when requests come one at a time.
+
+The state of a model is immutable and hashable, so that a search can return to it.  ``step`` returns
+the state after an operation, or None if the operation cannot have had this answer in that state.
+An operation without an answer may have had any.
+"""
+
+from bisect import bisect_left
+from collections.abc import Hashable
+from typing import Final, Protocol, TypeVar
+
+from simulator.checkers.operations import Instances, Operation
+
+S = TypeVar("S", bound=Hashable)
+
+OK: Final = "ok"
+UNKNOWN: Final = "unknown"
+
+
+class Model(Protocol[S]):
+    """A sequential specification of one key."""
+
+    @property
+    def initial(self) -> S:
+        """The state before any operation."""
+        ...
+
+    def is_read(self, operation: Operation) -> bool:
+        """Whether the operation never changes the state."""
+        ...
+
+    def step(self, state: S, operation: Operation) -> S | None:
+        """Return the state after the operation; None if its answer is impossible in ``state``."""
+        ...
+
+
+class ServicesModel:
+    """The instances of one service.
+
+        register(id, value)        ok
+        deregister(id)             ok, or unknown
+        health(id, health)         ok, or unknown
+        resolve()                  every instance, sorted by id
+        resolve("passing")         those that are passing or warning
+
+    ``value`` is something that the registration wrote, such as a port; different values make a
+    history more telling.  A new instance is passing.  Registering an instance again makes it
+    passing, unless it is draining.  No answer about one instance depends on another one, so a
+    history from which an instance is removed everywhere is still a history.
+    """
+
+    initial: Instances = ()
+
+    def is_read(self, operation: Operation) -> bool:
+        """Whether it is a resolve."""
+        return operation.kind == "resolve"
+
+    def step(self, state: Instances, operation: Operation) -> Instances | None:
+        """Return the state after the operation, as the class describes it."""
+        kind = operation.kind
+        if kind == "resolve":
+            seen = operation.result
+            if operation.args:
+                return state if seen == _usable(state) else None
+            return state if seen == state else None
+        name = operation.args[0]
+        at = bisect_left(state, (name,))
+        held = state[at] if at < len(state) and state[at][0] == name else None
+        if kind == "register":
+            if operation.back is not None and operation.result != OK:
+                return None
+            health = "draining" if held is not None and held[2] == "draining" else "passing"
+            row = (name, operation.args[1], health)
+            return (*state[:at], row, *state[at + (held is not None) :])
+        if held is None:
+            return state if operation.back is None or operation.result == UNKNOWN else None
+        if operation.back is not None and operation.result != OK:
+            return None
+        if kind == "deregister":
+            return state[:at] + state[at + 1 :]
+        assert kind == "health", f"a service knows no {kind!r}"
+        return (*state[:at], (name, held[1], operation.args[1]), *state[at + 1 :])
+
+
+class Counter:
+    """Counts how often something took effect: ``add(n)`` and ``read()`` return the sum.
+
+    With one key for each session, a retry that is counted twice shows in the next answer.
+    """
+
+    initial: int = 0
+
+    def is_read(self, operation: Operation) -> bool:
+        """Whether it is a read."""
+        return operation.kind == "read"
+
+    def step(self, state: int, operation: Operation) -> int | None:
+        """Return the state after the operation, as the class describes it."""
+        if operation.kind == "read":
+            return state if operation.result == state else None
+        assert operation.kind == "add", f"a counter knows no {operation.kind!r}"
+        after = state + int(operation.args[0])
+        return after if operation.back is None or operation.result == after else None
+
+
+class Cell:
+    """One value: ``write(v)`` returns ok, ``cas(a, b)`` ok or no, and ``read()`` the value."""
+
+    initial: str = ""
+
+    def is_read(self, operation: Operation) -> bool:
+        """Whether it is a read."""
+        return operation.kind == "read"
+
+    def step(self, state: str, operation: Operation) -> str | None:
+        """Return the state after the operation, as the class describes it."""
+        match operation.kind:
+            case "read":
+                return state if operation.result == state else None
+            case "write":
+                return operation.args[0] if operation.result in (None, OK) else None
+            case _:
+                assert operation.kind == "cas", f"a cell knows no {operation.kind!r}"
+                fits = state == operation.args[0]
+                if operation.back is not None and fits != (operation.result == OK):
+                    return None
+                return operation.args[1] if fits else state
+
+
+class RegistryModel:
+    """Services and keys; the operations on a key are those of ``Cell``."""
+
+    initial: Instances | str = ()
+
+    def __init__(self) -> None:
+        self._services = ServicesModel()
+        self._cell = Cell()
+
+    def is_read(self, operation: Operation) -> bool:
+        """Whether it is a resolve, or the read of a key."""
+        return operation.kind in ("resolve", "read")
+
+    def step(self, state: Instances | str, operation: Operation) -> Instances | str | None:
+        """Return the state after the operation: see ``ServicesModel`` and ``Cell``."""
+        if operation.kind in ("write", "cas", "read"):
+            return self._cell.step(state if isinstance(state, str) else "", operation)
+        assert not isinstance(state, str), f"{operation.key} is a key, not a service"
+        return self._services.step(state, operation)
+
+
+def _usable(state: Instances) -> Instances:
+    return tuple(row for row in state if row[2] in ("passing", "warning"))

@@ -1,0 +1,80 @@
+"""Checks that a watch reports every change once and in order, without gaps."""
+
+from collections.abc import Hashable, Sequence
+from typing import Generic, TypeVar
+
+import msgspec
+
+from simulator.checkers.operations import OK, Index, Verdict
+
+E = TypeVar("E", bound=Hashable)
+
+
+class WatchEvent(msgspec.Struct, Generic[E], frozen=True, array_like=True):
+    """One change, in the log or as a watch reported it."""
+
+    index: Index
+    key: str
+    what: E
+
+
+class WatchHistory(msgspec.Struct, Generic[E], frozen=True):
+    """What a watch reported, starting from one snapshot or revision.
+
+    After a resync with a new snapshot, another history starts.
+    """
+
+    client: str
+    key: str
+    """The watched service; empty for all services."""
+    since: Index
+    """The revision of the snapshot that the watch started from; it reports what came after."""
+    events: tuple[WatchEvent[E], ...]
+    upto: Index
+    """The highest index up to which the watch claimed to be complete."""
+
+
+def check_watch(log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdict:
+    """Check one watch against all changes that were applied, in the order of the log."""
+    due = [
+        event
+        for event in log
+        if watched.since < event.index <= watched.upto and watched.key in ("", event.key)
+    ]
+    for number, (reported, expected) in enumerate(zip(watched.events, due, strict=False)):
+        if reported != expected:
+            return _wrong(watched, number, reported, expected, due)
+    if len(watched.events) > len(due):
+        return _wrong(watched, len(due), watched.events[len(due)], None, due)
+    if len(watched.events) < len(due):
+        missing = due[len(watched.events)]
+        return _violation(
+            watched, f"claims to be complete up to {watched.upto}, but never reported {missing}"
+        )
+    return OK
+
+
+def _wrong(
+    watched: WatchHistory[E],
+    number: int,
+    reported: WatchEvent[E],
+    expected: WatchEvent[E] | None,
+    due: list[WatchEvent[E]],
+) -> Verdict:
+    before = watched.events[:number]
+    if reported in before:
+        what = f"reported {reported} twice"
+    elif reported.index <= watched.since:
+        what = f"reported {reported}, which its snapshot or cursor covers"
+    elif reported not in due:
+        what = f"reported {reported}, which is not in the log"
+    elif expected is not None and expected in watched.events:
+        what = f"reported {reported} before {expected}"
+    else:
+        what = f"reported {reported}, but never {expected}"
+    return _violation(watched, what)
+
+
+def _violation(watched: WatchHistory[E], what: str) -> Verdict:
+    whole = f"{watched.key or 'everything'} since {watched.since}"
+    return Verdict("violation", f"watch: {watched.client}, watching {whole}, {what}")

@@ -1,0 +1,157 @@
+"""A linearizability checker that does not trust the log indexes: it searches for a valid order.
+
+This is the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the
+cache of Lowe ("Testing for linearizability", 2017), as in porcupine.  Take the first call whose
+answer fits the state, and remove it and its return from the list of events.  At the return of an
+operation that is not in the order yet, backtrack.  Never visit the same operations and state
+twice.  Each key is checked on its own, because linearizability is local.
+
+Two things keep the search fast.  A read that fits the present state is accepted for good: it
+changes nothing, so any order that has it later could also have it here.  And the search ends when
+everything that returned is in order, because operations that never returned can be left out.
+
+The problem is NP-complete (Gibbons and Korach, 1997).  The cost grows with the number of concurrent
+operations, and is highest when there is a violation.  Therefore the number of steps is limited.
+Beyond the limit the verdict is ``unknown``, never ``ok``.
+"""
+
+from collections.abc import Hashable, Iterable
+from typing import Final, Generic, TypeVar
+
+import msgspec
+
+from simulator.checkers.models import Model
+from simulator.checkers.operations import Operation, Verdict, by_key, text
+
+S = TypeVar("S", bound=Hashable)
+
+STEPS_MAX: Final = 2_000_000
+
+
+def check_linearizable(
+    model: Model[S], operations: Iterable[Operation], *, steps_max: int = STEPS_MAX
+) -> Verdict:
+    """Check each key; ``steps_max`` limits the steps of all keys together."""
+    steps = 0
+    undecided: Verdict | None = None
+    for key, some in by_key(operations).items():
+        verdict = _Search(model, some).run(steps_max - steps)
+        steps += verdict.steps
+        if verdict.outcome == "violation":
+            return msgspec.structs.replace(verdict, why=f"{key}: {verdict.why}", steps=steps)
+        if verdict.outcome == "unknown" and undecided is None:
+            undecided = msgspec.structs.replace(verdict, why=f"{key}: {verdict.why}")
+    if undecided is not None:
+        return msgspec.structs.replace(undecided, steps=steps)
+    return Verdict("ok", steps=steps)
+
+
+class _Search(Generic[S]):
+    """The events of one key in a linked list, and the search for an order.
+
+    Event ``2 n + 1`` is the call of operation ``n``, ``2 n + 2`` is its return, and 0 is the head.
+    The return of an operation that never returned is not in the list.  Operations are numbered in
+    the order of their calls.
+    """
+
+    def __init__(self, model: Model[S], operations: Iterable[Operation]) -> None:
+        self._model = model
+        ops = [op for op in operations if not _says_nothing(model, op)]
+        ops.sort(key=lambda op: op.call)
+        self._ops = ops
+        self._reads = [model.is_read(op) for op in ops]
+        events = [(op.call, 0, 2 * n + 1) for n, op in enumerate(ops)]
+        # At equal times, calls come first: such operations are concurrent.
+        events += [(op.back, 1, 2 * n + 2) for n, op in enumerate(ops) if op.back is not None]
+        events.sort()
+        self._next = [0] * (2 * len(ops) + 3)
+        self._before = [0] * (2 * len(ops) + 3)
+        at = 0
+        for _, _, event in events:
+            self._next[at], self._before[event] = event, at
+            at = event
+        self._next[at] = 0
+        self._due = sum(op.back is not None for op in ops)
+
+    def run(self, steps_max: int) -> Verdict:
+        """Search for an order."""
+        model, ops, reads, following = self._model, self._ops, self._reads, self._next
+        step = model.step
+        seen: set[tuple[int, S]] = set()
+        stack: list[tuple[int, S]] = []  # operations in order, each with the state before it
+        state, done, due, steps = model.initial, 0, self._due, 0
+        longest: list[int] = []
+        event = following[0]
+        while due:
+            if event and event & 1:
+                number = event >> 1
+                steps += 1
+                if steps > steps_max:
+                    why = f"undecided after {steps_max} steps"
+                    return Verdict("unknown", why, order=self._named(longest), steps=steps - 1)
+                after = step(state, ops[number])
+                if after is not None:
+                    key = (done | 1 << number, after)
+                    if reads[number] or key not in seen:
+                        if not reads[number]:
+                            seen.add(key)
+                        stack.append((number, state))
+                        state, done = after, key[0]
+                        due -= ops[number].back is not None
+                        self._lift(event)
+                        event = following[0]
+                        continue
+                event = following[event]
+                continue
+            # Either a return that must not be passed, or the end of the list.
+            if len(stack) > len(longest):
+                longest = [number for number, _ in stack]
+            while True:
+                if not stack:
+                    return self._no_order(longest, steps)
+                number, state = stack.pop()
+                done &= ~(1 << number)
+                due += ops[number].back is not None
+                self._put_back(2 * number + 1)
+                if not reads[number]:
+                    break
+            event = following[2 * number + 1]
+        return Verdict("ok", steps=steps)
+
+    def _lift(self, call: int) -> None:
+        following, before = self._next, self._before
+        a, b = before[call], following[call]
+        following[a] = b
+        before[b] = a
+        if self._ops[call >> 1].back is not None:
+            a, b = before[call + 1], following[call + 1]
+            following[a] = b
+            before[b] = a
+
+    def _put_back(self, call: int) -> None:
+        following, before = self._next, self._before
+        if self._ops[call >> 1].back is not None:
+            a, b = before[call + 1], following[call + 1]
+            following[a] = before[b] = call + 1
+        a, b = before[call], following[call]
+        following[a] = before[b] = call
+
+    def _named(self, order: list[int]) -> tuple[Operation, ...]:
+        return tuple(self._ops[number] for number in order)
+
+    def _no_order(self, longest: list[int], steps: int) -> Verdict:
+        """Report that there is no order, and name the first return that does not fit."""
+        placed = set(longest)
+        left = [
+            (op.back, n)
+            for n, op in enumerate(self._ops)
+            if n not in placed and op.back is not None
+        ]
+        culprit = self._ops[min(left)[1]]
+        why = f"no order explains it; the longest ends before {text(culprit)}"
+        return Verdict("violation", why, (culprit,), self._named(longest), steps)
+
+
+def _says_nothing(model: Model[S], operation: Operation) -> bool:
+    """Whether an operation is a read that never returned or may have been stale."""
+    return model.is_read(operation) and (operation.back is None or operation.stale != 0)

@@ -1,0 +1,286 @@
+"""Simulated clients: they repeat requests until they are answered, and record what they saw.
+
+A client has one request under way.  If a node refuses it and names the leader, the client turns to
+that; if a node does not answer in time, it tries another one.  A repeated write keeps its origin,
+so that it takes effect once.  A client that has waited for too long gives up, and a new one takes
+its place.
+
+The recorded history is for the checkers.  It contains virtual times and the log indexes from the
+answers.
+"""
+
+from collections.abc import Callable, Mapping
+from random import Random
+from typing import Protocol
+
+import msgspec
+
+from simulator.checkers.models import OK, UNKNOWN
+from simulator.checkers.operations import Operation, Result
+from simulator.marks import Marks
+from simulator.network_messages import Reply, Request
+from simulator.plan import MS, Setting, Task
+from simulator.workload import UNTOLD, Work, subject
+from waypost._consensus.core.contract import Index, Nid, Ns
+from waypost._protocol.commands import Origin, encode_part
+from waypost.errors import UnknownInstance, UnknownService
+
+ATTEMPT: Ns = 120 * MS
+PAUSE: Ns = 10 * MS
+LATE: Ns = 400 * MS
+"""A task that is later than this is left out."""
+STALE_ATTEMPTS = 4
+STALE: tuple[Ns, ...] = (20 * MS, 100 * MS, 500 * MS)
+_KINDS = {
+    "set_health": "health",
+    "read": "resolve",
+    "read_stale": "resolve",
+    "read_linear": "resolve",
+    "put_key": "write",
+    "set_key": "write",
+    "drop_key": "write",
+    "cas_key": "cas",
+    "read_key": "read",
+}
+"""The names that the checkers use."""
+
+
+class ClientEnvironment(Protocol):
+    """What a client needs from the simulated world."""
+
+    def call(self, at: Ns, what: Callable[[Ns], None]) -> None:
+        """Call a function at a given time."""
+        ...
+
+    def send(self, client: int, machine: int, request: Request) -> None:
+        """Send a request to a machine."""
+        ...
+
+    def machine_of(self, nid: Nid) -> int | None:
+        """Return the machine of a node; None if the node no longer exists."""
+        ...
+
+
+class HistoryRecorder:
+    """Records the operations of all clients, with their origins."""
+
+    def __init__(self) -> None:
+        self.operations: list[Operation] = []
+        self.origins: list[Origin] = []
+
+    def write(self, origin: Origin, operation: Operation) -> None:
+        """Add an operation."""
+        self.operations.append(operation)
+        self.origins.append(origin)
+
+    def settled(self, places: Mapping[Origin, Index]) -> list[Operation]:
+        """Return the history.
+
+        An operation without an answer gets the index that the log has for it.  If the log does not
+        have it, it is left out.
+        """
+        kept: list[Operation] = []
+        for operation, origin in zip(self.operations, self.origins, strict=True):
+            if operation.back is not None:
+                kept.append(operation)
+            elif (index := places.get(origin)) is not None:
+                kept.append(msgspec.structs.replace(operation, index=index))
+        return kept
+
+
+class SimulatedClient:
+    """One client.
+
+    At most one request is under way.  Its number is ``seq``.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        setting: Setting,
+        tasks: list[Task],
+        rng: Random,
+        environment: ClientEnvironment,
+        marks: Marks,
+        recorder: "HistoryRecorder",
+    ) -> None:
+        self._number = number
+        self._gives_up_after = setting.patience
+        self._machines = setting.members + setting.spares
+        self._tasks = tasks[::-1]
+        self._rng = rng
+        self._environment = environment
+        self._marks = marks
+        self._recorder = recorder
+        self._life = 0
+        self._is_ending = False
+        self._request: Request | None = None
+        self._task: Task | None = None
+        self._machine = 0
+        self._called: Ns = 0
+        self._seq = 0
+        self._seen: Index = 0
+        self._work = Work(number)
+        self._args: tuple[str, ...] = ()
+
+    @property
+    def id(self) -> int:
+        """The id of the present client; the next one in its place gets another id."""
+        return self._life * 100 + self._number
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is under way and no tasks are left."""
+        return self._request is None and not self._tasks
+
+    def start(self) -> None:
+        """Start with the first task."""
+        self._next(0)
+
+    def end(self) -> None:
+        """Start nothing new, and wait for the answer to the present request, however long."""
+        self._tasks.clear()
+        self._is_ending = True
+
+    def _next(self, now: Ns) -> None:
+        while self._tasks and self._tasks[-1].at < now - LATE:
+            self._tasks.pop()
+        if self._tasks:
+            task = self._tasks.pop()
+            self._task = task
+            self._environment.call(max(now + MS // 10, task.at), lambda at: self._begin(at, task))
+
+    def _begin(self, now: Ns, task: Task) -> None:
+        if self._is_ending:
+            return
+        self._seq += 1
+        self._called = now
+        self._machine = task.machine
+        commands, self._args = self._work.commands(task, self._seq)
+        self._request = Request(
+            self.id,
+            self._seq,
+            0,
+            task.kind,
+            encode_part(commands) if commands else b"",
+            subject(task),
+            self._seen,
+            STALE[task.instance % len(STALE)] if task.kind == "read_stale" else 0,
+        )
+        self._attempt(now)
+
+    def _attempt(self, now: Ns) -> None:
+        request = self._request
+        assert request is not None
+        attempt = request.attempt + 1
+        self._request = Request(
+            request.client,
+            request.seq,
+            attempt,
+            request.kind,
+            request.part,
+            request.subject,
+            request.seen,
+            request.stale,
+        )
+        if attempt > 1:
+            self._marks.hit("client tries again")
+        self._environment.send(self._number, self._machine, self._request)
+        self._environment.call(now + ATTEMPT, lambda at: self._overdue(at, request.seq, attempt))
+
+    def _overdue(self, now: Ns, seq: int, attempt: int) -> None:
+        request = self._request
+        if request is None or (request.seq, request.attempt) != (seq, attempt):
+            return
+        if not self._is_ending and now - self._called > self._gives_up_after:
+            self._give_up(now)
+            return
+        self._machine = self._rng.randrange(self._machines)
+        self._attempt(now)
+
+    def reply(self, now: Ns, reply: Reply) -> None:
+        """Handle an answer."""
+        request = self._request
+        if request is None or (request.client, request.seq) != (reply.client, reply.seq):
+            return
+        if reply.what == "done":
+            # Any attempt will do: all of them are the same request.
+            self._done(now, request, reply)
+        elif request.kind == "read_stale" and request.attempt >= STALE_ATTEMPTS:
+            # No node is that fresh.  A real caller would get an error.
+            self._marks.hit("stale read given up")
+            self._request = None
+            self._next(now)
+        elif reply.attempt == request.attempt:
+            leader = self._environment.machine_of(reply.leader) if reply.leader else None
+            self._machine = self._rng.randrange(self._machines) if leader is None else leader
+            seq, attempt = request.seq, request.attempt
+            self._environment.call(now + PAUSE, lambda at: self._retry(at, seq, attempt))
+
+    def _retry(self, now: Ns, seq: int, attempt: int) -> None:
+        request = self._request
+        if request is not None and (request.seq, request.attempt) == (seq, attempt):
+            if not self._is_ending and now - self._called > self._gives_up_after:
+                self._give_up(now)
+            else:
+                self._attempt(now)
+
+    def _done(self, now: Ns, request: Request, reply: Reply) -> None:
+        is_read = not request.part
+        self._note(request, now, _result(request, reply), reply.index)
+        self._learn(request, reply)
+        self._seen = max(self._seen, reply.index)
+        self._request = None
+        self._marks.hit(f"{request.kind} done")
+        if not is_read and reply.result != OK:
+            self._marks.hit(f"write {reply.result}")
+        self._next(now)
+
+    def _learn(self, request: Request, reply: Reply) -> None:
+        if request.kind == "read_key":
+            self._work.saw(request.subject, reply.result, reply.revision)
+        elif request.kind == "set_key" and reply.result == OK:  # a transaction says where it is
+            self._work.saw(request.subject, self._args[-1], reply.index)
+
+    def _give_up(self, now: Ns) -> None:
+        request = self._request
+        assert request is not None
+        self._marks.hit("client gave up")
+        self._note(request, None, None, None)
+        self._request = None
+        self._life += 1
+        self._seq = 0
+        self._seen = 0
+        self._next(now)
+
+    def _note(self, request: Request, back: Ns | None, result: Result, index: Index | None) -> None:
+        if request.kind in UNTOLD:
+            return
+        stale = {"read": None, "read_stale": request.stale}.get(request.kind, 0)
+        self._recorder.write(
+            Origin(origin_name(request.client), request.seq),
+            Operation(
+                origin_name(request.client),
+                request.subject,
+                _KINDS.get(request.kind, request.kind),
+                self._args,
+                result,
+                self._called,
+                back,
+                index,
+                stale=stale,
+            ),
+        )
+
+
+def _result(request: Request, reply: Reply) -> Result:
+    """Return a result in the form that the checkers expect."""
+    if request.part or request.kind == "read_key":
+        is_unknown = reply.result in (UnknownService.code, UnknownInstance.code)
+        return UNKNOWN if is_unknown else reply.result
+    return reply.instances
+
+
+def origin_name(client: int) -> str:
+    """Return the client id that appears in the origins of a client's writes."""
+    return f"client-{client}"

@@ -1,0 +1,238 @@
+"""The disk of a simulated machine: what was written to it, and what of that survives a crash.
+
+A drive keeps the durable image of the log, and the writes that are still under way.  There are two
+kinds.  ``MemoryDrive`` behaves like the write-ahead log, but has no files, and is fast.
+``WalDrive`` lets the shipped ``Wal`` write to a simulated disk.  After each crash it checks that
+recovery returned the state after some whole number of writes (D3 in ``consensus.core``).
+
+Snapshots lie beside the log.  Each one is there completely or not at all: how snapshots are written
+is tested in ``storage``.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from simulator.image import Image
+from simulator.simdisk import PowerLost, SimDisk
+from simulator.violation import Violation
+from waypost._consensus.core.contract import (
+    NO_BALLOT,
+    Boot,
+    Entry,
+    Hard,
+    Index,
+    Nid,
+    Seq,
+    Snap,
+    Write,
+)
+from waypost._consensus.storage.wal import Wal
+from waypost.errors import StorageFailed
+
+Choose = Callable[[int], int]
+"""``choose(n)`` returns a random number from 0 to n-1."""
+
+SEGMENT_BYTES = 1 << 16
+SNAPSHOTS_KEPT = 2
+
+
+class MemoryDrive:
+    """A disk that behaves like the write-ahead log, without its files."""
+
+    def __init__(self, choose: Choose) -> None:
+        self.durable = Image()
+        self.newest = Image()
+        """The log with all writes in ``pending``; the oracle keeps it up to date."""
+        self.pending: list[Write] = []
+        self.snapshots: dict[Index, tuple[Snap, bytes]] = {}
+        self._choose = choose
+
+    @property
+    def wants_sync(self) -> bool:
+        """Whether one of the pending writes asks for a sync."""
+        return any(write.sync for write in self.pending)
+
+    def sync(self, count: int) -> Seq:
+        """Make the first ``count`` writes durable and return the number of the last of them."""
+        batch = self.pending[:count]
+        self._put(batch)
+        for write in batch:
+            self.durable.apply(write)
+        del self.pending[:count]
+        return batch[-1].seq
+
+    def crash(self, under_way: int, *, power: bool) -> None:
+        """End the process, and the power supply too if ``power``.
+
+        The first ``under_way`` writes were being written; any number of them may be durable.
+        """
+        self._crash_while_writing(self.pending[:under_way], power=power)
+        self.pending.clear()
+
+    def fail_sync(self, count: int) -> None:
+        """Fail a sync of the first ``count`` writes: any of them may be durable."""
+
+    def boot(self) -> Boot:
+        """Return what the next process finds; raises ``CorruptData`` if it cannot start on that."""
+        newest = self.newest_snapshot()
+        if newest is not None:
+            self.durable.join(newest[0])
+        self.newest = self.durable.copy()
+        return self.durable.boot()
+
+    def newest_snapshot(self) -> tuple[Snap, bytes] | None:
+        """Return the newest snapshot."""
+        return self.snapshots[max(self.snapshots)] if self.snapshots else None
+
+    def keep_snapshot(self, snap: Snap, data: bytes) -> None:
+        """Keep a snapshot that is durable and verified.  Only the two newest are kept."""
+        self.snapshots[snap.index] = (snap, data)
+        for index in sorted(self.snapshots)[:-SNAPSHOTS_KEPT]:
+            del self.snapshots[index]
+
+    def rot(self) -> str:
+        """Make a durable part of the log unreadable.  Returns what, or "" if there is nothing."""
+        image, choose = self.durable, self._choose
+        entries = image.entries
+        if not entries:
+            return ""
+        kind, at = choose(4), choose(len(entries))
+        entry = entries[at]
+        if kind == 0:  # the disk lost what it had stored, and recovery noticed
+            lost = min(len(entries), 1 + choose(3))
+            del entries[-lost:]
+            image.faulty = {i: None for i in image.faulty if i <= image.last}
+            image.hard = Hard(image.hard.accepted, image.hard.accepted, 0, suspect=True)
+            return f"the last {lost} entries and the promises are gone"
+        if kind == 1 or not entry.frame:
+            entries[at] = Entry(entry.index, NO_BALLOT, 0, b"")
+            what = f"entry {entry.index} is unreadable"
+        else:
+            rotten = entry.frame[:-1] + bytes((entry.frame[-1] ^ 1,))
+            entries[at] = Entry(entry.index, entry.ballot, entry.kind, rotten)
+            what = f"the payload of entry {entry.index} is unreadable"
+        image.faulty[entry.index] = None
+        return what
+
+    def _crash_while_writing(self, under_way: list[Write], *, power: bool) -> None:  # noqa: ARG002
+        for write in under_way[: self._choose(len(under_way) + 1)]:
+            self.durable.apply(write)
+
+    def _put(self, batch: list[Write]) -> None:
+        """Write the files, if there are any."""
+
+
+class WalDrive(MemoryDrive):
+    """A disk with the files of the shipped write-ahead log."""
+
+    def __init__(self, choose: Choose, *, cluster: int, node: Nid) -> None:
+        super().__init__(choose)
+        self.notes: list[str] = []
+        """The notes of recovery about what it had to repair."""
+        self._disk = SimDisk()
+        self._wal: Wal | None = None
+        self._cluster = cluster
+        self._node = node
+        self._last_id = 0
+        self._possible: list[Image] = []
+        self._is_rotten = False
+
+    def boot(self) -> Boot:
+        """Recover the log from its files."""
+        newest = self.newest_snapshot()
+        self._wal, boot = Wal.open(
+            self._disk,
+            cluster=self._cluster,
+            node=self._node,
+            snap=None if newest is None else newest[0],
+            segment_bytes=SEGMENT_BYTES,
+            has_peers=True,
+            draw_id=self._draw_id,
+        )
+        self.notes += self._wal.notes
+        if not self._is_rotten:
+            self._check(boot, None if newest is None else newest[0])
+        self._is_rotten = False
+        self.durable = Image.of(boot)
+        self.newest = self.durable.copy()
+        return boot
+
+    def fail_sync(self, count: int) -> None:
+        """Let the disk fail in the middle of a sync."""
+        assert self._wal is not None, "written before it was opened"
+        self._disk.fail("sync")
+        with suppress(StorageFailed):
+            self._wal.write(self.pending[:count])
+        self._wal = None
+
+    def rot(self) -> str:
+        """Flip one bit of the log."""
+        names = [name for name in self._disk.names() if name.endswith(".log")]
+        if not names:
+            return ""
+        name = names[-1 - self._choose(min(2, len(names)))]
+        used = len(self._disk.peek(name).rstrip(b"\0"))
+        offset = self._choose(max(used, 1))
+        self._disk.flip(name, offset, 1 << self._choose(8))
+        self._is_rotten = True
+        return f"a bit of {name} at {offset} flipped"
+
+    def _put(self, batch: list[Write]) -> None:
+        wal = self._wal
+        assert wal is not None, "written before it was opened"
+        wal.write(batch)
+        mark = next((w.snap for w in reversed(batch) if w.snap is not None), None)
+        if mark is not None and len(self.snapshots) == SNAPSHOTS_KEPT:
+            wal.drop_below(min(mark.index, *self.snapshots))
+
+    def _crash_while_writing(self, under_way: list[Write], *, power: bool) -> None:
+        wal, disk, choose = self._wal, self._disk, self._choose
+        if wal is not None and under_way:
+            disk.cut_after(choose(4))
+            with suppress(PowerLost):
+                wal.write(under_way)
+        self._wal = None
+        if power:
+            disk.crash(choose)
+        else:
+            disk.kill()
+        self._possible = [self.durable.copy()]
+        for write in under_way:
+            self._possible.append(self._possible[-1].copy())
+            self._possible[-1].apply(write)
+
+    def _check(self, boot: Boot, snap: Snap | None) -> None:
+        """Check that the recovered log is the one after some whole number of writes."""
+        if not self._possible:
+            return
+        found = _identity(boot)
+        for image in self._possible:
+            if snap is not None:
+                image.join(snap)
+            if _identity(image.boot()) == found:
+                return
+        raise Violation(
+            "D3",
+            f"recovery of node {self._node} returned {found}, which is not the log after any whole "
+            f"number of writes; after all of them it is {_identity(self._possible[-1].boot())}",
+        )
+
+    def _draw_id(self) -> int:
+        self._last_id += 1
+        return self._node << 32 | self._last_id
+
+
+def _identity(boot: Boot) -> tuple[object, ...]:
+    """Return what identifies the state of a log.  The commit index may lag, so it is left out."""
+    last = boot.entries[-1] if boot.entries else None
+    return (
+        boot.hard.promised,
+        boot.hard.accepted,
+        boot.hard.suspect,
+        boot.snap,
+        len(boot.entries),
+        0 if last is None else last.chain,
+        boot.faulty,
+        boot.epoch,
+        boot.left,
+    )

@@ -1,0 +1,60 @@
+"""Checks that equal logs have equal effects and states, and that no write counts twice.
+
+The first node that applies an entry sets the expected outcome for all others.
+"""
+
+from collections.abc import Iterable
+from hashlib import blake2b
+
+from simulator.violation import Violation
+from waypost._consensus.core.contract import Index, Nid
+from waypost._protocol.commands import Origin, Outcome, Refused
+from waypost._server.catalog.state import Applied
+from waypost.errors import TooOld
+
+
+class Effects:
+    """The outcomes of all entries, and digests of the states after them."""
+
+    def __init__(self) -> None:
+        self.once: list[tuple[str, int, Index]] = []
+        """Client, number and log index of every write that took effect."""
+        self._outcomes: dict[Index, bytes] = {}
+        self._digests: dict[Index, bytes] = {}
+
+    def record_outcomes(self, nid: Nid, index: Index, outcomes: bytes) -> bool:
+        """Compare the outcomes of an entry with those at other nodes.
+
+        Returns whether this node is the first to apply it.
+        """
+        if index not in self._outcomes:
+            self._outcomes[index] = outcomes
+            return True
+        if self._outcomes[index] != outcomes:
+            raise Violation(
+                "state", f"entry {index} had another effect at node {nid} than at other nodes"
+            )
+        return False
+
+    def record_writes(
+        self, origins: Iterable[Origin | None], applied: Applied, index: Index
+    ) -> None:
+        """Record the writes of an entry, except those that had been applied before."""
+        for place, origin in enumerate(origins):
+            if origin is None or place in applied.repeated:
+                continue
+            if not any(_is_too_old(outcome) for outcome in applied.outcomes[place]):
+                self.once.append((origin.client, origin.seq, index))
+
+    def state(self, nid: Nid, index: Index, data: bytes) -> None:
+        """Compare the whole state of a node after ``index`` with that of other nodes."""
+        digest = blake2b(data, digest_size=8).digest()
+        if self._digests.setdefault(index, digest) != digest:
+            raise Violation(
+                "state", f"node {nid} has another state after entry {index} than other nodes"
+            )
+
+
+def _is_too_old(outcome: Outcome) -> bool:
+    """Whether a write was repeated so late that its outcome is no longer known."""
+    return isinstance(outcome, Refused) and outcome.code == TooOld.code

@@ -1,0 +1,237 @@
+"""Injects the faults of a plan into the world, and ends them.
+
+However many disks a plan would damage, a majority of every epoch that still matters keeps its data.
+Otherwise the fault is skipped, because Waypost promises nothing beyond that.
+"""
+
+from collections.abc import Callable
+from typing import Protocol
+
+from simulator.machine import Machine
+from simulator.marks import Marks
+from simulator.network import Link, Network
+from simulator.operator import Operator, OperatorChange
+from simulator.oracle import Oracle
+from simulator.plan import LEADER, MS, PlannedFault
+from waypost._consensus.core.contract import Ns
+
+
+class FaultTargets(Protocol):
+    """The world, as faults see it."""
+
+    now: Ns
+    machines: list[Machine]
+    network: Network
+    oracle: Oracle
+    operator: Operator
+    marks: Marks
+
+    def call(self, at: Ns, what: Callable[[Ns], None]) -> None:
+        """Call a function at a given time."""
+        ...
+
+    def until_healed(self, at: Ns, what: Callable[[Ns], None]) -> None:
+        """Call a function at a given time, or when the faults stop, whichever comes first."""
+        ...
+
+    def story(self, what: str) -> None:
+        """Add a line to the story of the run."""
+        ...
+
+    def new_node(self, machine: Machine) -> None:
+        """Give a machine an empty disk and a new node id."""
+        ...
+
+    def refuse_links(self, links: tuple[Link, ...]) -> None:
+        """Refuse the connections on these links."""
+        ...
+
+    def restore_links(self, links: tuple[Link, ...]) -> None:
+        """Restore the connections on these links."""
+        ...
+
+
+def inject(world: FaultTargets, fault: PlannedFault) -> None:
+    """Inject a fault now."""
+    machine = _machine(world, fault)
+    if machine is None:
+        world.marks.hit("fault without a leader")
+        return
+    other = world.machines[fault.other]
+    if other is machine:
+        other = world.machines[(machine.number + 1) % len(world.machines)]
+    world.marks.hit(f"fault {fault.kind}")
+    until = world.now + fault.span
+    match fault.kind:
+        case "crash" | "kill" | "pause" | "stall" | "disk_error" | "full" | "rot" | "wipe":
+            _inject_into_machine(world, fault, machine, until)
+        case "clock_jump" | "clock_stop":
+            _inject_into_clock(world, fault, machine, until)
+        case "transfer" | "switch" | "grow" | "shrink" | "swap" | "snapshot":
+            _operate(world, fault, machine, other)
+        case _:
+            _inject_into_network(world, fault, machine, other, until)
+
+
+def _machine(world: FaultTargets, fault: PlannedFault) -> Machine | None:
+    return world.operator.leader() if fault.machine == LEADER else world.machines[fault.machine]
+
+
+def _inject_into_machine(
+    world: FaultTargets, fault: PlannedFault, machine: Machine, until: Ns
+) -> None:
+    name = machine.name
+    ms = fault.span // MS
+    match fault.kind:
+        case "crash" | "kill":
+            world.story(f"{name}: {'power lost' if fault.kind == 'crash' else 'killed'}, {ms} ms")
+            machine.end(power=fault.kind == "crash")
+            _start_later(world, machine, until)
+        case "pause":
+            world.story(f"{name}: paused, {ms} ms")
+            machine.pause()
+            world.until_healed(until, machine.resume)
+        case "stall":
+            world.story(f"{name}: its disk stalls, {ms} ms")
+            machine.stalled_until = max(machine.stalled_until, until)
+        case "disk_error":
+            world.story(f"{name}: its next sync fails")
+            machine.is_sync_to_fail = True
+            _start_later(world, machine, until)
+        case "full":
+            world.story(f"{name}: its disk is full, {ms} ms")
+            machine.set_disk_space(False)
+            world.until_healed(until, lambda _: machine.set_disk_space(True))
+        case "rot" if may_lose(world, machine):
+            machine.end(power=True)
+            world.oracle.lost(machine.nid)
+            world.story(f"{name}: power lost, {machine.drive.rot() or 'no entries'}, {ms} ms")
+            _start_later(world, machine, until)
+        case "wipe" if may_lose(world, machine):
+            machine.end(power=True)
+            world.oracle.lost(machine.nid)
+            world.new_node(machine)
+            world.story(f"{name}: gets an empty disk and is node {machine.nid} now, {ms} ms")
+            _start_later(world, machine, until)
+        case _:
+            world.marks.hit("spared by the atlas")
+
+
+def _inject_into_clock(
+    world: FaultTargets, fault: PlannedFault, machine: Machine, until: Ns
+) -> None:
+    if fault.kind == "clock_jump":
+        world.story(f"{machine.name}: its clock jumps by {fault.amount} ms")
+        machine.clock.jump(world.now, fault.amount * MS)
+        machine.clock_changed()
+        return
+    world.story(f"{machine.name}: its clock stops, {fault.span // MS} ms")
+    machine.clock.stop(world.now)
+
+    def go(now: Ns) -> None:
+        machine.clock.go(now)
+        machine.clock_changed()
+
+    world.until_healed(until, go)
+
+
+def _inject_into_network(
+    world: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine, until: Ns
+) -> None:
+    network, here, there = world.network, machine.number, other.number
+    rest = [each.number for each in world.machines if each is not machine]
+    both: tuple[Link, ...] = ((here, there), (there, here))
+    what = f"{fault.span // MS} ms"
+    if fault.kind in ("clog", "slow"):
+        world.story(f"m{here} to m{there}: {fault.kind}, {what}")
+        if fault.kind == "clog":
+            world.until_healed(until, network.clog((here, there)))
+        else:
+            world.until_healed(until, network.slow_down((here, there), fault.amount * MS))
+        return
+    links: tuple[Link, ...]
+    match fault.kind:
+        case "isolate":
+            links = tuple(link for n in rest for link in ((here, n), (n, here)))
+        case "deaf":
+            links = tuple((n, here) for n in rest)
+        case "mute":
+            links = tuple((here, n) for n in rest)
+        case "cut":
+            links = both
+        case "cut_one_way":
+            links = ((here, there),)
+        case "maroon":
+            members = [m.number for m in world.machines if m.nid in world.oracle.epoch.members]
+            company = [n for n in members if n != here]
+            few = company[fault.amount % max(1, len(company)) :][: (len(members) - 1) // 2 - 1]
+            island = [here, *(few if fault.amount % 3 else ())]
+            shore = [n for n in range(len(world.machines)) if n not in island]
+            links = tuple(link for a in island for b in shore for link in ((a, b), (b, a)))
+        case "bridge":
+            links = tuple((a, b) for a in rest for b in rest if a != b)
+        case _:
+            side = [n for n in range(len(world.machines)) if fault.amount >> n & 1]
+            far = [n for n in range(len(world.machines)) if n not in side]
+            links = tuple(link for a in side for b in far for link in ((a, b), (b, a)))
+    world.story(f"m{here}, m{there}: {fault.kind}, {what}")
+    if fault.amount % 2:
+        world.refuse_links(links)  # like a firewall: the nodes cut off take the others for ended
+    join = network.cut_links(links)
+
+    def heal(now: Ns) -> None:
+        join(now)
+        world.restore_links(links)
+
+    world.until_healed(until, heal)
+
+
+def _operate(world: FaultTargets, fault: PlannedFault, machine: Machine, other: Machine) -> None:
+    match fault.kind:
+        case "transfer":
+            leader = world.operator.leader()
+            if leader is None or leader.process is None or leader.is_paused:
+                return
+            target = machine if machine is not leader else other
+            if target.nid not in world.oracle.epoch.members:
+                return
+            world.story(f"{leader.name}: is asked to transfer the leadership to {target.name}")
+            local = leader.clock.read(world.now)
+            leader.process.at(local).transfer(local, target.nid)
+            leader.settle()
+        case "snapshot":
+            if machine.process is not None and not machine.is_paused and machine.process.snapshot():
+                machine.settle()
+        case "switch" | "grow" | "shrink" | "swap":
+            world.story(f"the operator wants to {fault.kind}")
+            world.operator.change(OperatorChange(fault.kind, fault.other + 1))
+        case _:
+            raise AssertionError(f"no operator does {fault.kind!r}")
+
+
+def _start_later(world: FaultTargets, machine: Machine, at: Ns) -> None:
+    def start(_: Ns) -> None:
+        if not machine.is_up and not machine.is_gone:
+            machine.start()
+
+    world.until_healed(at, start)
+
+
+def may_lose(world: FaultTargets, machine: Machine) -> bool:
+    """Whether this disk may be damaged: enough undamaged ones must remain."""
+    oracle = world.oracle
+    if machine.nid not in oracle.nodes:
+        return True
+    number = oracle.epoch.number
+    while True:
+        epoch = oracle.epochs[number]
+        if machine.nid in epoch.members:
+            lost = sum(
+                nid == machine.nid or nid not in oracle.nodes or oracle.nodes[nid].has_lost
+                for nid in epoch.members
+            )
+            if 2 * lost >= len(epoch.members):
+                return False
+        if oracle.commit >= epoch.first or number == min(oracle.epochs):
+            return True
+        number -= 1

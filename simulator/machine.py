@@ -1,0 +1,445 @@
+"""One simulated machine: a clock, a disk, an inbox and, while it is up, a process.
+
+A machine passes incoming messages to its process in order, at the machine's own time.  It also runs
+the disk: one sync at a time, and writes that arrive meanwhile go into the next one.
+
+After a process has ended, nothing reaches it any more.  Answers of the disk to an earlier process
+are dropped.
+"""
+
+from collections.abc import Callable
+from random import Random
+
+from simulator.clocks import MachineClock
+from simulator.drive import MemoryDrive, WalDrive
+from simulator.environment import MachineEnvironment
+from simulator.machine_snapshots import Snapshots
+from simulator.marks import Marks
+from simulator.network_messages import (
+    MemberMessage,
+    PeerFrame,
+    Reply,
+    Request,
+    SentSnapshot,
+    SnapshotReceipt,
+)
+from simulator.oracle import Oracle
+from simulator.plan import MS, Setting
+from simulator.process import Process
+from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns, Snap, Write
+from waypost._consensus.core.epoch import Peer
+from waypost._consensus.core.settings import Settings
+from waypost._consensus.epochs.member import MakeCore, MemberStatus
+from waypost._consensus.epochs.peer_messages import PeerMessage, decode_message, encode_message
+from waypost.errors import CorruptData
+
+CLUSTER = 0x5EED
+CALM_SYNC: Ns = 10 * MS
+_DRIFT_SHARE = 20
+"""Two clocks differ by less than one part in this many."""
+
+MachineInput = MemberMessage | PeerFrame | SentSnapshot | SnapshotReceipt | Request
+
+CoreMaker = Callable[[Nid, Settings, Callable[[], float], Callable[[], Ns]], MakeCore]
+"""Takes a node, its settings, a random function and a clock; returns what creates its cores."""
+
+
+class Machine:
+    """One machine of the world."""
+
+    def __init__(
+        self,
+        number: int,
+        setting: Setting,
+        rng: Random,
+        environment: MachineEnvironment,
+        oracle: Oracle,
+        marks: Marks,
+        settings: Settings,
+        maker: CoreMaker,
+    ) -> None:
+        self.number = number
+        self.name = f"m{number}"
+        self.peer = self.peer_of(number)
+        self.clock = MachineClock(setting.offset[number], setting.drift_ppm[number])
+        self.nid: Nid = 0
+        self.process: Process | None = None
+        self.is_paused = False
+        self.is_gone = False
+        """Whether its node was removed and has stopped, so that it is not started again."""
+        self.stalled_until: Ns = 0
+        self.is_sync_to_fail = False
+        self.drive: MemoryDrive
+        self._setting = setting
+        self._rng = rng
+        self._environment = environment
+        self._oracle = oracle
+        self._marks = marks
+        self._maker = maker
+        self._settings = settings
+        self._lag = setting.lag[number]
+        self._sync_min, self._sync_max = setting.sync_min, setting.sync_max
+        self._inbox: list[MachineInput] = []
+        self._life = 0  # the number of the present process
+        self._frames = 0  # how many frames all its processes have sent
+        self._last_frame: dict[Nid, int] = {}  # the last frame received from each node
+        self._under_way = 0  # how many writes are in the present sync
+        self._snapshots = Snapshots(self, environment, marks, keeps_tail=setting.keeps_tail)
+        self._timer: Ns = FOREVER
+        self._wakeup_is_due = False  # whether a look into the inbox is scheduled
+
+    @staticmethod
+    def peer_of(number: int) -> Peer:
+        """Return the name and address of a machine."""
+        return Peer(f"m{number}", f"m{number}:8300", b"key %d" % number)
+
+    @property
+    def is_up(self) -> bool:
+        """Whether a process runs; it may be paused."""
+        return self.process is not None
+
+    @property
+    def life(self) -> int:
+        """The number of the running process, from 1; 0 if there is none."""
+        return 0 if self.process is None else self._life
+
+    # Start and end
+
+    def new_disk(self, nid: Nid) -> None:
+        """Start over as a new node, with an empty disk."""
+        self.nid = nid
+        choose = self._rng.randrange
+        if self._setting.real_wal:
+            self.drive = WalDrive(choose, cluster=CLUSTER, node=nid)
+        else:
+            self.drive = MemoryDrive(choose)
+
+    def start(self) -> bool:
+        """Start a process on the present disk; returns False if it cannot start on that."""
+        assert self.process is None, f"{self.name} runs"
+        now = self._environment.now
+        try:
+            boot = self.drive.boot()
+        except CorruptData as error:
+            self._marks.hit("disk refused at start")
+            self._environment.story(f"{self.name} does not start: {error}")
+            return False
+        self._life += 1
+        self._marks.hit("start")
+        drive = self.drive
+        life = self._oracle.starts(self.nid, drive.durable, drive.newest, boot.snap.index)
+        self._oracle.is_snapshot(self.nid, boot.snap)
+        self.process = Process(
+            self.nid,
+            self.name,
+            self,
+            self._oracle,
+            self._marks,
+            boot=boot,
+            life=life,
+            catalog=self._snapshots.read(boot.snap.index),
+            now=self.clock.read(now),
+            lineage=CLUSTER,
+            make_core=self._maker(
+                self.nid,
+                self._settings,
+                self._rng.random,
+                lambda: self.clock.read(self._environment.now),
+            ),
+            draw=self._rng.random,
+            settings=self._settings,
+            snapshot_every=self._setting.snapshot_every,
+        )
+        self.settle()
+        return True
+
+    def end(self, *, power: bool) -> None:
+        """End the process at once, and the power supply too if ``power``."""
+        if self.process is None:
+            return
+        self._marks.hit("power lost" if power else "process killed")
+        if self._under_way:
+            self._marks.hit("ended while writing")
+        self.drive.crash(self._under_way, power=power)
+        self.process = None
+        self._inbox.clear()
+        self._under_way = 0
+        self._timer = FOREVER
+        self._wakeup_is_due = self.is_paused = False
+        if not power:
+            self._environment.ended(self)
+
+    # Messages
+
+    def receive(self, now: Ns, parcel: MachineInput) -> None:
+        """Take a message from the network."""
+        process = self.process
+        if process is None:
+            return
+        if not isinstance(parcel, Request) and parcel.target != self.nid:
+            self._marks.hit("letter to a node that is no more")
+            return
+        if self.is_paused:
+            self._inbox.append(parcel)
+        elif self._lag:
+            self._inbox.append(parcel)
+            self._wake_later(now)
+        else:
+            self._take(now, process, parcel)
+            self.settle()
+
+    def _wake_later(self, now: Ns) -> None:
+        if not self._wakeup_is_due:
+            self._wakeup_is_due = True
+            life = self._life
+
+            def wake(at: Ns) -> None:
+                if self._life == life and self.process is not None:
+                    self._wakeup_is_due = False
+                    if not self.is_paused:
+                        self.wake(at)
+
+            self._environment.call(now + self._lag, wake)
+
+    def wake(self, now: Ns) -> None:
+        """Handle the inbox first, then the timers (D6)."""
+        process = self.process
+        if process is None:
+            return
+        inbox, self._inbox = self._inbox, []
+        for parcel in inbox:
+            self._take(now, process, parcel)
+        process.tick(self.clock.read(now))
+        self.settle()
+
+    def _take(self, now: Ns, process: Process, parcel: MachineInput) -> None:
+        local = self.clock.read(now)
+        match parcel:
+            case MemberMessage(source, _, message):
+                if self._setting.encodes:
+                    message = decode_message(encode_message(message))
+                process.receive(local, source, self._environment.name_of(source), message)
+            case PeerFrame(source, _, life, number, kind, body):
+                if life == self._life and number > self._last_frame.get(source, 0):
+                    self._last_frame[source] = number
+                    process.take(local, source, kind, body)
+                else:
+                    self._marks.hit("connection lost")
+            case Request():
+                process.request(local, parcel)
+            case SentSnapshot():
+                self._snapshots.stage(parcel)
+            case SnapshotReceipt(source, _, index):
+                process.at(local).snapshot_sent(local, source, index, ok=True)
+
+    def tick(self, now: Ns) -> None:
+        """Handle a timer."""
+        process = self.process
+        if now < self._timer:
+            return
+        self._timer = FOREVER
+        if process is None or self.is_paused:
+            return
+        if self._inbox:
+            self.wake(now)
+            return
+        process.tick(self.clock.read(now))
+        self.settle()
+
+    def pause(self) -> None:
+        """Pause the process."""
+        self.is_paused = True
+
+    def resume(self, now: Ns) -> None:
+        """Continue the process, which handles its inbox first."""
+        if self.is_paused:
+            self.is_paused = False
+            self.wake(now)
+
+    def clock_changed(self) -> None:
+        """Set the timer again after a change of the clock."""
+        if self.process is not None and not self.is_paused:
+            self._set_timer()
+
+    def set_disk_space(self, ok: bool) -> None:
+        """Fill the disk, or make room again."""
+        if self.process is not None:
+            self.process.set_disk_space(ok)
+            if not self.is_paused:
+                self.settle()
+
+    def connection_changed(self, now: Ns, nid: Nid, *, is_gone: bool = False) -> None:
+        """Report a new connection to another node, or a refused one if that node ``is_gone``."""
+        if self.process is not None and not self.is_paused:
+            local = self.clock.read(now)
+            if is_gone:
+                self.process.peer_ended(local, nid)
+            else:
+                self.process.at(local).peer_connected(local, nid)
+            self.settle()
+
+    def settle(self) -> None:
+        """Let the process do what is due now, and set the timer."""
+        process = self.process
+        assert process is not None
+        process.run()
+        self._set_timer()
+        if process.is_retired:
+            self._marks.hit("removed node ended")
+            self._environment.retired(self)
+
+    def _set_timer(self) -> None:
+        process = self.process
+        if process is None:
+            return
+        at = self.clock.when(process.member.deadline)
+        if at < self._timer:
+            self._timer = at = max(at, self._environment.now)
+            self._environment.call(at, self.tick)
+
+    # The disk
+
+    def submit(self, write: Write) -> None:
+        """Take a write from the process."""
+        process = self.process
+        assert process is not None
+        self._oracle.writes(process.life, write)
+        self.drive.pending.append(write)
+        self._sync_later()
+
+    def _sync_later(self) -> None:
+        if self._under_way or not self.drive.wants_sync:
+            return
+        self._under_way = len(self.drive.pending)
+        now = self._environment.now
+        took = self._sync_min + int(self._rng.random() * (self._sync_max - self._sync_min))
+        done = max(now + took, self.stalled_until)
+        life = self._life
+        self._environment.call(done, lambda at: self._synced(at, life))
+
+    def _synced(self, now: Ns, life: int) -> None:
+        process = self.process
+        if process is None or life != self._life:
+            return
+        if now < self.stalled_until:
+            self._environment.call(self.stalled_until, lambda at: self._synced(at, life))
+            return
+        if self.is_sync_to_fail:
+            self.is_sync_to_fail = False
+            self._marks.hit("sync failed")
+            self._environment.story(f"a sync of {self.name} failed, and the process ends")
+            self.drive.fail_sync(self._under_way)
+            self.end(power=False)
+            return
+        seq = self.drive.sync(self._under_way)
+        self._oracle.synced(self.nid)
+        self._under_way = 0
+        # The disk continues while the process is paused; the process hears of it afterwards.
+        self._sync_later()
+        self._when_awake(now, life, lambda at: self._persisted(at, seq))
+
+    def _when_awake(self, now: Ns, life: int, what: Callable[[Ns], None]) -> None:
+        if self.process is None or life != self._life:
+            return
+        if self.is_paused:
+            self._environment.call(now + 1_000_000, lambda at: self._when_awake(at, life, what))
+        else:
+            what(now)
+
+    def _persisted(self, now: Ns, seq: int) -> None:
+        process = self.process
+        assert process is not None
+        local = self.clock.read(now)
+        process.at(local).persisted(local, seq)
+        self.settle()
+
+    def calm(self) -> None:
+        """Make the disk behave normally."""
+        self.stalled_until = 0
+        self.is_sync_to_fail = False
+        self._sync_max = min(self._sync_max, CALM_SYNC)
+
+    def later(self, at: Ns, what: Callable[[Ns, Process], None]) -> None:
+        """Call a function with the present process, once it is awake and if it still runs."""
+        life = self._life
+
+        def do(now: Ns) -> None:
+            assert self.process is not None
+            what(now, self.process)
+            self.settle()
+
+        self._environment.call(at, lambda now: self._when_awake(now, life, do))
+
+    def written_at(self, *, syncs: int) -> Ns:
+        """Return when the disk can have done work beside the log that takes some syncs."""
+        return max(self._environment.now + syncs * self._sync_max, self.stalled_until)
+
+    # Snapshots
+
+    def load(self, index: Index) -> None:
+        """Start to load a snapshot."""
+        self._snapshots.load(index, self._rng.random())
+
+    def take_snapshot(self, snap: Snap, data: bytes) -> None:
+        """Write a snapshot beside the log."""
+        self._snapshots.take(snap, data)
+
+    def send_snapshot(self, target: Nid, index: Index) -> None:
+        """Send the newest snapshot, which covers at least ``index``."""
+        self._snapshots.send(target, index)
+
+    # What the world checks regularly
+
+    def do_regular_work(self) -> None:
+        """Let the process do its regular work."""
+        if self.process is not None and not self.is_paused:
+            self.process.do_regular_work(self.clock.read(self._environment.now))
+            self.settle()
+
+    def check_freshness(self) -> None:
+        """Check what the process says about the age of its state."""
+        process = self.process
+        if process is None or self.is_paused:
+            return
+        fresh = process.member.status.fresh
+        if 0 < fresh < FOREVER:
+            # It is an age, measured with its own clock and those of its peers.
+            age = self.clock.read(self._environment.now) - fresh
+            moment = self._environment.now - age - age // _DRIFT_SHARE
+            self._oracle.is_fresh(self.nid, process.applied, moment)
+
+    # The environment of the process
+
+    def send(self, target: Nid, message: PeerMessage) -> None:
+        """Send a message to another node."""
+        self._environment.post(self.number, target, MemberMessage(self.nid, target, message))
+
+    def send_frame(self, target: Nid, kind: int, body: bytes) -> bool:
+        """Send a frame on a connection; returns False if there is none."""
+        life = self._environment.life_of(target)
+        if life:
+            self._frames += 1
+            frame = PeerFrame(self.nid, target, life, self._frames, kind, body)
+            self._environment.post(self.number, target, frame)
+        return bool(life)
+
+    def call_later(self, delay: Ns, what: Callable[[Ns], None]) -> None:
+        """Call a function after a delay, if this process still runs then."""
+        self.later(self._environment.now + delay, lambda now, _: what(self.clock.read(now)))
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether the disk has anything to write."""
+        return bool(self.drive.pending)
+
+    def reply(self, reply: Reply) -> None:
+        """Answer a client."""
+        self._environment.answer(self.number, reply)
+
+    def world_now(self) -> Ns:
+        """The time of the world."""
+        return self._environment.now
+
+    def observe(self, status: MemberStatus) -> None:
+        """Report a change of role, leader or epoch."""
+        self._environment.status_changed(self, status)

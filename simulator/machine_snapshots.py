@@ -1,0 +1,106 @@
+"""The snapshots of a simulated machine: written beside the log, and sent to other machines.
+
+Real nodes send a snapshot in chunks (``waypost._server.cluster.snapshot_transfer``).  Here it arrives whole
+or not at all, which makes no difference to the log.
+"""
+
+from typing import TYPE_CHECKING, Final
+
+from simulator.environment import MachineEnvironment
+from simulator.marks import Marks
+from simulator.network_messages import SentSnapshot, SnapshotReceipt
+from simulator.plan import MS
+from simulator.process import Process
+from waypost._consensus.core.contract import Index, Nid, Ns, Snap
+from waypost._server.catalog.snapshot_format import load
+from waypost._server.catalog.state import Catalog
+
+if TYPE_CHECKING:
+    from simulator.machine import Machine
+
+LOADING_MAX: Final[Ns] = 600 * MS
+PATIENCE: Final[Ns] = 500 * MS
+"""After this long, a sender notices that its snapshot does not arrive."""
+
+
+class Snapshots:
+    """The snapshots of one machine."""
+
+    def __init__(
+        self, machine: "Machine", environment: MachineEnvironment, marks: Marks, *, keeps_tail: bool
+    ):
+        self._machine = machine
+        self._environment = environment
+        self._marks = marks
+        self._keeps_tail = keeps_tail
+
+    def read(self, index: Index) -> Catalog:
+        """Load the state of a snapshot.
+
+        Every second machine does without the compiled part, so the oracle compares the two.
+        """
+        catalog = load([self._machine.drive.snapshots[index][1]]) if index else Catalog()
+        catalog.is_compiled &= self._machine.number % 2 == 0
+        return catalog
+
+    def load(self, index: Index, draw: float) -> None:
+        """Load a snapshot while the process continues.  Short times are the most likely."""
+        machine = self._machine
+
+        def loaded(now: Ns, process: Process) -> None:
+            process.loaded(machine.clock.read(now), self.read(index))
+
+        machine.later(self._environment.now + int(draw**3 * LOADING_MAX), loaded)
+
+    def take(self, snap: Snap, data: bytes) -> None:
+        """Write a snapshot, then tell the process how much of the log it may drop."""
+        self._marks.hit("snapshot taken")
+        machine = self._machine
+
+        def keep(now: Ns, process: Process) -> None:
+            drive = machine.drive
+            older = [each for each in drive.snapshots if each < snap.index]
+            keeps = older and self._keeps_tail
+            cut = drive.snapshots[max(older)][0] if keeps else snap
+            drive.keep_snapshot(snap, data)
+            process.snapshot_kept(machine.clock.read(now), cut)
+
+        machine.later(machine.written_at(syncs=2), keep)
+
+    def send(self, target: Nid, index: Index) -> None:
+        """Send the newest snapshot.  It must cover at least ``index``."""
+        machine = self._machine
+        newest = machine.drive.newest_snapshot()
+        assert machine.process is not None
+        assert newest is not None, f"there is no snapshot to send for index {index}"
+        snap, data = newest
+        assert snap.index >= index, f"the newest snapshot is at {snap.index}, but {index} is needed"
+        self._marks.hit("snapshot sent")
+        parcel = SentSnapshot(machine.nid, target, snap, data, machine.process.member.status.epoch)
+        self._environment.post(machine.number, target, parcel)
+
+        def give_up(now: Ns, process: Process) -> None:
+            # If the receipt has arrived already, this has no effect.
+            local = machine.clock.read(now)
+            process.at(local).snapshot_sent(local, target, index, ok=False)
+
+        machine.later(self._environment.now + PATIENCE, give_up)
+
+    def stage(self, parcel: SentSnapshot) -> None:
+        """Write a snapshot that another machine has sent."""
+        machine = self._machine
+        assert machine.process is not None
+        if machine.process.is_taking_snapshot:
+            self._marks.hit("snapshot refused")
+            return
+        machine.process.is_receiving_snapshot = True
+
+        def staged(now: Ns, process: Process) -> None:
+            process.is_receiving_snapshot = False
+            machine.drive.keep_snapshot(parcel.snap, parcel.data)
+            receipt = SnapshotReceipt(machine.nid, parcel.source, parcel.snap.index)
+            self._environment.post(machine.number, parcel.source, receipt)
+            local = machine.clock.read(now)
+            process.at(local).snapshot_staged(local, parcel.source, parcel.snap, parcel.epoch)
+
+        machine.later(machine.written_at(syncs=1), staged)

@@ -1,0 +1,132 @@
+"""The operator of a simulated cluster, who changes its members and its engine.
+
+A machine that has lost its disk comes back as a new node.  The operator then replaces the old node
+by the new one, as the leader of a real cluster does for the names on its command line.
+"""
+
+from random import Random
+from typing import Literal
+
+import msgspec
+
+from simulator.machine import Machine
+from simulator.marks import Marks
+from simulator.oracle import Oracle
+from simulator.plan import MS
+from waypost._consensus.core.contract import Nid, Ns
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost.errors import Invalid, Unavailable
+
+EVERY: Ns = 60 * MS
+TRIES_MAX = 20
+
+
+class OperatorChange(msgspec.Struct):
+    """A change that the operator wants to make."""
+
+    kind: Literal["switch", "grow", "shrink", "swap"]
+    machine: int
+    tries: int = 0
+
+
+class Operator:
+    """Proposes changes to the leader until they are accepted."""
+
+    def __init__(self, machines: list[Machine], oracle: Oracle, marks: Marks, rng: Random) -> None:
+        self._machines = machines
+        self._oracle = oracle
+        self._marks = marks
+        self._rng = rng
+        self._changes: list[OperatorChange] = []
+
+    def change(self, change: OperatorChange) -> None:
+        """Add a change.  It is tried until it succeeds or has failed too often."""
+        self._changes.append(change)
+
+    def drop_changes(self) -> None:
+        """Drop all changes; from now on, only lost nodes are replaced."""
+        self._changes.clear()
+
+    def try_next(self, now: Ns) -> None:
+        """Try the next change."""
+        epoch = self._oracle.epoch
+        leader = self.leader()
+        if leader is None or leader.is_paused or leader.process is None:
+            return
+        members = self._with_replacements(epoch)
+        engine = epoch.engine
+        if members == epoch.members:
+            change = self._next_change()
+            if change is None:
+                return
+            if not self._apply_to(change, members):
+                self._changes.pop(0)
+                return
+            if change.kind == "switch":
+                engine = "paxos" if epoch.engine == "raft" else "raft"
+        members = dict(sorted(members.items()))
+        draw = self._rng.random()
+        first: Nid = leader.nid if leader.nid in members and draw < 0.6 else 0
+        if draw > 0.8 or (first == 0 and draw < 0.6):
+            first = self._rng.choice(list(members))
+        try:
+            leader.process.change(leader.clock.read(now), engine, members, first)
+        except (Unavailable, Invalid) as error:
+            self._marks.hit(f"change not now: {type(error).__name__}")
+        else:
+            self._marks.hit("change asked for")
+            if self._changes:
+                self._changes.pop(0)
+            leader.settle()
+
+    def leader(self) -> Machine | None:
+        """Return the machine that leads in the highest ballot."""
+        best: Machine | None = None
+        highest = None
+        for machine in self._machines:
+            if machine.process is not None:
+                status = machine.process.member.status
+                if status.role == "leader" and (highest is None or status.ballot > highest):
+                    best, highest = machine, status.ballot
+        return best
+
+    def _next_change(self) -> OperatorChange | None:
+        while self._changes:
+            change = self._changes[0]
+            change.tries += 1
+            if change.tries <= TRIES_MAX:
+                return change
+            self._changes.pop(0)
+            self._marks.hit("change given up")
+        return None
+
+    def _with_replacements(self, epoch: Epoch) -> dict[Nid, Peer]:
+        """Return the members, with new nodes in the place of lost ones."""
+        members: dict[Nid, Peer] = {}
+        machines_by_name = {machine.name: machine for machine in self._machines}
+        for nid, peer in epoch.members.items():
+            machine = machines_by_name[peer.name]
+            if machine.nid == nid or not machine.is_up:
+                members[nid] = peer
+            else:
+                members[machine.nid] = machine.peer
+        return members
+
+    def _apply_to(self, change: OperatorChange, members: dict[Nid, Peer]) -> bool:
+        """Apply a change to the members; returns False if that is not possible."""
+        outside = [m for m in self._machines if m.is_up and m.nid not in members]
+        if change.kind in ("shrink", "swap"):
+            if len(members) == 1:
+                return False
+            del members[list(members)[change.machine % len(members)]]
+        if change.kind in ("grow", "swap"):
+            if not outside:
+                return False
+            chosen = outside[change.machine % len(outside)]
+            members[chosen.nid] = chosen.peer
+        # A machine that has lost its disk comes back as another node: the old node never votes
+        # again.  One that has lost a part asks all others before it votes, and one of two voters
+        # may wait for the other for ever.
+        nodes = self._oracle.nodes
+        sound = {m.nid for m in self._machines if m.nid in nodes and not nodes[m.nid].has_lost}
+        return 2 * len(sound & members.keys()) > len(members)

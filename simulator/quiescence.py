@@ -1,0 +1,56 @@
+"""Decides whether a cluster has come to rest after the faults.
+
+``oracle`` checks safety at every step.  This is liveness: what must become true in the end.
+"""
+
+from collections.abc import Iterable
+
+from simulator.clients import SimulatedClient
+from simulator.machine import Machine
+from simulator.oracle import Oracle
+
+
+def leaders(machines: Iterable[Machine], oracle: Oracle) -> int:
+    """Count the machines that lead in the newest epoch."""
+    number = oracle.epoch.number
+    return sum(
+        machine.process.member.status.role == "leader"
+        and machine.process.member.status.epoch.number == number
+        for machine in machines
+        if machine.process is not None
+    )
+
+
+def unanswered_requests(machines: Iterable[Machine]) -> str:
+    """Name a node that still owes answers to clients, even if those have given up."""
+    for machine in machines:
+        if machine.process is not None and machine.process.requests.waiting:
+            return f"{machine.name} owes {machine.process.requests.waiting} answers to clients"
+    return ""
+
+
+def reason_for_unrest(
+    machines: list[Machine], clients: Iterable[SimulatedClient], oracle: Oracle
+) -> str:
+    """Return why the cluster is not at rest yet; "" if it is."""
+    commit, epoch = oracle.commit, oracle.epoch
+    for client in clients:
+        if not client.is_idle:
+            return f"client {client.id} waits for an answer"
+    leading = leaders(machines, oracle)
+    if leading != 1:
+        return f"{leading} nodes lead"
+    for machine in machines:
+        process = machine.process
+        if process is None:
+            if machine.is_gone:
+                continue
+            return f"{machine.name} does not run"
+        status = process.member.status
+        if process.applied < commit:
+            return f"{machine.name} has applied {process.applied} of {commit}"
+        if status.epoch.number != epoch.number or not status.started:
+            return f"{machine.name} is not in epoch {epoch.number}"
+        if process.life.unanswered:
+            return f"{machine.name} owes {len(process.life.unanswered)} answers"
+    return ""

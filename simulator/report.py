@@ -1,0 +1,43 @@
+"""Describes a run: its story as text, or its history as a picture."""
+
+from simulator.checkers.operations import text as operation_text
+from simulator.checkers.timeline import Mark, draw
+from simulator.plan import MS, Plan
+from simulator.run import Outcome
+from simulator.trace import text
+
+LINES_MAX = 400
+
+
+def story(plan: Plan, outcome: Outcome) -> str:
+    """Return the story of a run as text."""
+    setting, failure = plan.setting, outcome.failure
+    head = (
+        f"seed {plan.seed}, {setting.engine}: {setting.members} members, {setting.spares} spares, "
+        f"{len(plan.faults)} faults, {len(plan.tasks)} calls, the faults stop at "
+        f"{plan.horizon // MS} ms"
+    )
+    parts = [
+        head,
+        "",
+        text([line for line in outcome.lines if not line.is_detail][-LINES_MAX:]),
+    ]
+    if failure is not None:
+        parts += ["", f"{outcome.virtual_ns / 1e6:10.3f} ms  {failure.invariant}: {failure.what}"]
+        if failure.verdict is not None:
+            parts += [f"               {operation_text(op)}" for op in failure.verdict.culprits]
+        if failure.where:
+            parts += ["", failure.where.rstrip()]
+    return "\n".join(parts)
+
+
+def picture(plan: Plan, outcome: Outcome) -> str:
+    """Return the history of a run as an HTML page, with the events of the story."""
+    failure = outcome.failure
+    what = "at rest" if failure is None else f"{failure.invariant}: {failure.what}"
+    return draw(
+        f"seed {plan.seed}, {plan.setting.engine}: {what}",
+        outcome.history,
+        None if failure is None else failure.verdict,
+        [Mark(line.at, line.what) for line in outcome.lines if not line.is_detail],
+    )

@@ -1,0 +1,156 @@
+"""How a simulated node handles the requests of clients."""
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from simulator.marks import Marks
+from simulator.network_messages import Reply, Request
+from simulator.oracle import Oracle
+from waypost._consensus.core.contract import Index
+from waypost._protocol.commands import Origin, Outcome, Refused, commands_of
+from waypost._server.catalog.state import Catalog
+from waypost.errors import TimedOut, WaypostError
+
+if TYPE_CHECKING:
+    from simulator.process import Process
+
+
+class WaitingRead(msgspec.Struct, frozen=True, gc=False):
+    """A read that waits until the state includes an index."""
+
+    request: Request
+    index: Index
+
+
+class Requests:
+    """The requests that one process has taken.
+
+    Writes and linearizable reads use the shipped code, which may forward them to another node.
+    """
+
+    def __init__(
+        self, process: "Process", oracle: Oracle, marks: Marks, reply: Callable[[Reply], None]
+    ) -> None:
+        self._process = process
+        self._oracle = oracle
+        self._marks = marks
+        self._reply = reply
+        self._ticket = 0
+        self._tickets: dict[int, Request] = {}
+        self._reading = 0
+        self._parked: list[WaitingRead] = []
+
+    @property
+    def waiting(self) -> int:
+        """How many requests have no answer yet."""
+        return len(self._tickets) + self._reading + len(self._parked)
+
+    def take(self, request: Request) -> None:
+        """Handle a request."""
+        process = self._process
+        match request.kind:
+            case "read":
+                self._parked.append(WaitingRead(request, request.seen))
+                self.serve_parked()
+            case "read_stale":
+                fresh = process.member.status.fresh
+                if fresh >= process.now - request.stale and process.applied >= request.seen:
+                    self._serve(request)
+                else:
+                    self._marks.hit("stale read refused")
+                    self._refuse(request, "refused")
+            case "read_linear" | "read_key":
+                self._reading += 1
+                process.rounds.join(LinearRead(self, request, self._oracle.commit))
+            case _:
+                self._ticket += 1
+                self._tickets[self._ticket] = request
+                origin = Origin(f"client-{request.client}", request.seq)
+                commands = commands_of(request.part)
+                process.writes.offer(request.part, commands, self, self._ticket, origin)
+
+    def serve_parked(self) -> None:
+        """Answer the reads whose index has been applied."""
+        parked, self._parked = self._parked, []
+        for reading in parked:
+            if self._process.applied >= reading.index:
+                self._serve(reading.request)
+            else:
+                self._parked.append(reading)
+
+    def read_confirmed(self, request: Request, committed: Index) -> None:
+        """Answer a read that was confirmed.  ``committed`` was committed when it was asked for."""
+        self._reading -= 1
+        self._oracle.is_read(self._process.nid, self._process.applied, committed)
+        self._serve(request)
+
+    def read_refused(self, request: Request) -> None:
+        """Refuse a read that could not be confirmed."""
+        self._reading -= 1
+        self._refuse(request, "refused")
+
+    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+        """Answer a write that was committed."""
+        request = self._tickets.pop(ticket)
+        result = " ".join(outcome_text(request, outcome) for outcome in outcomes)
+        self._reply(Reply(request.client, request.seq, request.attempt, "done", revision, result))
+
+    def failed(self, ticket: int, error: WaypostError) -> None:
+        """Answer a write that was refused or whose outcome is unknown."""
+        request = self._tickets.pop(ticket)
+        self._refuse(request, "unknown" if isinstance(error, TimedOut) else "refused")
+
+    def _serve(self, request: Request) -> None:
+        self._reply(read_at(self._process.catalog, request, self._process.applied))
+
+    def _refuse(self, request: Request, what: str) -> None:
+        leader = self._process.member.status.leader
+        self._reply(Reply(request.client, request.seq, request.attempt, what, leader=leader))
+
+
+class LinearRead:
+    """A linearizable read that waits for its confirmation."""
+
+    def __init__(self, requests: Requests, request: Request, committed: Index) -> None:
+        self._requests = requests
+        self._request = request
+        self._committed = committed
+        self._is_done = False
+
+    def done(self) -> bool:
+        """Whether it has been answered."""
+        return self._is_done
+
+    def set_result(self, _: None, /) -> None:
+        """The read is confirmed."""
+        self._is_done = True
+        self._requests.read_confirmed(self._request, self._committed)
+
+    def set_exception(self, _: WaypostError, /) -> None:
+        """The read could not be confirmed."""
+        self._is_done = True
+        self._requests.read_refused(self._request)
+
+
+def outcome_text(request: Request, outcome: Outcome) -> str:
+    """Return the outcome of a command as a word."""
+    if isinstance(outcome, Refused):
+        return outcome.code
+    return "no" if request.kind == "cas_key" and not outcome else "ok"
+
+
+def read_at(catalog: Catalog, request: Request, applied: Index) -> Reply:
+    """Answer the read of a service or a key."""
+    client, seq, attempt = request.client, request.seq, request.attempt
+    if request.kind == "read_key":
+        pair = catalog.keys.find(request.subject)
+        value, revision = (pair.value.decode(), pair.revision) if pair is not None else ("", 0)
+        return Reply(client, seq, attempt, "done", applied, value, revision=revision)
+    records = catalog.service(request.subject) or {}
+    instances = tuple(
+        (record.instance.id, str(record.instance.port), record.health)
+        for _, record in sorted(records.items())
+    )
+    return Reply(client, seq, attempt, "done", applied, instances=instances)

@@ -1,0 +1,117 @@
+"""Runs one seed and checks what its clients saw."""
+
+import logging
+import traceback
+from typing import Final
+
+import msgspec
+
+from simulator.checkers.models import RegistryModel
+from simulator.checkers.operations import Operation, Verdict
+from simulator.checkers.session_guarantees import check_monotonic, check_once, check_staleness
+from simulator.checkers.wgl import check_linearizable
+from simulator.checkers.witness import check_witness
+from simulator.plan import MS, Engine, Plan, draw_plan
+from simulator.trace import Line
+from simulator.violation import Violation
+from simulator.world import World
+from waypost.errors import WaypostError
+
+REFEREE_EVERY: Final = 16
+"""One seed in this many is also checked by the checker that does not trust the indexes."""
+REFEREE_STEPS: Final = 50_000
+DRIFT_SHARE: Final = 20
+"""The clock that measures the age of an answer may be wrong by one part in this many."""
+
+
+# The log messages of simulated nodes would only repeat the story of the run.
+logging.getLogger("waypost.node").addHandler(logging.NullHandler())
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """The invariant that did not hold, and what happened."""
+
+    invariant: str
+    what: str
+    where: str = ""
+    """The traceback, if the failure is an exception."""
+    verdict: Verdict | None = None
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """The result of one run."""
+
+    seed: int
+    engine: Engine
+    steps: int
+    virtual_ns: int
+    rest_ns: int
+    """How long the cluster took to come to rest; 0 if it did not."""
+    trace: str
+    """A hash of everything that happened."""
+    marks: dict[str, int]
+    failure: Failure | None = None
+    lines: tuple[Line, ...] = ()
+    """The story, if the run failed or details were asked for."""
+    history: tuple[Operation, ...] = ()
+
+
+def run_seed(seed: int, engine: Engine) -> Outcome:
+    """Draw the plan of a seed and run it."""
+    return run_plan(draw_plan(seed, engine))
+
+
+def run_plan(plan: Plan, *, details: bool = False) -> Outcome:
+    """Run a plan and check the history of its clients."""
+    world = World(plan, details=details)
+    failure: Failure | None = None
+    history: list[Operation] = []
+    try:
+        world.run()
+    except Violation as violation:
+        failure = Failure(violation.invariant, violation.what)
+    except (AssertionError, WaypostError, LookupError, TypeError, ValueError) as error:
+        # No exception of a node may end its process: every one is a failure of the run.
+        failure = Failure(f"raised {type(error).__name__}", str(error), traceback.format_exc())
+    else:
+        history = world.history()
+        failure = _check_history(plan, world, history)
+    if failure is not None and not history:
+        history = list(world.recorder.operations)
+    tells = failure is not None or details
+    return Outcome(
+        seed=plan.seed,
+        engine=plan.setting.engine,
+        steps=world.trace.steps,
+        virtual_ns=world.now,
+        rest_ns=world.rest,
+        trace=world.trace.digest,
+        marks=world.marks.counts,
+        failure=failure,
+        lines=tuple(world.trace.lines) if tells else (),
+        history=tuple(history) if tells else (),
+    )
+
+
+def _check_history(plan: Plan, world: World, history: list[Operation]) -> Failure | None:
+    """Check the history of the clients; returns the first failure."""
+    model = RegistryModel()
+    has_clock_faults = any(fault.kind == "clock_stop" for fault in plan.faults)
+    verdicts = [
+        ("linearizable", check_witness(model, history)),
+        ("monotonic", check_monotonic(history)),
+        ("once", check_once(world.oracle.effects.once)),
+    ]
+    if not has_clock_faults:
+        reads = [op for op in history if op.kind == "resolve" and op.stale is not None]
+        slack = 500 * MS // DRIFT_SHARE
+        verdicts.append(("staleness", check_staleness(history, reads, slack=slack)))
+    if plan.seed % REFEREE_EVERY == 0:
+        exact = [op for op in history if op.stale == 0]
+        verdicts.append(("linearizable", check_linearizable(model, exact, steps_max=REFEREE_STEPS)))
+    for name, verdict in verdicts:
+        if verdict.outcome == "unknown":
+            world.marks.hit("checker undecided")
+        elif not verdict.is_ok:
+            return Failure(name, verdict.why, verdict=verdict)
+    return None

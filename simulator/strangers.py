@@ -1,0 +1,169 @@
+"""Strangers: they forge peers, replay frames, and use ids and tokens that are not theirs.
+
+They meet the code that ships: ``require_secret`` and ``Trust.validate_peer`` for peers, ``Caller``
+and the catalog for clients.  TLS is not simulated.  A connection has what its handshake would have
+proved, and a stranger may even read what real nodes send.
+
+A forged message that gets through is left to the oracle.  The writes are checked at the end,
+against the committed log.
+"""
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from simulator.machine import Machine
+from simulator.network_messages import MemberMessage, PeerFrame
+from simulator.plan import MS, stream
+from simulator.process import Process
+from simulator.violation import Violation
+from waypost._consensus.core.contract import KIND_BATCH, Ns
+from waypost._consensus.epochs.peer_messages import EpochKnown
+from waypost._protocol.commands import (
+    AdmitNode,
+    Attach,
+    Command,
+    Deregister,
+    Detach,
+    Origin,
+    Outcome,
+    PutIdentity,
+    PutInvite,
+    Refused,
+    Register,
+    RevokeIdentity,
+    Secure,
+    SetHealth,
+    decode_batch,
+)
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._server.catalog.permissions import session_of
+from waypost._server.catalog.state import Catalog
+from waypost._server.pki.node_keys import NodeProof, require_secret
+from waypost._server.registry.auth.principals import Caller, OperatorCaller
+from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
+from waypost.model import Instance
+
+if TYPE_CHECKING:
+    from simulator.world import World
+
+STRANGERS_EVERY: Final = 4
+"""One seed in this many has strangers."""
+_PAUSE: Final[Ns] = 15 * MS
+_FINGERPRINT: Final = "ours"
+_PROOFS: Final = (NodeProof(), NodeProof(b"his", "another"), NodeProof(b"his", _FINGERPRINT))
+"""Without a secret, with that of another cluster, and with a stolen one."""
+_OWNER, _THIEF, _REVOKED = _NAMES = ("owner", "thief", "revoked")
+"""Each of these is an identity, its token, and the one service that it may register."""
+_SESSION: Final = session_of(_OWNER, "known")
+_INVITE: Final = b"known"
+
+
+class Strangers:
+    """All strangers of one run, with the admin and the client whom they try to cheat."""
+
+    def __init__(self, world: "World") -> None:
+        self.overheard: list[MemberMessage | PeerFrame] = []
+        self._world = world
+        self._rng = stream(world.plan.seed, "strangers")
+        self._seq = 0
+        self._acknowledged: set[int] = set()
+
+    def act(self, now: Ns) -> None:
+        """Do one thing at some node, and come again until the faults stop."""
+        if now >= self._world.plan.horizon:
+            return
+        self._world.call(now + _PAUSE, self.act)
+        machine = self._rng.choice(self._world.machines)
+        process = machine.process
+        if process is None or machine.is_paused:
+            return
+        process.at(machine.clock.read(now))
+        try:
+            if self._rng.random() < 0.3:
+                self._pose_as_peer(now, machine, process)
+            else:
+                self._write(process)
+                machine.settle()
+        except (Invalid, Denied, Unauthenticated) as error:
+            self._world.marks.hit(f"stranger refused: {getattr(error, 'field', error.code)}")
+
+    def _pose_as_peer(self, now: Ns, machine: Machine, process: Process) -> None:
+        epoch = process.member.status.epoch
+        others = sorted(epoch.members.keys() - {machine.nid})
+        if not others:
+            return
+        nid, proof = self._rng.choice(others), self._rng.choice(_PROOFS)
+        require_secret(proof, _FINGERPRINT)
+        process.catalog.trust.validate_peer(nid, proof.key, epoch.members)
+        if self.overheard and self._rng.random() < 0.5:
+            replayed = self._rng.choice(self.overheard)
+            machine.receive(now, replace(replayed, source=nid, target=machine.nid))
+        else:
+            forged = replace(epoch, number=epoch.number + 1, members={nid: epoch.members[nid]})
+            machine.receive(now, MemberMessage(nid, machine.nid, EpochKnown(forged, True)))
+
+    def _write(self, process: Process) -> None:
+        admin, choice = OperatorCaller(process), self._rng.choice
+        if not process.catalog.trust.is_secured:
+            allow = [PutIdentity(n, Grants(register=(n,)), sha256_of(n)) for n in _NAMES]
+            first: list[Command] = [Secure(_FINGERPRINT), PutInvite(_INVITE, "", 60_000), *allow]
+            admin.offer(first, self, 0, Origin("admin", 1))
+            return
+        match choice(("owner", "replay", "steal", "forestall", "revoked", "invite")):
+            case "owner" | "replay" as kind:
+                self._seq += kind == "owner"
+                seq = max(1, self._seq - (self._rng.randrange(3) if kind == "replay" else 0))
+                attach = Attach(_SESSION, process.name, 60_000, 60_000)
+                self._offer(process, _OWNER, [attach, _register(_OWNER, seq, _SESSION)], seq)
+            case "steal":
+                attempts: list[Command] = [
+                    _register(_OWNER, 0),
+                    Deregister(_OWNER, "i"),
+                    SetHealth(_OWNER, "i", "draining"),
+                    Detach(_SESSION),
+                ]
+                self._offer(process, _THIEF, [choice(attempts)], self._seq)
+            case "forestall":  # so that the owner's next write would count as a repetition
+                self._offer(process, _THIEF, [_register(_THIEF, 0)], self._seq + 1)
+            case "revoked":
+                if self._rng.random() < 0.2:
+                    admin.offer([RevokeIdentity(_REVOKED)], self, 0)
+                self._offer(process, _REVOKED, [_register(_REVOKED, self._seq)], self._seq)
+            case _:
+                admin.offer([AdmitNode(self._rng.randbytes(4), "x", invite=_INVITE)], self, 0)
+
+    def _offer(self, process: Process, name: str, commands: list[Command], seq: int) -> None:
+        caller = Caller(process, sha256_of(name))
+        caller.require(commands)
+        caller.offer(commands, self, seq if name == _OWNER else 0, Origin("known", seq))
+
+    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        if ticket and not isinstance(outcomes[-1], Refused):
+            self._acknowledged.add(ticket)
+
+    def failed(self, ticket: int, error: WaypostError) -> None:
+        """Nobody waits for these writes."""
+
+    def check(self) -> None:
+        """Raise a ``Violation`` if the committed log shows that a stranger has succeeded."""
+        catalog, written = Catalog(), set[int]()
+        for entry in self._world.oracle.shadow:
+            if entry.kind != KIND_BATCH or not entry.payload:
+                continue
+            applied = catalog.apply(entry.index, decode_batch(entry.payload))
+            for change in applied.entry.unpacked([_OWNER]):
+                written.add(int(change.record.instance.version))
+                if change.by not in ("", _OWNER):
+                    raise Violation("strangers", f"{change.by} changed the owner's instance")
+            if catalog.service(_REVOKED) and _REVOKED not in catalog.identities.by_name:
+                raise Violation("strangers", f"entry {entry.index} obeyed a revoked identity")
+        if lost := self._acknowledged - written:
+            raise Violation("strangers", f"the owner's write {min(lost)} never took effect")
+        if len(catalog.trust.admitted) > 1:
+            raise Violation("strangers", "one invite has admitted several machines")
+        self._world.marks.hit("writes beside strangers", len(written))
+
+
+def _register(service: str, version: int, session: str = "") -> Register:
+    return Register(Instance(service, "i", "10.0.0.1", 80, version=str(version)), session)

@@ -1,0 +1,54 @@
+"""Records what happens in a run: a hash of everything, and the story in words.
+
+The hash covers every delivery, start, end and answer with its time.  Two runs with the same hash
+were the same run.
+"""
+
+from hashlib import blake2b
+
+import msgspec
+
+from waypost._consensus.core.contract import Ns
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+class Line(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One event of the story."""
+
+    at: Ns
+    what: str
+    is_detail: bool
+    """Whether this is a single message, which the short story leaves out."""
+
+
+class Trace:
+    """The hash and the story of one run."""
+
+    def __init__(self, *, details: bool) -> None:
+        self.lines: list[Line] = []
+        self.steps = 0
+        self._details = details
+        self._hash = blake2b(digest_size=8)
+
+    def step(self, at: Ns, where: int, what: object) -> None:
+        """Record an event at a machine or a client."""
+        self.steps += 1
+        self._hash.update(_encoder.encode((at, where, what)))
+        if self._details:
+            self.lines.append(Line(at, f"  {where} <- {what}", True))
+
+    def tell(self, at: Ns, what: str) -> None:
+        """Add a line to the story."""
+        self._hash.update(what.encode())
+        self.lines.append(Line(at, what, False))
+
+    @property
+    def digest(self) -> str:
+        """The hash of everything so far."""
+        return self._hash.hexdigest()
+
+
+def text(lines: list[Line]) -> str:
+    """Format the lines for reading."""
+    return "\n".join(f"{line.at / 1e6:10.3f} ms  {line.what}" for line in lines)

@@ -1,0 +1,440 @@
+"""The simulated world: virtual time, and all events in one order.
+
+A run has two phases.  In the first one, faults strike, and no invariant may be violated.  Then the
+faults stop, and everything is repaired, or only a majority.  Now the cluster must come to rest in
+time: it has one leader, every request is answered, and all logs and states are equal.
+
+Events happen in the order of their times, and at equal times in the order in which they were
+scheduled.  Nothing here depends on a real clock, on the order of a set, or on ``hash``.
+"""
+
+import heapq
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from simulator.checkers.operations import Operation
+from simulator.clients import HistoryRecorder, SimulatedClient
+from simulator.cores import core_maker
+from simulator.faults import inject, may_lose
+from simulator.machine import CLUSTER, Machine
+from simulator.marks import Marks
+from simulator.network import Link, Network
+from simulator.network_messages import (
+    MemberMessage,
+    PeerFrame,
+    Reply,
+    Request,
+    SentSnapshot,
+    SnapshotReceipt,
+)
+from simulator.operator import EVERY, Operator
+from simulator.oracle import Oracle
+from simulator.plan import MS, Plan, Task, stream
+from simulator.quiescence import leaders, reason_for_unrest, unanswered_requests
+from simulator.strangers import STRANGERS_EVERY, Strangers
+from simulator.trace import Trace
+from simulator.violation import Violation
+from waypost._consensus.core.contract import FOREVER, KIND_BATCH, KIND_SEAL, Index, Nid, Ns
+from waypost._consensus.core.election_timeout import LONGEST
+from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.core.settings import Settings
+from waypost._consensus.epochs.member import MemberStatus
+from waypost._protocol.commands import Origin, decode_batch
+from waypost._server.catalog.snapshot_format import dump
+from waypost._server.registry.writes.forwarding import ANSWER_NS, HOLD_NS
+
+Call = Callable[[Ns], None]
+
+ELECTION: Ns = 150 * MS
+# Election timeouts may have grown during the faults, and a candidate waits for up to twice as long.
+LEADER_WITHIN: Ns = 4 * LONGEST * ELECTION
+REST_WITHIN: Ns = 6 * LONGEST * ELECTION
+PATIENT_EVERY = 8
+"""One run in this many continues until clients that have given up are answered, too."""
+ANSWER_WITHIN: Ns = HOLD_NS + 2 * ANSWER_NS
+LOOK_EVERY: Ns = 10 * MS
+STEPS_MAX = 200_000
+"""A run with more steps than this is going round in circles."""
+
+
+class World:
+    """One run of a plan."""
+
+    def __init__(self, plan: Plan, *, details: bool = False) -> None:
+        setting = plan.setting
+        seed = plan.seed
+        self.now: Ns = 0
+        self.plan = plan
+        self.marks = Marks()
+        self.trace = Trace(details=details)
+        self.recorder = HistoryRecorder()
+        self.rest: Ns = 0
+        """How long the cluster took to come to rest after the faults stopped."""
+        self._events: list[tuple[Ns, int, Call]] = []
+        self._planned = 0
+        self._endings: dict[int, Call] = {}
+        self._machine_of_node: dict[Nid, int] = {}
+        self._rng = stream(seed, "world")
+        self._is_over = False
+        # What a node says about its freshness assumes that clocks only drift.
+        self._clocks_keep_time = all(fault.kind != "clock_stop" for fault in plan.faults)
+        self._survivors: list[Machine] = []
+        self.network = Network(setting, stream(seed, "network"), self._deliver)
+        settings = Settings(
+            election=ELECTION,
+            heartbeat=setting.heartbeat,
+            trailing_entries=setting.trailing,
+            window_bytes=setting.window_bytes,
+            append_bytes_max=setting.append_bytes,
+        )
+        count = setting.members + setting.spares
+        nids = [1 + self._rng.randrange((1 << 32) - 1) for _ in range(count)]
+        members = sorted(nids[: setting.members])
+        peers = {nid: Machine.peer_of(nids.index(nid)) for nid in members}
+        self.first_epoch = Epoch(CLUSTER, 1, setting.engine, peers, 1, members[0])
+        self.oracle = Oracle(self.first_epoch)
+        self.machines = [
+            Machine(
+                n,
+                setting,
+                stream(seed, f"machine {n}"),
+                self,
+                self.oracle,
+                self.marks,
+                settings,
+                core_maker,
+            )
+            for n in range(count)
+        ]
+        for machine, nid in zip(self.machines, nids, strict=True):
+            self._machine_of_node[nid] = machine.number
+            machine.new_disk(nid)
+        self.operator = Operator(self.machines, self.oracle, self.marks, stream(seed, "operator"))
+        self._strangers = Strangers(self) if seed % STRANGERS_EVERY == 3 else None
+        self.clients = [
+            SimulatedClient(
+                n,
+                setting,
+                [task for task in plan.tasks if task.client == n],
+                stream(seed, f"client {n}"),
+                self,
+                self.marks,
+                self.recorder,
+            )
+            for n in range(setting.clients)
+        ]
+
+    # Time
+
+    def call(self, at: Ns, what: Call) -> None:
+        """Call a function at a given time."""
+        self._planned += 1
+        heapq.heappush(self._events, (at, self._planned, what))
+
+    def until_healed(self, at: Ns, what: Call) -> None:
+        """Call a function at a given time, or when the faults stop, whichever comes first."""
+        self._planned += 1
+        number = self._planned
+        self._endings[number] = what
+
+        def end(now: Ns) -> None:
+            if self._endings.pop(number, None) is not None:
+                what(now)
+
+        self.call(at, end)
+
+    def run(self) -> None:
+        """Run both phases.  Raises a ``Violation``, or whatever a node raised."""
+        for machine in self.machines:
+            self.start(machine)
+        for machine in self.machines:
+            if machine.nid in self.first_epoch.members and machine.process is not None:
+                local = machine.clock.read(0)
+                machine.process.at(local).begin_epoch(local, self.first_epoch)
+                machine.settle()
+        for client in self.clients:
+            client.start()
+        for fault in self.plan.faults:
+            self.call(fault.at, lambda _, fault=fault: inject(self, fault))  # type: ignore[misc]
+        self.call(EVERY, self._operate)
+        if self._strangers is not None:
+            self.call(EVERY, self._strangers.act)
+        self.call(self.plan.horizon, self._heal)
+        events = self._events
+        while events and not self._is_over:
+            self.now, _, what = heapq.heappop(events)
+            what(self.now)
+            if self.trace.steps > STEPS_MAX:
+                raise Violation("rest", f"more than {STEPS_MAX} steps")
+        self._compare()
+        if self._strangers is not None:
+            self._strangers.check()
+
+    # The network
+
+    def post(self, source: int, target: Nid, parcel: object) -> None:
+        """Send something to the machine of a node."""
+        if self._strangers is not None and isinstance(parcel, MemberMessage | PeerFrame):
+            self._strangers.overheard.append(parcel)
+        home = self._machine_of_node.get(target)
+        if home is not None:
+            self.network.send(self.now, source, home, parcel)
+
+    def name_of(self, nid: Nid) -> str:
+        """Return the name of a node; "" if it no longer exists."""
+        home = self._machine_of_node.get(nid)
+        return "" if home is None else self.machines[home].name
+
+    def life_of(self, nid: Nid) -> int:
+        """Return the number of a node's present process; 0 if it has none."""
+        home = self._machine_of_node.get(nid)
+        return 0 if home is None else self.machines[home].life
+
+    def send(self, client: int, machine: int, request: Request) -> None:
+        """Send a client's request."""
+        self.network.send(self.now, len(self.machines) + client, machine, request)
+
+    def answer(self, machine: int, reply: Reply) -> None:
+        """Send a node's answer to a client."""
+        client = len(self.machines) + reply.client % 100
+        self.network.send(self.now, machine, client, reply)
+
+    def _deliver(self, at: Ns, source: int, target: int, parcel: object) -> None:  # noqa: ARG002
+        def arrive(now: Ns) -> None:
+            self.trace.step(now, target, parcel)
+            if isinstance(parcel, Reply):
+                self.clients[parcel.client % 100].reply(now, parcel)
+            else:
+                assert isinstance(
+                    parcel, MemberMessage | PeerFrame | SentSnapshot | SnapshotReceipt | Request
+                )
+                self.machines[target].receive(now, parcel)
+
+        self.call(at, arrive)
+
+    def machine_of(self, nid: Nid) -> int | None:
+        """Return the machine of a node; None if the node no longer exists."""
+        return self._machine_of_node.get(nid)
+
+    # The machines
+
+    def new_node(self, machine: Machine) -> None:
+        """Give a machine an empty disk and a new node id."""
+        self._machine_of_node.pop(machine.nid)
+        nid = 1 + self._rng.randrange((1 << 32) - 1)
+        self._machine_of_node[nid] = machine.number
+        machine.new_disk(nid)
+        machine.is_gone = False
+
+    def start(self, machine: Machine) -> None:
+        """Start a machine.  If it cannot start on its disk, it becomes a new node."""
+        if machine.is_up or machine.is_gone:
+            return
+        self.story(f"{machine.name} starts as node {machine.nid}")
+        if not machine.start():
+            if not may_lose(self, machine):
+                raise Violation("recovery", f"{machine.name} cannot start from its disk")
+            self.oracle.lost(machine.nid)
+            self.new_node(machine)
+            machine.start()
+        for other in self.machines:
+            if other is not machine:
+                self.restore_links(((machine.number, other.number), (other.number, machine.number)))
+
+    def restore_links(self, links: Iterable[Link]) -> None:
+        """Restore connections, unless another fault still cuts them."""
+        for here, there in links:
+            if self.network.is_cut(here, there) or self.network.is_cut(there, here):
+                continue
+            machine, other = self.machines[here], self.machines[there]
+
+            def connect(now: Ns, machine: Machine = machine, other: Machine = other) -> None:
+                if other.is_up:
+                    machine.connection_changed(now, other.nid)
+
+            self.call(self.now + 2 * MS, connect)
+
+    def ended(self, machine: Machine) -> None:
+        """Refuse connections to a machine whose process has ended.  Most other nodes notice."""
+        there = machine.number
+        seeing = [other.number for other in self.machines if self._rng.random() < 0.8]
+        self.refuse_links([(here, there) for here in seeing if here != there])
+
+    def refuse_links(self, links: Iterable[Link]) -> None:
+        """Refuse connections on these links, as an ended process or a firewall does."""
+        for here, there in links:
+            if self.network.is_cut(here, there) or self.network.is_cut(there, here):
+                continue
+            self.marks.hit("connection refused")
+            machine, nid = self.machines[here], self.machines[there].nid
+            miss = partial(machine.connection_changed, nid=nid, is_gone=True)
+            self.call(self.now + self._rng.randrange(1, 4 * MS), miss)
+
+    def retired(self, machine: Machine) -> None:
+        """End a removed node.  Its machine comes back later as another node."""
+        self.story(f"{machine.name} was removed and stops")
+        self.marks.hit("removed node ended")
+        machine.end(power=False)
+        machine.is_gone = True
+
+        def return_as_another(_: Ns) -> None:
+            if machine.is_gone and may_lose(self, machine):
+                self.oracle.lost(machine.nid)
+                self.new_node(machine)
+                self.start(machine)
+
+        self.call(self.now + 100 * MS, return_as_another)
+
+    def status_changed(self, machine: Machine, status: MemberStatus) -> None:
+        """Note a change of role, leader or epoch."""
+        self.marks.hit(f"{status.epoch.engine} {status.role}")
+        self.story(
+            f"{machine.name} is {status.role} in {_ballot(status)}, commit {status.commit}, epoch "
+            f"{status.epoch.number}{'' if status.started else ' (not started)'}"
+        )
+
+    def story(self, what: str) -> None:
+        """Add a line to the story of the run."""
+        self.trace.tell(self.now, what)
+
+    def _operate(self, now: Ns) -> None:
+        self.operator.try_next(now)
+        for machine in self.machines:
+            machine.do_regular_work()
+        if self._clocks_keep_time:
+            for machine in self.machines:
+                machine.check_freshness()
+        self.call(now + EVERY, self._operate)
+
+    # The second phase
+
+    def _heal(self, now: Ns) -> None:
+        """Stop the faults and repair everything, or a majority."""
+        self._survivors = self._choose_survivors()
+        chosen = " ".join(machine.name for machine in self._survivors)
+        self.story(f"the faults stop; {chosen} must come to rest")
+        self.network.calm()
+        self.operator.drop_changes()
+        for machine in self.machines:
+            machine.calm()
+        endings, self._endings = list(self._endings.values()), {}
+        for end in endings:
+            end(now)
+        for machine in self.machines:
+            if machine in self._survivors:
+                self.start(machine)
+        if len(self._survivors) < len(self.machines):
+            self._disable_others()
+        links = [
+            (a.number, b.number) for a in self._survivors for b in self._survivors if a is not b
+        ]
+        self.restore_links(links)
+        for client in self.clients:
+            client.end()
+        count = self.plan.setting.clients
+        probe = SimulatedClient(
+            count,
+            self.plan.setting,
+            [Task(now + MS, count, "register", 0, 0, self._survivors[0].number)],
+            stream(self.plan.seed, "probe"),
+            self,
+            self.marks,
+            self.recorder,
+        )
+        self.clients.append(probe)
+        probe.start()
+        self.call(now + LOOK_EVERY, self._check_rest)
+
+    def _is_sealing(self) -> bool:
+        """Whether a Seal may still be committed.  The next epoch may need every machine then."""
+        commit = self.oracle.commit
+        return any(
+            entry.kind == KIND_SEAL and entry.index > commit
+            for machine in self.machines
+            for entry in machine.drive.newest.entries
+        )
+
+    def _choose_survivors(self) -> list[Machine]:
+        """Choose the machines that must come to rest: all, or a majority of the newest epoch."""
+        oracle, epoch = self.oracle, self.oracle.epoch
+        living = [m for m in self.machines if not m.is_gone]
+        if self.plan.setting.heals == "all" or oracle.commit < epoch.first or self._is_sealing():
+            return living
+        members = [m for m in living if m.nid in epoch.members and not oracle.nodes[m.nid].has_lost]
+        if self._rng.random() < 0.6:  # the present leader must be replaced
+            members.sort(key=lambda machine: machine is self.operator.leader())
+        core = members[: len(epoch.members) // 2 + 1]
+        return core if 2 * len(core) > len(epoch.members) else living
+
+    def _disable_others(self) -> None:
+        """Leave every other machine down, stalled or half cut off until the end."""
+        self.marks.hit("heals a core only")
+        for machine in self.machines:
+            if machine in self._survivors:
+                continue
+            trouble = self._rng.choice(("down", "down", "stalled", "one way", "one way"))
+            self.story(f"{machine.name} stays {trouble}")
+            if trouble == "down":
+                machine.end(power=False)
+                machine.is_gone = True
+                continue
+            self.start(machine)
+            if trouble == "stalled":
+                machine.stalled_until = FOREVER
+                continue
+            for other in self._survivors:
+                # A machine that can talk in one direction only may disturb, but cannot help.
+                here, there = machine.number, other.number
+                links = [(here, there), (there, here)]
+                self.network.cut_links(self._rng.choice((links, links[:1], links[1:])))
+
+    def _check_rest(self, now: Ns) -> None:
+        """Check whether the cluster has come to rest."""
+        since = now - self.plan.horizon
+        why = reason_for_unrest(self._survivors, self.clients, self.oracle)
+        if not why:
+            self.rest = self.rest or since
+            owed = (
+                unanswered_requests(self._survivors) if self.plan.seed % PATIENT_EVERY == 0 else ""
+            )
+            if not owed:
+                self._is_over = True
+                return
+            if since > self.rest + ANSWER_WITHIN:
+                raise Violation("answer", f"{since // MS} ms after the faults stopped, {owed}")
+        leading = leaders(self._survivors, self.oracle)
+        if since > LEADER_WITHIN and leading != 1:
+            raise Violation(
+                "rest", f"{since // MS} ms after the faults stopped, {leading} nodes lead"
+            )
+        if since > REST_WITHIN and not self.rest:
+            raise Violation("rest", f"{since // MS} ms after the faults stopped: {why}")
+        self.call(now + LOOK_EVERY, self._check_rest)
+
+    # The end
+
+    def _compare(self) -> None:
+        """Check that machines at rest with equal logs have equal states."""
+        for machine in self._survivors:
+            process = machine.process
+            if process is not None and process.applied == self.oracle.commit:
+                data = b"".join(dump(process.catalog))
+                self.oracle.effects.state(machine.nid, process.applied, data)
+        self.marks.hit("entries committed", self.oracle.commit)
+        self.marks.hit("epochs begun", self.oracle.epoch.number - 1)
+        self.trace.tell(self.now, f"at rest: {self.oracle.commit} entries")
+
+    def history(self) -> list[Operation]:
+        """Return what the clients saw, with the log's answer on writes of unknown outcome."""
+        places: dict[Origin, Index] = {}
+        for entry in self.oracle.shadow:
+            if entry.kind == KIND_BATCH and entry.payload:
+                for origin in decode_batch(entry.payload).origins:
+                    if origin is not None:
+                        places.setdefault(origin, entry.index)
+        return self.recorder.settled(places)
+
+
+def _ballot(status: MemberStatus) -> str:
+    ballot = status.ballot
+    return f"({ballot.epoch},{ballot.round},{ballot.node})"

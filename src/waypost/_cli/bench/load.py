@@ -1,0 +1,380 @@
+"""Load generators: connections that keep a window of requests outstanding, and watchers that count.
+
+They send frames directly, without the client library, so that what is measured is the server as far
+as one Python process can drive it; but what they write has its effect once, as a client's does.
+Latency is from the write of a request's frame to the arrival of its answer, taken per frame and
+counted once for each operation in it.
+"""
+
+import asyncio
+import itertools
+import secrets
+import time
+from array import array
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final, cast
+
+import msgspec
+
+from waypost._client.node_tls import connect_to_node
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Refused, Register
+from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.frames import FrameReader, encode_frame
+from waypost.errors import Unavailable
+from waypost.model import Instance, Query
+
+COMMANDS_PER_FRAME_MAX: Final = 128
+WARM_UP_S: Final = 0.5
+WATCHED: Final = "bench-watch"
+_ID_MAX: Final = 0xFFFF_FFFF
+_VERSION: Final = b"v%08d"
+
+NextRequest = Callable[[], tuple[int, bytes, int]]
+"""Gives the next request of a connection: its kind, its body, and how many operations are in it."""
+
+
+class Tally(msgspec.Struct):
+    """What happened in one run; latencies are in nanoseconds, one per frame, with its weight."""
+
+    operations: int = 0
+    errors: int = 0
+    first_error: str = ""
+    latencies: "array[int]" = msgspec.field(default_factory=lambda: array("q"))
+    weights: "array[int]" = msgspec.field(default_factory=lambda: array("q"))
+
+    def add(self, operations: int, latency_ns: int) -> None:
+        """Count operations that were answered together."""
+        self.operations += operations
+        self.latencies.append(latency_ns)
+        self.weights.append(operations)
+
+    def failed(self, message: str) -> None:
+        """Count an operation that was refused."""
+        self.errors += 1
+        self.first_error = self.first_error or message
+
+    def percentile_ms(self, share: float) -> float:
+        """Latency below which that share of the operations was, in milliseconds."""
+        wanted = share * self.operations
+        for latency, weight in sorted(zip(self.latencies, self.weights, strict=True)):
+            wanted -= weight
+            if wanted <= 0:
+                return latency / 1e6
+        return 0.0
+
+
+class BenchConnection(asyncio.Protocol):
+    """One connection to a node, on which one request is made at a time."""
+
+    def __init__(self, opening: bytes = b"", opened_by: int = wire.WELCOME) -> None:
+        """``opening`` is sent after the greeting; a frame of kind ``opened_by`` answers it."""
+        self._opening = opening
+        self._opened_by = opened_by
+        self._reader = FrameReader(wire.ANSWER_BYTES_MAX)
+        self._transport: asyncio.Transport
+        self._last_id = 0
+        self._answer: asyncio.Future[int] | None = None
+        self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def greet(self, token: str) -> None:
+        hello = wire.Hello(wire.PROTOCOL_VERSION, "waypost bench", secrets.token_urlsafe(12), token)
+        self._transport.write(encode_frame(wire.HELLO, 0, wire.encode(hello)) + self._opening)
+
+    def data_received(self, data: bytes) -> None:
+        now = time.perf_counter_ns()
+        for kind, frame_id, body in self._reader.feed(data):
+            if kind == wire.PING:
+                self._transport.write(encode_frame(wire.PONG, frame_id))
+            elif self.ready.done():
+                self.received(kind, body, now)
+            elif kind == wire.FAULT:
+                self.ready.set_exception(Unavailable(wire.decode_fault(body).message))
+            elif kind == self._opened_by:
+                self.ready.set_result(None)
+
+    def received(self, kind: int, body: bytes, now: int) -> None:
+        """Take an answer."""
+        if self._answer is None or self._answer.done():
+            return
+        errors = [wire.decode_fault(body).message] if kind == wire.FAULT else refusals(kind, body)
+        if errors:
+            self._answer.set_exception(Unavailable(errors[0]))
+        else:
+            self._answer.set_result(now)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        for future in (self.ready, self._answer):
+            if future is not None and not future.done():
+                future.set_exception(Unavailable(f"the connection broke under load: {exc}"))
+
+    async def ask(self, kind: int, body: bytes) -> int:
+        """Make one request; returns when it was answered, in nanoseconds."""
+        self._answer = asyncio.get_running_loop().create_future()
+        self._transport.write(self.encode(kind, body))
+        return await self._answer
+
+    def encode(self, kind: int, body: bytes) -> bytes:
+        """Make a request's frame; each has another id, as no write repeats an earlier one."""
+        self._last_id = self._last_id % _ID_MAX + 1
+        return encode_frame(kind, self._last_id, body)
+
+    def ping(self) -> None:
+        """Stay alive: a silent connection is closed."""
+        self._transport.write(encode_frame(wire.PING, 0))
+
+    def close(self) -> None:
+        self._transport.abort()
+
+
+class Load(BenchConnection):
+    """One connection under load."""
+
+    def __init__(self, make: NextRequest, window: int, tally: Tally, session: str = "") -> None:
+        if session:
+            attach = wire.encode(wire.AttachSession(session, 30_000, 0))
+            super().__init__(encode_frame(wire.ATTACH, 0, attach), wire.OUTCOMES)
+        else:
+            super().__init__()
+        self._make = make
+        self._window = window
+        self._session = session
+        self._sent: deque[tuple[int, int]] = deque()
+        self._outstanding = 0
+        self._is_running = False
+        self._idle: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.tally = tally
+        """Where its operations are counted."""
+
+    def data_received(self, data: bytes) -> None:
+        """Take answers, and replace each by the next request."""
+        super().data_received(data)
+        self._fill()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        if not self._idle.done():
+            self._idle.set_exception(Unavailable(f"the connection broke under load: {exc}"))
+
+    def run(self) -> None:
+        """Fill the window and keep it full."""
+        self._is_running = True
+        self._fill()
+
+    async def stop(self) -> None:
+        """Wait for all answers, then end the session, and with it all that it registered."""
+        self._is_running = False
+        if self._sent:
+            await self._idle
+        if self._session:
+            await self.ask(wire.DETACH, wire.encode(self._session))
+        self._idle.cancel()
+        self.close()
+
+    def received(self, kind: int, body: bytes, now: int) -> None:
+        if not self._sent:
+            super().received(kind, body, now)
+            return
+        sent_ns, operations = self._sent.popleft()
+        self._outstanding -= operations
+        if kind == wire.FAULT:
+            self.tally.failed(wire.decode_fault(body).message)
+        else:
+            for message in refusals(kind, body):
+                self.tally.failed(message)
+            self.tally.add(operations, now - sent_ns)
+        if not self._is_running and not self._sent:
+            self._idle.set_result(None)
+
+    def _fill(self) -> None:
+        frames: list[bytes] = []
+        while self._is_running and self._outstanding < self._window:
+            kind, body, operations = self._make()
+            frames.append(self.encode(kind, body))
+            self._outstanding += operations
+            self._sent.append((time.perf_counter_ns(), operations))
+        if frames:
+            self._transport.write(b"".join(frames))
+
+
+def refusals(kind: int, body: bytes) -> list[str]:
+    """Why commands were refused, if this answers a write."""
+    if kind != wire.OUTCOMES:
+        return []
+    return [
+        each.message for each in wire.decode_outcomes(body).outcomes if isinstance(each, Refused)
+    ]
+
+
+def registrations(worker: int, window: int, services: int, ids: int) -> NextRequest:
+    """Registrations of ``ids`` instances in turn; each is a real change (its version moves on)."""
+    per_frame = min(max(1, window // 4), COMMANDS_PER_FRAME_MAX)
+    head = wire.encode([None] * per_frame)[:-per_frame]
+    session = session_of(worker)
+    known: dict[tuple[int, int], tuple[bytes, bytes]] = {}
+    turn = itertools.count()
+
+    def around_version(service: int, number: int) -> tuple[bytes, bytes]:
+        """Encode the command once: the next one differs in nothing but its version."""
+        name = f"bench-{service}"
+        instance = Instance(
+            name,
+            f"{name}-127.1.{worker % 256}.1-{8000 + number}",
+            f"127.1.{worker % 256}.1",
+            8000 + number,
+            version=(_VERSION % 0).decode(),
+            zone="a",
+            tags=("bench",),
+            meta={"scheme": "http"},
+        )
+        before, _, after = wire.encode(Register(instance, session)).partition(_VERSION % 0)
+        return before, after
+
+    def make() -> tuple[int, bytes, int]:
+        pieces = [head]
+        for n in itertools.islice(turn, per_frame):
+            key = (worker + n) % services, n % ids
+            around = known.get(key)
+            if around is None:
+                around = known[key] = around_version(*key)
+            pieces += (around[0], _VERSION % (n // ids), around[1])
+        return wire.WRITE, b"".join(pieces), per_frame
+
+    return make
+
+
+def resolves(service: str, consistency: wire.Consistency) -> NextRequest:
+    """The same resolve, again and again."""
+    body = wire.encode(wire.Resolve(service, Query(), consistency))
+    return lambda: (wire.RESOLVE, body, 1)
+
+
+def renewals() -> NextRequest:
+    """Renewals of the connection's session."""
+    return lambda: (wire.PING, b"", 1)
+
+
+def session_of(worker: int) -> str:
+    """The session that a worker registers with."""
+    return f"bench-{worker}"
+
+
+async def connect_all(connections: Sequence[BenchConnection], registry: ConnectionString) -> None:
+    """Connect to each of the addresses in turn, and wait for all welcomes."""
+    for connection, address in zip(connections, itertools.cycle(registry.addresses), strict=False):
+        await connect_to_node(connection, address, registry.fingerprint)
+        connection.greet(registry.token)
+    await asyncio.gather(*(connection.ready for connection in connections))
+
+
+async def under_load(
+    registry: ConnectionString,
+    makes: Sequence[NextRequest],
+    *,
+    window: int,
+    seconds: float,
+    with_sessions: bool,
+) -> tuple[Tally, float]:
+    """Run one connection for each of ``makes``.
+
+    Returns what happened, and for how many seconds it ran.
+    """
+    outside, tally = Tally(), Tally()
+    loads = [
+        Load(make, window, outside, session_of(worker) if with_sessions else "")
+        for worker, make in enumerate(makes)
+    ]
+    await connect_all(loads, registry)
+    for load in loads:
+        load.run()
+    await asyncio.sleep(WARM_UP_S)
+    for load in loads:
+        load.tally = tally
+    began = time.perf_counter()
+    await asyncio.sleep(seconds)
+    for load in loads:
+        load.tally = outside
+    took = time.perf_counter() - began
+    await asyncio.gather(*(load.stop() for load in loads))
+    if outside.errors and not tally.errors:
+        tally.errors, tally.first_error = outside.errors, outside.first_error
+    return tally, took
+
+
+class FanOut(msgspec.Struct):
+    """What many watchers received of the changes that one writer made."""
+
+    changes: int = 0
+    missed: int = 0
+    repeated: int = 0
+    out_of_order: int = 0
+    seconds: float = 0.0
+    received: Tally = msgspec.field(default_factory=Tally)
+    """Latency is from the writer's acknowledgement; 0 for a watcher that was told before."""
+
+    def count(self, seen: Sequence[tuple[int, int]], acknowledged: dict[int, int]) -> None:
+        """Add what one watcher saw: versions, and when each came."""
+        last = 0
+        met: set[int] = set()
+        for version, at in seen:
+            if version in met:
+                self.repeated += 1
+                continue
+            self.out_of_order += version < last
+            met.add(version)
+            last = max(last, version)
+            self.received.add(1, max(0, at - acknowledged[version]))
+        self.missed += len(acknowledged) - len(met)
+
+
+class _Watcher(BenchConnection):
+    """Watches the service, and notes when each version came."""
+
+    def __init__(self) -> None:
+        watch = encode_frame(wire.WATCH, 1, wire.encode(wire.Watch(WATCHED)))
+        super().__init__(watch, wire.SNAPSHOT)
+        self.seen: list[tuple[int, int]] = []
+
+    def received(self, kind: int, body: bytes, now: int) -> None:
+        if kind == wire.CHANGES:
+            for change in wire.decode_changes(body).changes:
+                if change.kind != "down":
+                    self.seen.append((int(change.record.instance.version), now))
+
+
+async def fan_out(registry: ConnectionString, watchers: int, seconds: float, rate: float) -> FanOut:
+    """Change one instance ``rate`` times a second, and compare what every watcher saw.
+
+    Each change moves the instance's version on by one, so a gap can be told from a repeat.
+    """
+    watching = [_Watcher() for _ in range(watchers)]
+    writer = BenchConnection()
+    await connect_all([*watching, writer], registry)
+    result = FanOut()
+    acknowledged: dict[int, int] = {}
+    began = pinged = time.perf_counter()
+    while time.perf_counter() - began < seconds:
+        result.changes += 1
+        instance = Instance(WATCHED, f"{WATCHED}-1", "127.1.0.1", 8000, version=str(result.changes))
+        body = wire.encode([Register(instance)])
+        acknowledged[result.changes] = await writer.ask(wire.WRITE, body)
+        if time.perf_counter() - pinged > 1.0:
+            pinged = time.perf_counter()
+            for watcher in watching:
+                watcher.ping()
+        await asyncio.sleep(1 / rate)
+    result.seconds = time.perf_counter() - began
+    for _ in range(500):
+        if all(len(watcher.seen) >= result.changes for watcher in watching):
+            break
+        await asyncio.sleep(0.01)
+    await writer.ask(wire.WRITE, wire.encode([Deregister(WATCHED, f"{WATCHED}-1")]))
+    for each in (writer, *watching):
+        each.close()
+    for watcher in watching:
+        result.count(watcher.seen, acknowledged)
+    return result

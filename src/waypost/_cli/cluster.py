@@ -1,0 +1,266 @@
+"""``waypost cluster``: the members, and how they are changed while the registry is running.
+
+Every change prints the members as they are after it, and is over when it prints.
+"""
+
+import sys
+from typing import Any, Final
+
+import click
+import msgspec
+
+from waypost._cli import exits, output
+from waypost._cli.allow import line_of
+from waypost._cli.client_calls import run
+from waypost._cli.options import Word, is_given, json_option, server_option
+from waypost._cli.recover import recover
+from waypost._cli.terminal import say, warn
+from waypost._client.admin import ask_access, ask_cluster
+from waypost._protocol.identities import sha256_of
+from waypost._protocol.wire import AccessAsk, ClusterAsk, ClusterState, ClusterVerb, MemberView
+from waypost._server.cluster.directory_identity import validate_member_name
+from waypost._server.pki.cluster_secret import draw_cluster_secret, draw_invite, read_cluster_secret
+
+_STYLES: Final = {
+    "leader": "green",
+    "member": "green",
+    "follower": "cyan",
+    "learner": "blue",
+    "away": "red",
+}
+
+
+@click.group(short_help="Show the members, and change them.")
+def cluster() -> None:
+    """Show the members of a registry, and change them or their engine while it runs.
+
+    Any node may be asked: it tells the leader.  A node that is to be added is started first, with
+    'waypost serve --join'; it becomes a member by itself, unless it was started with --learner.
+    """
+
+
+cluster.add_command(recover)
+
+
+@cluster.command("secret")
+def secret() -> None:
+    """Draw a secret for a new cluster: put it into a file on each machine.
+
+    \b
+        waypost cluster secret > waypost.secret
+        waypost serve --secret-file waypost.secret --name a --cluster a=…,b=…,c=…
+
+    Whoever has it can add a node, and so read and change everything.
+    """
+    output.print_line(draw_cluster_secret())
+
+
+@cluster.command("invite")
+@click.argument("name", required=False, default="")
+@server_option
+@json_option
+def invite(name: str, server: str) -> int | None:
+    """Let one machine join within an hour: print what it needs after 'serve --join'.
+
+    With NAME, only a node of that name can use it.  Until it is spent, an invite is worth as much
+    as the token of an admin.
+    """
+    if name:
+        validate_member_name(name)
+
+    async def ask() -> None:
+        drawn = draw_invite()
+        state = await ask_access(server, AccessAsk("invite", name, sha256=sha256_of(drawn)))
+        line = line_of(drawn, server, state)
+        if output.is_json_chosen():
+            output.print_json({"invite": line})
+        elif output.is_for_people():
+            say(
+                f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost "
+                f"--host ITS_ADDRESS --join '{line}'"
+            )
+        else:
+            say(line)
+
+    return run(ask(), "make an invite", server)
+
+
+@cluster.command("rotate")
+@click.option(
+    "--to",
+    type=click.Path(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="The new secret, from 'waypost cluster secret'.  [default: a node draws it]",
+)
+@click.option("--without", multiple=True, metavar="NAME", help="Shut this member out for good.")
+@click.option(
+    "--with",
+    "learners",
+    multiple=True,
+    metavar="NAME",
+    help="Give it to this learner, too; all others are shut out.",
+)
+@click.option("--finish", is_flag=True, help="End what has only the previous fingerprint.")
+@server_option
+@json_option
+def rotate(
+    to: str | None, without: tuple[str, ...], learners: tuple[str, ...], finish: bool, server: str
+) -> int | None:
+    """Give the cluster another secret, so that the old one makes nobody a node or an admin.
+
+    Clients go on with the old fingerprint and certificate until a second call with --finish.
+    """
+    if finish and (to or without or learners):
+        raise click.UsageError("--finish is a step of its own: rotate first")
+    if is_given("secret_file") and not (to or finish):
+        raise click.UsageError("that secret is about to end, so name the next one with --to FILE")
+    secret = read_cluster_secret(to).text if to else ""
+    asked = AccessAsk(
+        "finish-rotation" if finish else "rotate-secret",
+        secret=secret,
+        without=without,
+        learners=learners,
+    )
+
+    async def ask() -> None:
+        if not finish and sys.stdin.isatty():
+            for each in (await ask_cluster(server, ClusterAsk("status"))).members:
+                stays = each.name not in without if each.votes else each.name in learners
+                warn(f"{each.name} at {each.address} {'gets it' if stays else 'is shut out'}")
+            click.confirm("Hand out a new secret?", abort=True, err=True)
+        state = await ask_access(server, asked)
+        if not output.is_for_people():
+            output.print_json({"fingerprint": state.fingerprint, "sent_to": state.sent_to})
+        elif finish:
+            say(f"Only lines that end in #{state.fingerprint} work now.")
+        else:
+            say(
+                f"The new secret is at {', '.join(['this node', *state.sent_to])}, in "
+                "keys/cluster-secret: back it up.",
+                f"Let the lines of all clients end in #{state.fingerprint}, hand out 'waypost ca' "
+                "anew, and then run 'waypost cluster rotate --finish'.",
+            )
+
+    return run(ask(), "rotate the secret", server)
+
+
+@cluster.command("status")
+@server_option
+@json_option
+def status(server: str) -> int | None:
+    """Show the members, who leads, and how far each holds the log.
+
+    \b
+    Exit codes: 0 the node that was asked takes writes, 5 it does not, and says why.
+    """
+    return _ask(server, "ask for the members", "status")
+
+
+@cluster.command("add")
+@click.argument("name")
+@server_option
+@json_option
+def add(name: str, server: str) -> int | None:
+    """Let a learner vote."""
+    return _ask(server, f"add {name}", "add", name=name)
+
+
+@cluster.command("remove")
+@click.argument("name")
+@server_option
+@json_option
+def remove(name: str, server: str) -> int | None:
+    """Take a member out; if it led, another one leads."""
+    return _ask(server, f"remove {name}", "remove", name=name)
+
+
+@cluster.command("replace")
+@click.argument("name")
+@click.argument("other")
+@server_option
+@json_option
+def replace(name: str, other: str, server: str) -> int | None:
+    """Put a learner in the place of a member, in one step."""
+    return _ask(server, f"replace {name} by {other}", "replace", name=name, other=other)
+
+
+@cluster.command("transfer")
+@click.argument("name", required=False, default="")
+@server_option
+@json_option
+def transfer(name: str, server: str) -> int | None:
+    """Let another member lead: NAME, or the one that holds most of the log."""
+    return _ask(server, "transfer leadership", "transfer", name=name)
+
+
+@cluster.command("switch")
+@click.option("--engine", required=True, type=Word(["raft", "paxos", "etcd"]))
+@click.option(
+    "--etcd", "endpoints", metavar="URL[,URL]", help="With 'etcd': where that is, http://host:port."
+)
+@click.option(
+    "--etcd-prefix",
+    "prefix",
+    default="/waypost",
+    show_default=True,
+    help="The prefix of all its keys.",
+)
+@click.option("--anyway", is_flag=True, help="Take an etcd even if strangers can write to it.")
+@server_option
+@json_option
+def switch(
+    engine: str, endpoints: str | None, prefix: str, anyway: bool, server: str
+) -> int | None:
+    """Let the members agree by another protocol from here on.
+
+    With 'etcd' the log goes on in an etcd that you run.  Every member tries it first, with the
+    credentials that it was started with; they stay members, and the way back is the same command.
+    """
+    if (engine == "etcd") != bool(endpoints):
+        raise click.UsageError("--engine etcd and --etcd URL belong together: name both, or none")
+    settings = {"endpoints": endpoints, "prefix": prefix} if endpoints else {}
+    if anyway:
+        settings["anyway"] = "yes"
+    return _ask(server, f"switch to {engine}", "switch", engine=engine, settings=settings)
+
+
+def _ask(server: str, what: str, verb: ClusterVerb, **details: Any) -> int | None:
+    async def ask() -> int:
+        state = await ask_cluster(server, ClusterAsk(verb, **details))
+        _print(state)
+        return exits.NOT_AS_WANTED if verb == "status" and state.trouble else exits.OK
+
+    return run(ask(), what, server)
+
+
+def _print(state: ClusterState) -> None:
+    if not output.is_for_people():
+        members = [msgspec.structs.asdict(member) for member in state.members]
+        output.print_json({**msgspec.structs.asdict(state), "members": members})
+        return
+    released = "" if state.released else ", which has only begun"
+    note = (
+        f"{state.engine}, epoch {state.epoch}{released}, as {state.node} sees it; "
+        f"{state.commit} of {state.last} entries committed"
+    )
+    headings = ("NAME", "ADDRESS", "ROLE", "VOTES", "LAGS", "HEARD", "NODE ID")
+    if invited := [member.name for member in state.members if member.admitted_by == "invite"]:
+        note += f"; {', '.join(invited)} came by invite"
+    output.print_table(headings, [_row(member, state.last) for member in state.members], note)
+    output.print_trouble(state.trouble)
+
+
+def _row(member: MemberView, last: int) -> list[Any]:
+    if member.heard_ms == 0:
+        heard = "-"
+    else:
+        heard = "never" if member.heard_ms < 0 else f"{member.heard_ms / 1000:.1f} s ago"
+    return [
+        member.name,
+        member.address,
+        output.styled(member.role, _STYLES[member.role]),
+        "yes" if member.votes else "no",
+        str(max(0, last - member.held)) if member.held else "-",
+        heard,
+        f"{member.nid:08x}",
+    ]

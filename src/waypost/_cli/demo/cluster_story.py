@@ -1,0 +1,295 @@
+"""What happens in the demo of a cluster, and what is claimed of it.
+
+All of it happens under load: calls of a service, by consumers that know the registry's address
+only, and a writer that waits for nobody.  Each act is over when a condition is met, and every claim
+is checked where it is made.
+"""
+
+import asyncio
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import waypost
+from waypost._cli.demo.ledger import LEDGER, WRITE_S_MAX, LedgerWatcher, LedgerWriter
+from waypost._cli.demo.ports import free_ports
+from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until_given
+from waypost._cli.demo.screen import WINDOW_S, DemoScreen, ms_since
+from waypost._cli.demo.traffic import Traffic
+from waypost._client.admin import ask_cluster
+from waypost._protocol.wire import ClusterAsk, ClusterState
+from waypost.errors import Unavailable
+
+SERVICE: Final = "hello"
+LEASE_S: Final = 3
+WATCHED_S: Final = 2.0
+"""How long to look on at what should not change."""
+LOOK_S: Final = 0.02
+LAG_MAX: Final = 5
+"""What is acknowledged under load is always a few entries old."""
+GAP_S_MAX: Final = 3.0
+"""Longer without a leader is not what was promised, on however slow a machine."""
+NEXT: Final = """
+Next:
+  waypost demo console                                               kill the leader yourself
+  waypost serve --name a --data-dir A --cluster a=H:P,b=H:P,c=H:P     the same on each machine
+  waypost cluster status                                             who leads, and how far all are
+  waypost cluster switch --engine paxos                              while it runs
+  waypost doctor                                                     what is not as it should be"""
+
+
+async def tell_of_a_cluster(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
+    """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
+    began = time.monotonic()
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(4)]
+    story = _ClusterStory(screen, processes, dict(zip("abcd", addresses, strict=True)))
+    await story.begin()
+    server = ",".join(addresses[:3])
+    async with (
+        waypost.connect(server, cache_dir=Path(directory) / "cache") as registry,
+        waypost.connect(server, cache_dir=None, timeout=WRITE_S_MAX) as writing,
+        waypost.connect(server, cache_dir=None) as watching,
+    ):
+        await story.go_on(registry, LedgerWriter(writing), LedgerWatcher(watching))
+    screen.end(time.monotonic() - began, NEXT)
+
+
+class _ClusterStory:
+    def __init__(
+        self, screen: DemoScreen, processes: DemoProcesses, addresses: dict[str, str]
+    ) -> None:
+        self._screen = screen
+        self._processes = processes
+        self._addresses = addresses
+        self._line = ",".join(f"{name}={addresses[name]}" for name in "abc")
+        self._members: dict[str, DemoProcess] = {}
+        self._registry: waypost.Registry
+        self._traffic: Traffic
+        self._writer: LedgerWriter
+        self._watcher: LedgerWatcher
+
+    async def begin(self) -> None:
+        """Three nodes."""
+        self._screen.act("1. Three nodes, each with a disk of its own, agree by Raft")
+        began = time.monotonic()
+        await asyncio.gather(*(self._start_member(name) for name in "abc"))
+        state = await self._until_members("abc")
+        ready = ms_since(began)
+        self._show(state)
+        self._screen.measured("three nodes started, from nothing, until they agree", ready)
+
+    async def go_on(
+        self, registry: waypost.Registry, writer: LedgerWriter, watcher: LedgerWatcher
+    ) -> None:
+        """Everything else, under load."""
+        self._registry, self._writer, self._watcher = registry, writer, watcher
+        server = ",".join(self._addresses[name] for name in "abc")
+        providers = [f"hello-{number}" for number in (1, 2)]
+        await asyncio.gather(
+            *(
+                self._processes.start_program(
+                    name, "provider", "http", "native", server, SERVICE, name, str(LEASE_S)
+                )
+                for name in providers
+            )
+        )
+        service = registry.service(SERVICE, "round_robin")
+        self._traffic = Traffic(service)
+        self._traffic.start()
+        showing = asyncio.create_task(self._screen.show(self._traffic, self._writes))
+        try:
+            await self._share()
+            await self._kill_the_leader()
+            for engine in ("paxos", "raft"):
+                await self._switch(engine)
+            await self._replace_a_lost_disk()
+            await self._account()
+        finally:
+            showing.cancel()
+            await asyncio.wait([showing])
+            await self._traffic.stop()
+            await self._writer.stop()
+            await self._watcher.stop()
+
+    async def _share(self) -> None:
+        await until(lambda: len(self._traffic.shares_since(0)) == 2, "calls of both providers")
+        await until(lambda: self._writer.rate(WINDOW_S) > 0, "acknowledged writes")
+        began = time.monotonic()
+        await asyncio.sleep(WATCHED_S)
+        shares = self._traffic.shares_since(began)
+        self._screen.claim(
+            f"two providers, called by one consumer; {self._writer.rate(WINDOW_S):.0f} writes/s, "
+            "each on the disks of two nodes before it is acknowledged",
+            len(shares) == 2 and not self._writer.failed,
+        )
+        self._screen.claim_no_failure(self._traffic, "none", began)
+
+    async def _kill_the_leader(self) -> None:
+        screen, writer = self._screen, self._writer
+        before = await self._ask()
+        victim = self._members[before.leader]
+        pid = victim.process.pid
+        screen.act(f"2. kill -9 {pid}: node {before.leader}, the leader, dies under load")
+        killed = time.monotonic()
+        self._processes.kill(victim)
+        state = await self._until_led(but=before.leader)
+        await until(lambda: writer.has_answer_since(killed + LOOK_S), "an acknowledged write")
+        await asyncio.sleep(WATCHED_S)
+        gap_s = writer.longest_gap_s(killed)
+        screen.claim(
+            f"node {state.leader} leads; from the last acknowledged write before to the first "
+            f"after: {gap_s * 1000:.0f} ms",
+            gap_s < GAP_S_MAX and state.leader != before.leader,
+        )
+        screen.measured("the leader killed: nobody answers for", f"{gap_s * 1000:.0f} ms")
+        await self._claim_nothing_lost(killed)
+        began = time.monotonic()
+        await self._start_member(before.leader)
+        await self._until_members("abc")
+        shown = ms_since(began)
+        screen.say(f"node {before.leader} is started again, and holds everything after {shown}")
+        screen.measured("a node started again, until it holds everything", shown)
+
+    async def _switch(self, engine: str) -> None:
+        screen, writer = self._screen, self._writer
+        before = await self._ask()
+        number = {"paxos": 3, "raft": 4}[engine]
+        screen.act(f"{number}. {before.engine} becomes {engine}, while it runs")
+        began = time.monotonic()
+        state = await ask_cluster(self._server, ClusterAsk("switch", engine=engine))
+        done = time.monotonic()
+        screen.say(f"decided and at work after {(done - began) * 1000:.0f} ms")
+        await asyncio.sleep(WATCHED_S)
+        gap_s = writer.longest_gap_s(began)
+        screen.claim(
+            f"epoch {before.epoch} by {before.engine} has ended, epoch {state.epoch} is by "
+            f"{state.engine}, led by node {state.leader}",
+            state.engine == engine and state.epoch == before.epoch + 1,
+        )
+        screen.claim(
+            f"the longest pause between two acknowledged writes: {gap_s * 1000:.0f} ms",
+            0 < gap_s < GAP_S_MAX,
+        )
+        screen.measured(f"{before.engine} to {engine}: the pause", f"{gap_s * 1000:.0f} ms")
+        await self._claim_nothing_lost(began)
+
+    async def _replace_a_lost_disk(self) -> None:
+        screen, processes = self._screen, self._processes
+        before = await self._ask()
+        lost = next(name for name in sorted(self._members) if name != before.leader)
+        screen.act(f"5. Node {lost} dies, and its disk is gone: node d takes its place")
+        began = time.monotonic()
+        processes.kill(self._members.pop(lost))
+        processes.wipe(lost)
+        await self._start_member("d", "--join", self._addresses[before.leader], "--learner")
+        screen.say(f"process {self._members['d'].process.pid}: node d follows, without a vote")
+        await self._replace(lost, "d")
+        state = await self._until_members("".join(sorted(self._members)))
+        shown = ms_since(began)
+        self._show(state)
+        screen.claim(
+            f"the members are {', '.join(sorted(self._members))}; {shown} after the loss",
+            state.epoch == before.epoch + 1,
+        )
+        screen.measured("a lost node replaced by a new one", shown)
+        await asyncio.sleep(WATCHED_S / 2)
+        await self._claim_nothing_lost(began)
+
+    async def _account(self) -> None:
+        screen, writer, watcher = self._screen, self._writer, self._watcher
+        screen.act("6. The books are balanced")
+        await writer.stop()
+        acknowledged = writer.acknowledged
+        await until(lambda: watcher.has_seen(acknowledged), "the watcher to be told of all writes")
+        held = [await self._held_at(name) for name in sorted(self._members)]
+        lost = [name for name in acknowledged if not all(name in each for each in held)]
+        screen.claim(
+            f"all {len(acknowledged)} acknowledged writes are read at each of the three nodes",
+            not lost,
+            f"{len(lost)} are not",
+        )
+        trouble = watcher.trouble(acknowledged)
+        screen.claim(
+            "a watcher was told of each of them, once, in order",
+            not trouble,
+            trouble,
+        )
+        counts = f"{len(acknowledged)}, {len(writer.failed)}, {len(lost)}"
+        screen.measured("writes acknowledged, failed, lost", counts)
+
+    # What the claims are made of
+
+    async def _claim_nothing_lost(self, began: float) -> None:
+        acknowledged = set(self._writer.acknowledged)
+        answer = await self._registry.resolve(LEDGER, health="any", consistency="linearizable")
+        lost = acknowledged - {record.instance.id for record in answer.records}
+        self._screen.claim(
+            f"every one of {len(acknowledged)} acknowledged writes is there, and none failed",
+            not lost and not self._writer.failed,
+            "; ".join([f"{len(lost)} lost", *self._writer.failed[:1]]),
+        )
+        self._screen.claim_no_failure(self._traffic, "none", began)
+
+    async def _held_at(self, name: str) -> set[str]:
+        async with waypost.connect(self._addresses[name], cache_dir=None) as registry:
+            answer = await registry.resolve(LEDGER, health="any", consistency="linearizable")
+        return {record.instance.id for record in answer.records}
+
+    async def _start_member(self, name: str, *how: str) -> None:
+        port = self._addresses[name].rpartition(":")[2]
+        options = ["--port", port, *(how or ("--cluster", self._line))]
+        self._members[name] = await self._processes.start_registry(*options, name=name)
+
+    @property
+    def _server(self) -> str:
+        return ",".join(self._addresses[name] for name in self._members)
+
+    async def _ask(self) -> ClusterState:
+        return await ask_cluster(self._server, ClusterAsk("status"))
+
+    async def _until_led(self, but: str) -> ClusterState:
+        """Wait until a node leads that is not ``but``."""
+
+        async def look() -> ClusterState | None:
+            with suppress(Unavailable):
+                state = await self._ask()
+                return None if state.leader in ("", but) else state
+            return None
+
+        return await until_given(look, "a leader")
+
+    async def _replace(self, lost: str, newcomer: str) -> None:
+        """Put the newcomer in the place of the lost one, as soon as it has caught up."""
+
+        async def look() -> ClusterState | None:
+            with suppress(Unavailable):
+                return await ask_cluster(self._server, ClusterAsk("replace", lost, newcomer))
+            return None
+
+        await until_given(look, f"node {newcomer} to become a member")
+
+    async def _until_members(self, names: str) -> ClusterState:
+        """Wait until these are the members, one leads, and all hold what is committed."""
+
+        async def look() -> ClusterState | None:
+            state = await self._until_led(but="")
+            voting = [each for each in state.members if each.votes]
+            is_so = (
+                state.released
+                and [each.name for each in voting] == list(names)
+                and all(each.role != "away" for each in voting)
+                and all(state.commit - each.held <= LAG_MAX for each in voting)
+            )
+            return state if is_so else None
+
+        return await until_given(look, f"{', '.join(names)} to be the members")
+
+    def _show(self, state: ClusterState) -> None:
+        for each in state.members:
+            pid = self._members[each.name].process.pid
+            self._screen.say(f"node {each.name} at {each.address} (process {pid})")
+        self._screen.say(f"engine {state.engine}, epoch {state.epoch}, node {state.leader} leads")
+
+    def _writes(self) -> str:
+        return f"{self._writer.rate(WINDOW_S):.0f} writes/s acknowledged"

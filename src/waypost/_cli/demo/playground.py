@@ -1,0 +1,107 @@
+"""A small shop on three nodes that runs until Ctrl-C, for looking at it in the console.
+
+The nodes are processes.  The shop's services are HTTP servers in this one, which really call each
+other, each with a client of its own.
+"""
+
+import asyncio
+import itertools
+import threading
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Final
+
+import httpx2
+
+import waypost
+from waypost._cli.demo.ports import free_ports
+from waypost._cli.demo.processes import DemoProcess, DemoProcesses
+from waypost._cli.demo.screen import DemoScreen
+from waypost._cli.ui import PageServer, RegistryHttp
+from waypost._client.rng import draw
+from waypost.errors import WaypostError
+
+AWAY_S: Final = 10.0
+SHOP: Final = {
+    "web": ((5, 5), ("orders", "search")),
+    "orders": ((20, 20, 70), ("billing", "stock")),
+    "search": ((15, 15), ("stock",)),
+    "billing": ((30, 30), ()),
+    "stock": ((10, 10, 10), ()),
+}
+"""For each service: the milliseconds that each instance takes, and whom it calls."""
+
+
+async def run_playground(screen: DemoScreen, processes: DemoProcesses, _directory: str) -> None:
+    addresses = {name: f"127.0.0.1:{port}" for name, port in zip("abc", free_ports(3), strict=True)}
+    server, line = ",".join(addresses.values()), ",".join(map("=".join, addresses.items()))
+    nodes: dict[str, DemoProcess] = {}
+
+    async def start(name: str) -> None:
+        port = addresses[name].rpartition(":")[2]
+        nodes[name] = await processes.start_registry("--port", port, "--cluster", line, name=name)
+
+    async def kill(count: int) -> None:
+        if len(nodes) == len(addresses):
+            leader = (await registry.status()).leader
+            victims = sorted(nodes, key=lambda name: name != leader)[:count]
+            screen.say(f"kill -9 of {' and '.join(victims)}, for {AWAY_S:g} s")
+            for name in victims:
+                processes.kill(nodes.pop(name))
+            await asyncio.sleep(AWAY_S)
+            await asyncio.gather(*map(start, victims))
+
+    screen.act("Three nodes and a small shop are starting")
+    await asyncio.gather(*map(start, addresses))
+    async with AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+        registry = await stack.enter_async_context(waypost.connect(server, cache_dir=None))
+        for service, (speeds, _) in SHOP.items():
+            for number, ms in enumerate(speeds, 1):
+                tasks.create_task(_instance(server, service, number, ms))
+        page = stack.enter_context(PageServer(0, await asyncio.to_thread(RegistryHttp, server)))
+        page.key = "open"  # as this registry is; the header still keeps other sites' pages out
+        submit = partial(asyncio.run_coroutine_threadsafe, loop=asyncio.get_running_loop())
+        page.actions = {
+            "/demo/kill-leader": lambda: submit(kill(1)),
+            "/demo/kill-majority": lambda: submit(kill(2)),
+        }
+        threading.Thread(target=page.serve_forever, daemon=True).start()
+        stack.callback(page.shutdown)
+        screen.say(f"The console is at http://{page.host}/")
+        screen.say(f"In a terminal: waypost top --server {addresses['a']}")
+        screen.say("Ctrl-C ends it.")
+
+
+async def _instance(server: str, service: str, number: int, ms: int) -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(EOFError, OSError, asyncio.CancelledError):
+            while await reader.readuntil(b"\r\n\r\n"):
+                await asyncio.sleep(ms * (0.8 + 0.4 * draw()) / 1000)
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+        writer.close()
+
+    listener = await asyncio.start_server(answer, "127.0.0.1", 0)
+    async with waypost.connect(server, cache_dir=None) as registry:
+        registration = await registry.register(
+            service,
+            id=f"{service}-{number}",
+            port=listener.sockets[0].getsockname()[1],
+            zone=("east", "west")[number % 2],
+            version="1.4.2",
+            tags=["http"],
+            meta={"team": "shop"},
+            checks=[waypost.Check(http="/health")],
+        )
+        transport = waypost.httpx2.AsyncTransport(
+            waypost.Balancer(registry, services=SHOP), verify=False
+        )
+        async with httpx2.AsyncClient(transport=transport) as http:
+            for turn in itertools.count():
+                await asyncio.sleep(0.25)
+                with suppress(httpx2.HTTPError, WaypostError):
+                    for callee in SHOP[service][1]:
+                        await http.get(f"http://{callee}/")
+                    if (service, number, turn % 40) == ("stock", 3, 8):  # so that there are writes
+                        await registration.set_health("critical", "its database does not answer")
+                    elif (service, number, turn % 40) == ("stock", 3, 28):
+                        await registration.set_health("passing")

@@ -1,0 +1,174 @@
+"""A provider of the demo: it answers with its name, and registers itself through one of the doors.
+
+    python -m waypost._cli.demo.provider PROTOCOL DOOR ADDRESS SERVICE NAME TTL
+
+It answers by HTTP, gRPC or MCP, prints one line when it is registered, and ends when its standard
+input does: so it never outlives the demo, however that ends.  One that has a check of Consul's
+reads there how it is: ``critical`` or ``passing``.
+"""
+
+import asyncio
+import importlib
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Generator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any, Final
+
+import waypost
+from waypost._cli.demo.door_clients import EUREKA_S, WHO, own_stdout
+
+HOST: Final = "127.0.0.1"
+REPORT_EVERY_S: Final = 1.0
+SERVER: Final = {"name": "com.example/tools", "description": "Tells who it is", "version": "1.0.0"}
+Report = Callable[[str], None]
+"""Tells the registry how the provider is."""
+
+
+def serve_http(name: bytes) -> int:
+    """Answer by HTTP from now on; returns the port."""
+
+    class Handler(BaseHTTPRequestHandler):
+        protocol_version = "HTTP/1.1"
+        wbufsize = -1  # head and body in one packet
+
+        def do_GET(self) -> None:
+            self.send_response(200)
+            self.send_header("Content-Length", str(len(name)))
+            self.end_headers()
+            self.wfile.write(name)
+
+        def log_message(self, format: str, *args: object) -> None:
+            pass
+
+    server = ThreadingHTTPServer((HOST, 0), Handler)
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    return server.server_address[1]
+
+
+def serve_grpc(name: bytes) -> int:
+    """Answer by gRPC from now on; returns the port."""
+    library: Any = importlib.import_module("grpc")
+
+    def answer(_request: bytes, _context: object) -> bytes:
+        return name
+
+    service, _, method = WHO.strip("/").partition("/")
+    handler = library.unary_unary_rpc_method_handler(answer)
+    server = library.server(ThreadPoolExecutor(2))
+    server.add_generic_rpc_handlers(
+        (library.method_handlers_generic_handler(service, {method: handler}),)
+    )
+    port: int = server.add_insecure_port(f"{HOST}:0")
+    server.start()
+    threading.Thread(target=server.wait_for_termination, daemon=True).start()  # it keeps the server
+    return port
+
+
+def serve_mcp(name: bytes) -> int:
+    """Answer by the official SDK of MCP from now on; returns the port."""
+    library: Any = importlib.import_module("mcp.server")
+    uvicorn: Any = importlib.import_module("uvicorn")
+
+    def who() -> str:
+        return name.decode()
+
+    tools = library.MCPServer("demo", log_level="ERROR")
+    tools.add_tool(who)
+    config = uvicorn.Config(tools.streamable_http_app(stateless_http=True), log_level="error")
+    listener = socket.create_server((HOST, 0))
+    threading.Thread(target=uvicorn.Server(config).run, args=([listener],), daemon=True).start()
+    port: int = listener.getsockname()[1]
+    return port
+
+
+@contextmanager
+def native(
+    address: str, service: str, name: str, port: int, ttl_s: int, **more: Any
+) -> Generator[Report, None, None]:
+    """Register by Waypost's own client."""
+    with (
+        waypost.connect(address, cache_dir=None) as registry,
+        registry.register(
+            service, id=name, host=HOST, port=port, ttl=ttl_s, **more
+        ) as registration,
+    ):
+        yield registration.set_health  # type: ignore[misc]
+
+
+@contextmanager
+def consul(
+    address: str, service: str, name: str, port: int, ttl_s: int
+) -> Generator[Report, None, None]:
+    """Register by py-consul, with a check that this process reports on again and again."""
+    library: Any = importlib.import_module("consul")
+    host, _, its_port = address.rpartition(":")
+    client = library.Consul(host=host, port=int(its_port))
+    check, check_id = library.Check.ttl(f"{ttl_s}s"), f"service:{name}"
+    client.agent.service.register(service, service_id=name, address=HOST, port=port, check=check)
+    lock, last = threading.Lock(), "passing"
+
+    def report(health: str) -> None:
+        nonlocal last
+        with lock:
+            last = health
+            agent = client.agent.check
+            tell = agent.ttl_pass if health == "passing" else agent.ttl_fail
+            tell(check_id, notes=f"it reports that it is {health}")
+
+    def repeat() -> None:
+        while True:
+            report(last)
+            time.sleep(REPORT_EVERY_S)
+
+    report(last)
+    threading.Thread(target=repeat, daemon=True).start()
+    yield report
+
+
+@contextmanager
+def eureka(
+    address: str, service: str, name: str, port: int, ttl_s: int
+) -> Generator[Report, None, None]:
+    """Register by py-eureka-client, which renews in a thread of its own."""
+    library: Any = importlib.import_module("py_eureka_client.eureka_client")
+    client = library.EurekaClient(
+        eureka_server=f"http://{address}/eureka",
+        app_name=service,
+        instance_id=name,
+        instance_ip=HOST,
+        instance_host=HOST,
+        instance_port=port,
+        renewal_interval_in_secs=EUREKA_S,
+        duration_in_secs=ttl_s,
+    )
+    asyncio.run(client.start())
+    yield lambda _: None
+
+
+SERVE: Final = {"http": serve_http, "grpc": serve_grpc, "mcp": serve_mcp}
+REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
+    each.__name__: each for each in (native, consul, eureka)
+}
+
+
+def main(protocol: str, door: str, address: str, service: str, name: str, ttl_s: str) -> None:
+    """Serve until standard input ends."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the demo
+    tell = own_stdout()
+    port = SERVE[protocol](name.encode())
+    began = time.monotonic()
+    more = {"mcp": SERVER} if protocol == "mcp" else {}
+    with REGISTER[door](address, service, name, port, int(ttl_s), **more) as report:
+        tell({"event": "registered", "id": name, "port": port, "began": began})
+        for line in sys.stdin:
+            report(line.strip())
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,120 @@
+"""``waypost history [NAME]`` and ``waypost resolve NAME --at``: what has happened, and why."""
+
+from typing import TYPE_CHECKING, Final
+
+import click
+import msgspec
+
+import waypost
+from waypost._cli import output
+from waypost._cli.client_calls import asks
+from waypost._cli.options import moment
+from waypost._cli.terminal import warn
+from waypost._protocol.json_views import InstanceView, instance_view
+from waypost._protocol.queries import select
+from waypost._protocol.wire import Inspect
+from waypost._server.registry.diagnostics.history import (
+    LIMIT_MAX,
+    PastChange,
+    PastChanges,
+    PastService,
+)
+from waypost.errors import NoInstance, UnknownService
+from waypost.model import Query
+
+if TYPE_CHECKING:
+    from rich.text import Text
+
+HEADINGS: Final = ("TIME", "OF", "WHAT", "WHY", "BY")
+_COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta", "incarnation")
+
+
+@click.command(short_help="Show what has happened, and why.")
+@click.argument("name", default="")
+@click.option("--id", "only_id", default="", help="Only of this instance.")
+@click.option(
+    "--since", "since_ms", type=moment, help="From then on: 2h, 02:50, or a date with its time."
+)
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    help="Only the last so many.  [default: 20, or all with --since]",
+)
+@asks("read the history")
+async def history(
+    registry: "waypost.Registry", name: str, only_id: str, since_ms: int | None, limit: int | None
+) -> None:
+    """Show the changes of a service's instances, or of all: when, what, why, and by whom.
+
+    The registry keeps the last 100,000 changes.  The newest is printed last; in a pipe, each is a
+    line of JSON.
+    """
+    limit = limit or (20 if since_ms is None else 1 << 30)
+    changes, before = list[PastChange](), 0
+    while len(changes) < limit:
+        ask = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
+        page = msgspec.json.decode(await registry.inspect(ask), type=PastChanges)
+        changes += page.changes
+        if not page.is_complete:
+            warn("older changes are no longer kept")
+        if not (before := page.before):
+            break
+    changes = changes[:limit][::-1]
+    if not output.is_for_people():
+        for change in changes:
+            output.print_json(change)
+    elif changes:
+        output.print_table(HEADINGS, rows_of(changes, with_service=not name))
+    else:
+        click.echo("No change is known of that name and time.")
+
+
+def rows_of(changes: list[PastChange], *, with_service: bool) -> "list[list[str | Text]]":
+    """The changes come in the order in which they happened."""
+    rows: list[list[str | Text]] = []
+    last: dict[tuple[str, str], InstanceView] = {}
+    for change in changes:
+        now = change.instance
+        before, last[now.service, now.id] = last.get((now.service, now.id), now), now
+        what = output.styled("suspect", "red") if now.suspect else output.status_text(now.health)
+        whys = [now.why] if now.why else []
+        if change.kind == "down":
+            what = output.styled("removed", "red")
+        elif change.kind == "up":
+            whys.insert(0, f"registered at {output.address_text(now.host, now.port)}")
+        else:
+            whys += [
+                f"{field} {getattr(now, field)}"
+                for field in _COMPARED
+                if getattr(before, field) != getattr(now, field)
+            ]
+        if not whys and before.health != now.health:
+            whys.append(f"was {before.health}")
+        who = " ".join(filter(None, (change.by, change.address, change.door))) or "registry"
+        of = f"{now.service} {now.id}" if with_service else now.id
+        rows.append([output.time_text(change.time_ms), of, what, "; ".join(whys), who])
+    return rows
+
+
+async def print_service_at(
+    registry: "waypost.Registry", name: str, at_ms: int, query: Query
+) -> None:
+    past = msgspec.json.decode(
+        await registry.inspect(Inspect("at", name, time_ms=at_ms)), type=PastService
+    )
+    records, then = select(past.records, query), output.time_text(at_ms)
+    if past.uncertain:
+        warn(f"known only as after their next change: {', '.join(past.uncertain)}")
+    if not output.is_for_people():
+        views = list(map(instance_view, records))
+        output.print_json(
+            {"service": name, "at_ms": at_ms, "instances": views, "uncertain": past.uncertain}
+        )
+    elif records:
+        output.print_instances(records, f"as of {then}, from the history")
+    if not past.records:
+        raise UnknownService(f"the history has no instance of it at {then}: see 'waypost history'")
+    if not records:
+        raise NoInstance(
+            f"none of {len(past.records)} met the conditions at {then}: see them with --health any"
+        )

@@ -1,0 +1,204 @@
+"""What commands print: tables for people, JSON for programs.
+
+The JSON of an instance is the same as over HTTP.  ``rich`` is imported only when there is a
+terminal to print a table on, because that takes a while.
+"""
+
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+import click
+import msgspec
+
+from waypost._cli.terminal import visible, visible_json
+from waypost._protocol.health_checks import CheckStatus
+from waypost._protocol.json_views import instance_view
+from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, Record
+
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.text import Text
+
+_STYLES: Final[dict[Health | CheckStatus, str]] = dict(
+    zip(HEALTHS, ("cyan", "green", "yellow", "red", "magenta"), strict=True)
+)
+_COLUMNS: Final = (
+    "ID",
+    "ADDRESS",
+    "HEALTH",
+    "SITE",
+    "WEIGHT",
+    "ZONE",
+    "VERSION",
+    "TAGS",
+    "META",
+    "WHY",
+)
+_ALWAYS_SHOWN: Final = 3
+_WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
+"""The headings of what people copy into other commands: it is never broken into several lines."""
+_FOLDED_CHARS_MIN: Final = 10
+"""How narrow any other column may become."""
+_GAP_CHARS: Final = 3
+_JSON: Final = "waypost.json"
+
+
+def choose_json(context: click.Context, _: click.Parameter, is_chosen: bool) -> None:
+    """Note whether the command line has ``--json``."""
+    context.meta[_JSON] = is_chosen
+
+
+def is_json_chosen() -> bool:
+    """Whether the command line has ``--json``."""
+    context = click.get_current_context(silent=True)
+    return context is not None and bool(context.meta.get(_JSON))
+
+
+def is_for_people() -> bool:
+    """Whether to print for people rather than for programs."""
+    return not is_json_chosen() and sys.stdout.isatty()
+
+
+def print_json(value: object) -> None:
+    """Print one line of JSON, at once."""
+    sys.stdout.write(visible_json(msgspec.json.encode(value).decode()) + "\n")
+    sys.stdout.flush()
+
+
+def print_instances(records: Iterable[Record], note: str) -> None:
+    """Print a table of instances, without the columns that are empty."""
+    rows = [_instance_row(record) for record in sorted(records, key=lambda r: r.instance.id)]
+    shown = [n for n in range(len(_COLUMNS)) if n < _ALWAYS_SHOWN or any(row[n] for row in rows)]
+    print_table([_COLUMNS[n] for n in shown], [[row[n] for n in shown] for row in rows], note)
+
+
+def print_table(
+    headings: Sequence[str], rows: "Iterable[Sequence[str | Text]]", *notes: str
+) -> None:
+    """Print a table, and below it notes of one line each.
+
+    Nothing is cut.  Where the terminal is too narrow, each row is printed as a paragraph.
+    """
+    from rich import box
+    from rich.console import Console
+    from rich.table import Table
+    from rich.text import Text
+
+    console = Console()
+    headings = [visible(heading) for heading in headings]
+    cells = [
+        [Text(visible(cell)) if isinstance(cell, str) else cell for cell in row] for row in rows
+    ]
+    if len(headings) > 2 and _width_min(headings, cells) > console.width:
+        _print_paragraphs(console, headings, cells)
+    else:
+        table = Table(box=box.SIMPLE_HEAD, header_style="bold", pad_edge=False, show_edge=False)
+        for heading in headings:
+            table.add_column(heading, no_wrap=heading in _WHOLE, overflow="fold")
+        for row in cells:
+            table.add_row(*row)
+        console.print(table)
+    for note in notes:
+        console.print(visible(note), style="dim", markup=False, highlight=False)
+
+
+def _width_min(headings: Sequence[str], rows: "Sequence[Sequence[Text]]") -> int:
+    """How wide the terminal must be for a table."""
+    widths = [len(heading) for heading in headings]
+    for row in rows:
+        widths = [max(width, cell.cell_len) for width, cell in zip(widths, row, strict=True)]
+    least = [
+        width if heading in _WHOLE else min(width, _FOLDED_CHARS_MIN)
+        for heading, width in zip(headings, widths, strict=True)
+    ]
+    return sum(least) + _GAP_CHARS * (len(least) - 1)
+
+
+def _print_paragraphs(
+    console: "Console", headings: Sequence[str], rows: "Sequence[Sequence[Text]]"
+) -> None:
+    """Print a line for each cell that is not empty."""
+    width = max(map(len, headings))
+    for row in rows:
+        for heading, cell in zip(headings, row, strict=True):
+            if cell:
+                console.print(f"[bold]{heading:{width}}[/]  ", cell, sep="", soft_wrap=True)
+        console.print()
+
+
+def print_line(*cells: "str | Text") -> None:
+    """Print the cells that are not empty, in one line."""
+    from rich.console import Console
+
+    console = Console(highlight=False, soft_wrap=True)
+    shown = (visible(cell) if isinstance(cell, str) else cell for cell in cells if cell)
+    console.print(*shown, sep="  ", markup=False)
+
+
+def print_trouble(trouble: str) -> None:
+    """Print in red what is wrong, if anything is."""
+    if trouble:
+        click.secho(visible(trouble), fg="red", bold=True)
+
+
+def styled(text: str, style: str) -> "Text":
+    """A cell in colour."""
+    from rich.text import Text
+
+    return Text(visible(text), style)
+
+
+def health_text(record: Record) -> "Text":
+    """A record's health, and whether its connection was lost."""
+    text = status_text(record.health)
+    return text.append(" (suspect)", "red") if record.suspect else text
+
+
+def status_text(status: Health | CheckStatus) -> "Text":
+    """The health of an instance, or the status of a check, in its colour."""
+    return styled(status, _STYLES[status])
+
+
+def freshness_text(revision: int, age_ms: int, source: str) -> str:
+    """How fresh an answer is."""
+    as_of = time_text(round(time.time() * 1000) - age_ms)
+    return f"as of {as_of}, from {source}, revision {revision}"
+
+
+def time_text(at_ms: int) -> str:
+    """Unix time as local time, with the date unless it is today."""
+    at = time.localtime(at_ms / 1000)
+    is_today = time.strftime("%F", at) == time.strftime("%F")
+    return time.strftime("%T" if is_today else "%F %T", at)
+
+
+def address_text(host: str, port: int) -> str:
+    """An address, as a URL has it (RFC 3986, section 3.2.2)."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def _instance_row(record: Record) -> "list[str | Text]":
+    view = instance_view(record)
+    return [
+        view.id,
+        address_text(view.host, view.port),
+        health_text(record),
+        record.site,
+        "" if view.weight is None else f"{view.weight:g}",
+        view.zone,
+        view.version,
+        " ".join(view.tags),
+        " ".join(
+            f"{key}={value}" for key, value in view.meta.items() if key not in (SITE_KEY, AS_OF_KEY)
+        ),
+        view.why,
+    ]
+
+
+def size_text(count: int) -> str:
+    """So many bytes, in the unit that suits them."""
+    from rich.filesize import decimal
+
+    return decimal(count)

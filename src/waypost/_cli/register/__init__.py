@@ -1,0 +1,1 @@
+"""The ``waypost register`` command."""

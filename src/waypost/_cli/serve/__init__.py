@@ -1,0 +1,1 @@
+"""The ``waypost serve`` command."""

@@ -1,0 +1,149 @@
+"""``waypost services``, ``checks`` and ``status``: what a registry holds, and how it is."""
+
+from typing import Final, cast
+
+import click
+import msgspec
+
+import waypost
+from waypost._cli import exits, output
+from waypost._cli.client_calls import asks
+from waypost._cli.terminal import say
+from waypost._protocol.connection_string import without_token
+from waypost._protocol.wire import SiteStatus
+
+OUTPUT_CHARS: Final = 160
+
+
+@click.command()
+@click.option("--site", default="", metavar="NAME", help="Those of another site.")
+@asks("list the services")
+async def services(registry: "waypost.Registry", site: str) -> None:
+    """List every service that has an instance."""
+    listed = await registry.services(site)
+    age_ms = round(listed.age * 1000)
+    note = output.freshness_text(listed.revision, age_ms, listed.source)
+    if not output.is_for_people():
+        output.print_json(
+            {
+                "revision": listed.revision,
+                "age_ms": age_ms,
+                "source": listed.source,
+                "services": [
+                    {
+                        "service": each.shown_service,
+                        "instances": each.instances,
+                        "pickable": each.pickable,
+                        "revision": each.revision,
+                    }
+                    for each in listed.services
+                ],
+            }
+        )
+    elif not listed.services:
+        say(f"No service is registered yet ({note}).")
+    else:
+        rows = [
+            (
+                each.shown_service,
+                str(each.instances),
+                str(each.pickable),
+                output.time_text(each.since_ms) if each.since_ms else "-",
+            )
+            for each in listed.services
+        ]
+        output.print_table(("SERVICE", "INSTANCES", "USABLE", "LAST CHANGE"), rows, note)
+
+
+@click.command(short_help="Show what health checks found.")
+@click.argument("name")
+@asks("show the checks of {name!r}")
+async def checks(registry: "waypost.Registry", name: str) -> None:
+    """Show the health checks of a service's instances, the worst first, and what they found last.
+
+    \b
+    Exit codes: 0 shown, 3 no registry answers.
+    """
+    found = await registry.checks(name)
+    if not output.is_for_people():
+        output.print_json(
+            {
+                "service": name,
+                "revision": found.revision,
+                "count": found.count,
+                "checks": [
+                    {
+                        "id": state.id,
+                        "node": state.node,
+                        "check": msgspec.structs.asdict(state.check),
+                        "status": state.status,
+                        "output": state.output,
+                        "since_ms": state.since_ms,
+                    }
+                    for state in found.checks
+                ],
+            }
+        )
+    elif not found.checks:
+        say(
+            f"{name!r} has no health checks: 'waypost register --check' asks for them "
+            "('waypost services' lists what there is)."
+        )
+    else:
+        rows = [
+            (
+                state.id or f"node {state.node}",
+                state.check.id,
+                output.status_text(state.status),
+                " ".join(state.output.split())[:OUTPUT_CHARS] or "nothing found yet",
+            )
+            for state in found.checks
+        ]
+        note = f"revision {found.revision}, {len(rows)} of {found.count} checks"
+        output.print_table(("INSTANCE", "CHECK", "STATUS", "LAST OUTPUT"), rows, note)
+
+
+@click.command(short_help="Show how the registry is.")
+@asks("ask for the status")
+async def status(registry: "waypost.Registry") -> int:
+    """Show how the registry is: what it holds, who leads, whether it takes writes.
+
+    \b
+    Exit codes: 0 it takes writes, 5 it does not, and says why.
+    """
+    node = await registry.status()
+    shown = msgspec.structs.asdict(node)
+    if not node.sites:
+        del shown["site"], shown["sites"]
+    if output.is_for_people():
+        del shown["trouble"], shown["warnings"], shown["wall_ms"], shown["has_users_certificate"]
+        shown |= {
+            "without_token": ", ".join(node.without_token),
+            "https_port": node.https_port or "",
+        }
+        shown.pop("sites", None)
+        rows = [(key.replace("_", " "), _text(value)) for key, value in shown.items()]
+        rows += [(f"site {each.site}", _site_text(each)) for each in node.sites]
+        output.print_table(("", without_token(click.get_current_context().params["server"])), rows)
+        for text in (node.trouble, *node.warnings):
+            output.print_trouble(text)
+    else:
+        output.print_json(shown)
+    return exits.OK if node.writable else exits.NOT_AS_WANTED
+
+
+def _site_text(site: SiteStatus) -> str:
+    if site.age_ms is None:
+        return f"never reached at {site.address}"
+    return (
+        f"{'up' if site.up else 'DOWN'}, {site.instances} instances, revision {site.revision}, "
+        f"{site.age_ms / 1000:.1f} s old"
+    )
+
+
+def _text(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    if isinstance(value, list):
+        return " ".join(cast("list[str]", value))
+    return str(value) or "-"

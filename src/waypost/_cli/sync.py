@@ -1,0 +1,170 @@
+"""``waypost sync``: keep copies of one registry's instances in another."""
+
+import os
+import select
+import signal
+import sys
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from waypost._cli import exits
+from waypost._cli.options import Word, duration, json_option
+from waypost._cli.output import is_for_people, print_json, print_table
+from waypost._cli.terminal import say
+
+if TYPE_CHECKING:
+    from waypost._server.sync.backend import Side
+    from waypost._server.sync.loop import Sync
+    from waypost._server.sync.reconciler import SyncStep
+
+HOLD: Final = "5m"
+ROWS_MAX: Final = 200
+_FILE: Final = click.Path(exists=True, dir_okay=False)
+
+
+@click.command()
+@click.argument("verb", type=Word(["diff", "remove"]), required=False, metavar="[diff|remove]")
+@click.option("--from", "from_url", required=True, metavar="URL", help="The registry to read.")
+@click.option(
+    "--to",
+    "to_url",
+    default="waypost://",
+    metavar="URL",
+    help="The registry that gets the copies.  [default: the one in $WAYPOST]",
+)
+@click.option("--both-ways", "--both", is_flag=True, help="Copy in the other direction, too.")
+@click.option(
+    "--service",
+    "services",
+    multiple=True,
+    metavar="NAME",
+    help="Only this service, or all that match, as in 'shop-*'; may be repeated.",
+)
+@click.option(
+    "--hold",
+    type=duration,
+    default=HOLD,
+    show_default=True,
+    help="How long copies stay when most instances disappear at once.",
+)
+@click.option("--dry-run", is_flag=True, help="Show what would be written, and end.")
+@click.option("--from-token-file", type=_FILE, help="A token, or USER:PASSWORD, for --from.")
+@click.option("--to-token-file", type=_FILE, help="The same for --to.")
+@click.option("--from-ca", type=_FILE, help="Use TLS with --from, and trust this CA.")
+@click.option("--to-ca", type=_FILE, help="The same for --to.")
+@click.option("-v", "--verbose", count=True, help="Log each write.")
+@json_option
+def sync(
+    verb: str | None,
+    both_ways: bool,
+    services: tuple[str, ...],
+    hold: float,
+    dry_run: bool,
+    verbose: int,
+    **given: Any,
+) -> int:
+    """Copy instances between two registries, until it is stopped.
+
+    The copies stay when it ends.  'waypost sync diff' shows what differs and why, and exits with 5
+    if anything does.  'waypost sync remove' removes the copies.
+
+    \b
+    consul://HOST:8500[?dc=NAME]
+    etcd://HOST:2379[/PREFIX][?layout=grpc|go-zero|dynamo]
+    eureka://HOST:8761
+    kubernetes://[HOST:6443]/NAMESPACE
+    nacos://HOST:8848[?namespace=ID&groups=A,B]
+    waypost://HOST:8300
+    zookeeper://HOST:2181[/PATH][?layout=curator|spring|dubbo]
+    """
+    import asyncio
+
+    from waypost._cli.serve.log import log_to_stderr
+    from waypost._server.sync.backend import open_side
+    from waypost._server.sync.location import parse_location
+    from waypost._server.sync.loop import Sync
+
+    source, target = (
+        open_side(parse_location(given[f"{at}_url"], given[f"{at}_token_file"], given[f"{at}_ca"]))
+        for at in ("from", "to")
+    )
+    work = Sync(source, target, both_ways=both_ways, hold_s=hold, services=services)
+    log_to_stderr(verbose)
+    if verb == "remove":
+        steps = asyncio.run(work.remove_copies(dry_run=dry_run))
+        _print_steps(steps, "There are no copies.")
+        return exits.REFUSED if any(step.action == "skip" for _, step in steps) else exits.OK
+    if verb == "diff" or dry_run:
+        steps = asyncio.run(work.differences())
+        # A wrong layout must not look like a finished sync.
+        is_blind = source.unreadable and all(
+            entry.source for each in source.services.values() for entry in each.values()
+        )
+        _print_steps(steps, "No instance could be read." if is_blind else "Nothing differs.")
+        return exits.NOT_AS_WANTED if verb and (steps or is_blind) else exits.OK
+    asyncio.run(run_until_stopped(work))
+    return exits.OK
+
+
+async def run_until_stopped(work: "Sync") -> None:
+    """Run a sync until a signal comes.  A program that reads the output gets its events as JSON."""
+    import asyncio
+
+    def tell(event: dict[str, object]) -> None:
+        with suppress(OSError):  # a sync does not wait for its reader
+            if not is_for_people() and select.select([], [sys.stdout], [], 0)[1]:
+                print_json(event)
+
+    work.on_ready = lambda source, to: tell({"event": "ready", "from": source.name, "to": to.name})
+    work.on_warnings = lambda warnings: tell({"event": "warnings", "warnings": warnings})
+    running = asyncio.create_task(work.run())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+    with suppress(asyncio.CancelledError):
+        await running
+
+
+def run_as_child() -> None:
+    """Run the command line for ``serve --sync``, and end when the node does."""
+    import threading
+
+    from waypost._cli.main import main
+
+    def end_with_parent() -> None:
+        os.read(0, 1)
+        os._exit(exits.OK)
+
+    threading.Thread(target=end_with_parent, daemon=True).start()
+    sys.exit(main())
+
+
+def _print_steps(steps: "list[tuple[Side, SyncStep]]", if_none: str) -> None:
+    from waypost._server.sync.entries import address_of
+
+    rows = [
+        {
+            "in": side.name,
+            "action": step.action,
+            "service": step.entry.instance.shown_service,
+            "id": step.entry.instance.id,
+            "address": address_of(step.entry.instance),
+            "why": step.why,
+        }
+        for side, step in steps
+    ]
+    if not is_for_people():
+        print_json({"differences": rows})
+    elif not rows:
+        say(if_none)
+    else:
+        shown = ("in", "action", "service", "address", "why")
+        counts = Counter(row["action"] for row in rows)
+        more = f"; these are the first {ROWS_MAX}, and --json shows all" * (len(rows) > ROWS_MAX)
+        print_table(
+            [name.upper() for name in shown],
+            [[row[name] for name in shown] for row in rows[:ROWS_MAX]],
+            ", ".join(f"{action}: {count}" for action, count in counts.items()) + more,
+        )

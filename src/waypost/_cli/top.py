@@ -1,0 +1,100 @@
+"""``waypost top``: the console's first page, in a terminal."""
+
+import asyncio
+from collections.abc import Iterable, Sequence
+
+import click
+import msgspec
+from rich.console import Group, RenderableType
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+import waypost
+from waypost._cli import output
+from waypost._cli.client_calls import asks
+from waypost._cli.history import HEADINGS, rows_of
+from waypost._cli.output import styled
+from waypost._protocol.wire import Inspect
+from waypost._server.registry.diagnostics.history import PastChange, PastChanges
+from waypost._server.registry.diagnostics.overview import Overview
+from waypost.errors import Overloaded, Unavailable
+
+
+@click.command(short_help="Follow the members and the worst services.")
+@asks("show the registry")
+async def top(registry: "waypost.Registry") -> None:
+    """Show the members, the worst services and the latest changes, until Ctrl-C.
+
+    In a pipe, it prints the overview once, as JSON.
+    """
+    first = await registry.inspect(Inspect("overview", limit=100))
+    if not output.is_for_people():
+        output.print_json(msgspec.Raw(first))
+        return
+    with Live(screen=True, auto_refresh=False) as live:
+        while True:
+            rows = max(2, (live.console.height - 12) // 2)
+            try:
+                async with asyncio.timeout(2):
+                    now = await registry.inspect(Inspect("overview", limit=rows))
+                    past = await registry.inspect(Inspect("history", limit=rows))
+                changes = msgspec.json.decode(past, type=PastChanges).changes[:rows]
+                screen = _screen(msgspec.json.decode(now, type=Overview), changes)
+            except (Unavailable, Overloaded, TimeoutError) as error:
+                screen = styled(f"The registry does not answer. {error}", "bold red")
+            live.update(screen, refresh=True)
+            await asyncio.sleep(1)
+
+
+def _screen(now: Overview, changes: list[PastChange]) -> RenderableType:
+    status = now.status
+    state = (
+        styled(f"Writes are refused: {status.trouble}", "bold white on red")
+        if status.trouble
+        else styled("Writes are accepted", "green")
+    )
+    counts = f"{now.matching} services, {now.down} down, {now.degraded} degraded"
+    head = f"{output.time_text(status.wall_ms)}  {status.engine}"
+    if now.quorum:
+        head += f", quorum {now.quorum} of {len(status.members)}"
+    members = [
+        (
+            each.name,
+            styled(each.role, "red" if each.role == "away" else ""),
+            "" if each.lag is None else str(each.lag),
+        )
+        for each in now.members
+    ]
+    services = [
+        (
+            each.service,
+            styled(
+                f"{each.pickable} of {each.instances}",
+                "red"
+                if not each.pickable
+                else "yellow"
+                if each.pickable < each.instances
+                else "green",
+            ),
+            ", ".join(f"{count} {health}" for health, count in each.by_health.items())
+            or "its last instance is gone",
+        )
+        for each in now.services
+    ]
+    return Group(
+        styled(f"{head}  {counts}", "bold"),
+        state,
+        _table(("MEMBER", "ROLE", "LAG"), members),
+        _table(("SERVICE", "PICKABLE", "HEALTH"), services),
+        _table(HEADINGS, rows_of(changes[::-1], with_service=True)[::-1]),
+    )
+
+
+def _table(headings: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> RenderableType:
+    table = Table(box=None, pad_edge=False)
+    for heading in headings:
+        table.add_column(heading, overflow="fold")
+    for row in rows:
+        table.add_row(*(styled(cell, "") if isinstance(cell, str) else cell for cell in row))
+    return Group("", table)

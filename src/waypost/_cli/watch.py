@@ -1,0 +1,230 @@
+"""``waypost watch [NAME]``: what is registered, and then every change, once and in order.
+
+Reconnects, restarts of the registry and forgotten history show only on stderr: the events continue
+where they stopped.
+"""
+
+import asyncio
+import contextlib
+import os
+import stat
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from typing import Final, Protocol
+
+import click
+import msgspec
+
+import waypost
+from waypost._cli import exits, output
+from waypost._cli.client_calls import log_events, log_warnings, run
+from waypost._cli.options import json_option, server_option
+from waypost._cli.terminal import warn
+from waypost._protocol.json_views import instance_view
+from waypost.model import Change, Record
+
+DEBOUNCE_S: Final = 0.2
+_MARKS: Final = {
+    "up": ("+ up     ", "green"),
+    "changed": ("~ changed", "yellow"),
+    "down": ("- down   ", "red"),
+}
+State = Mapping[tuple[str, str], Record]
+"""The records of a watch, by service and instance id."""
+
+
+@click.command()
+@click.argument("name", required=False)
+@click.option(
+    "--exec",
+    "command",
+    metavar="CMD",
+    help="Run this in a shell with what is there now, and again after each change or burst of "
+    "changes: the state is on its standard input, as JSON; the service in $WAYPOST_SERVICE.",
+)
+@server_option
+@json_option
+def watch(name: str | None, command: str | None, server: str) -> int | None:
+    """Follow a service, or with no NAME all of them.
+
+    First comes a snapshot of what is there, then every change: up, changed or down.  In a pipe,
+    each is a line of JSON.  With --exec only the command's output is shown, unless --json is given.
+
+    \b
+    Exit codes: 130 interrupted, 3 no answer and nothing cached.
+    """
+    log_warnings()
+    work = _watch(server, name or "", command)
+    return run(work, f"watch {name!r}" if name else "watch", server)
+
+
+async def _watch(server: str, service: str, command: str | None) -> int:
+    unread = _when_unread()
+    outputs: list[Output] = []
+    hook = Hook(command, service) if command else None
+    if hook is not None:
+        outputs.append(hook)
+    if output.is_json_chosen() or not (command or output.is_for_people()):
+        outputs.append(JsonLines(service))
+    elif not command:
+        outputs.append(ChangeTable())
+    async with waypost.connect(server) as registry:
+        running = [asyncio.create_task(_follow(registry, service, outputs)), unread]
+        if hook is not None:
+            running.append(asyncio.create_task(hook.run()))
+        try:
+            done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+            return done.pop().result()
+        finally:
+            for each in running:
+                each.cancel()
+            await asyncio.wait(running)
+
+
+async def _follow(registry: "waypost.Registry", service: str, outputs: "Sequence[Output]") -> int:
+    """Show changes until the watch ends."""
+    async with registry.watch(service or None) as watch:
+        await watch.ready()
+        log_events()
+        taking = asyncio.ensure_future(watch.take())
+        await asyncio.sleep(0)  # what is registered comes at once; if nothing is, this goes on
+        state: dict[tuple[str, str], Record] = {}
+        if taking.done():
+            state = {_key(change.record): change.record for change in taking.result()}
+            taking = asyncio.ensure_future(watch.take())
+        for each in outputs:
+            each.begin(watch, state)
+        while changes := await taking:
+            for change in changes:
+                state.pop(_key(change.record), None)
+                if change.kind != "down":
+                    state[_key(change.record)] = change.record
+            for each in outputs:
+                each.change(watch, changes, state)
+            taking = asyncio.ensure_future(watch.take())
+    return exits.OK
+
+
+def _when_unread() -> "asyncio.Future[int]":
+    """Done, with the exit code, when the reader of a pipe has gone.
+
+    Without this, ``waypost watch | head -1`` would stay until the next change.
+    """
+    loop = asyncio.get_running_loop()
+    unread: asyncio.Future[int] = loop.create_future()
+    stdout = sys.stdout.fileno()
+
+    def gone() -> None:
+        loop.remove_reader(stdout)
+        unread.set_result(exits.PIPE_CLOSED)
+
+    if stat.S_ISFIFO(os.fstat(stdout).st_mode):
+        loop.add_reader(stdout, gone)  # the writing end of a pipe is only ever "ready" by an error
+    return unread
+
+
+class Output(Protocol):
+    """Where a watch goes: to a program, to a person, or to a command that is run."""
+
+    def begin(self, watch: "waypost.Watch", state: State) -> None:
+        """Show what is registered."""
+        ...
+
+    def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:
+        """Show some changes; ``state`` is what is registered after them."""
+        ...
+
+
+class JsonLines:
+    """A line of JSON for the snapshot, and one for each change."""
+
+    def __init__(self, service: str) -> None:
+        self._service = service
+
+    def begin(self, watch: "waypost.Watch", state: State) -> None:
+        output.print_json({"event": "snapshot", **_as_json(self._service, watch, state)})
+
+    def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:  # noqa: ARG002
+        for change in changes:
+            output.print_json(
+                {
+                    "event": change.kind,
+                    "revision": change.revision,
+                    "at_ms": change.at_ms,
+                    "instance": instance_view(change.record),
+                    **({"by": change.by} if change.by else {}),
+                }
+            )
+
+
+class ChangeTable:
+    """A table of the snapshot, and a line for each change."""
+
+    def begin(self, watch: "waypost.Watch", state: State) -> None:
+        if state:
+            note = output.freshness_text(watch.revision, round(watch.age * 1000), str(watch.source))
+            output.print_instances(state.values(), note)
+        else:
+            click.secho("Nothing is registered yet; waiting for changes.", dim=True)
+
+    def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:  # noqa: ARG002
+        for change in changes:
+            record = change.record
+            output.print_line(
+                output.styled(time.strftime("%H:%M:%S"), "dim"),
+                output.styled(*_MARKS[change.kind]),
+                f"{record.instance.shown_service}/{record.instance.id}",
+                output.address_text(record.instance.host, record.instance.port),
+                "" if change.kind == "down" else output.health_text(record),
+                output.styled(record.why, "dim"),
+            )
+
+
+class Hook:
+    """A command that is run with the state; changes that come while it runs are one run."""
+
+    def __init__(self, command: str, service: str) -> None:
+        self._command = command
+        self._service = service
+        self._state = b""
+        self._has_news = asyncio.Event()
+
+    def begin(self, watch: "waypost.Watch", state: State) -> None:
+        self._state = msgspec.json.encode(_as_json(self._service, watch, state))
+        self._has_news.set()
+
+    def change(self, watch: "waypost.Watch", changes: Sequence[Change], state: State) -> None:  # noqa: ARG002
+        self.begin(watch, state)
+
+    async def run(self) -> int:
+        """Run the command whenever there is news, until this is cancelled."""
+        env = {**os.environ, "WAYPOST_SERVICE": self._service}
+        while True:
+            await self._has_news.wait()
+            await asyncio.sleep(DEBOUNCE_S)
+            self._has_news.clear()
+            process = await asyncio.create_subprocess_shell(
+                self._command, stdin=asyncio.subprocess.PIPE, env=env
+            )
+            try:
+                await process.communicate(self._state + b"\n")
+            finally:
+                if process.returncode is None:
+                    with contextlib.suppress(ProcessLookupError):
+                        process.terminate()
+            if process.returncode:
+                warn(f"{self._command!r} ended with {process.returncode}; it runs again on changes")
+
+
+def _as_json(service: str, watch: "waypost.Watch", state: State) -> dict[str, object]:
+    return {
+        "service": service,
+        "revision": watch.revision,
+        "source": watch.source,
+        "instances": [instance_view(state[key]) for key in sorted(state)],
+    }
+
+
+def _key(record: Record) -> tuple[str, str]:
+    return record.instance.service, record.instance.id

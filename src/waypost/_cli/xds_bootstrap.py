@@ -1,0 +1,133 @@
+"""``waypost xds-bootstrap``: what a gRPC client has to be told before it can ask over xDS.
+
+Several nodes are one server of several addresses where they can be: every gRPC takes those as one
+``ipv4:`` or ``ipv6:`` target and goes on at the next when one is lost, while a list of servers is
+read beyond its first only by some.
+
+Source: gRFC A27 (bootstrap), A71 (fallback); gRPC Name Resolution, "ipv4" and "ipv6".
+"""
+
+import asyncio
+import ipaddress
+import json
+import os
+import socket
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from waypost._cli.options import SERVER_DEFAULT, is_given
+from waypost._client.admin import read_certificate
+from waypost._protocol.certificates import draw_key, key_pem, signing_request
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.identities import sha256_of
+from waypost._server.pki.private_files import replace_private
+
+XDS_PORT: Final = 8502
+XDS_TLS_PORT: Final = 8503
+
+
+@click.command("xds-bootstrap")
+@click.option(
+    "--server",
+    "servers",
+    default=f"127.0.0.1:{XDS_PORT}",
+    show_default=True,
+    metavar="HOST:PORT",
+    help="Where a node speaks xDS (serve --xds-port), or several of them with commas between.",
+)
+@click.option("--zone", default="", help="Where the client runs.")
+@click.option("--id", "client_id", default="", help="Its name in logs.  [default: the host's name]")
+@click.option(
+    "--tls",
+    "folder",
+    type=click.Path(file_okay=False, path_type=Path),
+    metavar="DIR",
+    help="For a secured registry: write a certificate here that stands for the token in $WAYPOST. "
+    f"Without --server, its nodes are asked on port {XDS_TLS_PORT}.",
+)
+def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) -> int:
+    """Print the bootstrap file of a gRPC client.
+
+    \b
+    waypost xds-bootstrap > bootstrap.json
+    GRPC_XDS_BOOTSTRAP=bootstrap.json python client.py    # which dials xds:///orders
+    """
+    files = None
+    if folder is not None:
+        line = os.environ.get("WAYPOST") or SERVER_DEFAULT
+        files = asyncio.run(write_certificate(line, folder))
+        if not is_given("servers"):
+            nodes = parse_connection_string(line).addresses
+            servers = ",".join(f"[{node.host}]:{XDS_TLS_PORT}" for node in nodes)
+    print(json.dumps(bootstrap_of(servers, zone, client_id, files), indent=2))
+    return 0
+
+
+async def write_certificate(line: str, folder: Path) -> dict[str, str]:
+    """Draw a key, let the registry sign it, and return the files as gRPC names them (gRFC A65)."""
+    key = draw_key()
+    request = signing_request(key, sha256_of(parse_connection_string(line).token))
+    contents = {
+        "certificate": await read_certificate(line, request),
+        "ca_certificate": await read_certificate(line),
+        "private_key": key_pem(key),
+    }
+    for name, content in contents.items():
+        replace_private(folder / f"{name}.pem", content)
+    return {f"{name}_file": str((folder / f"{name}.pem").absolute()) for name in contents}
+
+
+def bootstrap_of(
+    servers: str, zone: str = "", client_id: str = "", tls: dict[str, str] | None = None
+) -> dict[str, Any]:
+    """The bootstrap of a client of these servers, given as ``HOST:PORT[,HOST:PORT]``."""
+    addresses = [_address(one.strip()) for one in servers.split(",")]
+    # By TLS the target is compared with the certificate, so each node has one of its own.
+    groups = [[each] for each in addresses] if tls else [addresses]
+    return {
+        "xds_servers": [
+            {
+                "server_uri": uri,
+                "channel_creds": [{"type": "tls", "config": tls} if tls else {"type": "insecure"}],
+                "server_features": ["xds_v3"],
+            }
+            for group in groups
+            for uri in _targets(group)
+        ],
+        "node": {
+            "id": client_id or socket.gethostname(),
+            # grpc-js needs all three to be there, even if they say nothing.
+            "locality": {"region": "", "zone": zone, "sub_zone": ""},
+        },
+    }
+
+
+def _address(text: str) -> tuple[str, int]:
+    host, colon, port = text.rpartition(":")
+    if not colon or text.endswith("]"):
+        host, port = text, str(XDS_PORT)
+    host = host.strip("[]")
+    if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
+        raise click.BadParameter(
+            f"{text!r} is not an address: give host and port, as in 10.0.0.1:{XDS_PORT}",
+            param_hint="--server",
+        )
+    return host, int(port)
+
+
+def _targets(addresses: list[tuple[str, int]]) -> list[str]:
+    """Name the servers as gRPC does."""
+    versions = {_version(host) for host, _ in addresses}
+    shown = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in addresses]
+    if len(shown) == 1 or len(versions) > 1 or 0 in versions:
+        return shown
+    return [f"ipv{versions.pop()}:{','.join(shown)}"]
+
+
+def _version(host: str) -> int:
+    try:
+        return ipaddress.ip_address(host).version
+    except ValueError:
+        return 0

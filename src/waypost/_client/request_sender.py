@@ -1,0 +1,164 @@
+"""Sends requests that are safe to repeat, until they are answered or there is no point in going on.
+
+Those are reads, and drains, which change nothing when they are carried out twice (``write_sender``
+has what must be carried out once).  When a node refuses for a reason of its own, the next attempt
+goes to another one, if the registry has several, and the one after that to the first node again.
+Two bounds hold together: the caller's deadline, and a budget of retries that all requests share.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Final
+
+from waypost._client.backoff import Backoff
+from waypost._client.channel import Channel
+from waypost._client.connection import Connection
+from waypost._client.rng import draw
+from waypost._client.thread import CLOSED
+from waypost._protocol import wire
+from waypost._protocol.addresses import Address
+from waypost.errors import Overloaded, TimedOut, Unavailable
+
+BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)
+"""After the first retry, which is made at once."""
+EARNED_PER_REQUEST: Final = 0.2
+TOKENS_MAX: Final = 30.0
+TOKENS_PER_S: Final = 3.0
+
+
+class RetryBudget:
+    """How many retries a client may still send (Finagle's ``RetryBudget``).
+
+    Each request earns a fifth of a retry and each retry costs one, so that retries never add more
+    than a fifth to the load of a registry that is in trouble, and a client that asks seldom still
+    gets its few.  Time arrives as an argument, in milliseconds of any monotonic clock.
+
+    Invariant: ``0 <= _tokens <= TOKENS_MAX``.
+    """
+
+    __slots__ = ("_at_ms", "_tokens")
+
+    def __init__(self, now_ms: int) -> None:
+        self._tokens = TOKENS_MAX
+        self._at_ms = now_ms
+
+    def earn(self, now_ms: int) -> None:
+        """Note a request that is sent for the first time."""
+        self._refill(now_ms)
+        self._tokens = min(TOKENS_MAX, self._tokens + EARNED_PER_REQUEST)
+
+    def spend(self, now_ms: int) -> bool:
+        """Take leave to retry once, or hear that the budget is empty."""
+        self._refill(now_ms)
+        if self._tokens < 1:
+            return False
+        self._tokens -= 1
+        return True
+
+    def _refill(self, now_ms: int) -> None:
+        passed_ms = max(0, now_ms - self._at_ms)
+        self._at_ms = max(self._at_ms, now_ms)
+        self._tokens = min(TOKENS_MAX, self._tokens + passed_ms / 1000 * TOKENS_PER_S)
+
+
+class RequestSender:
+    """Sends the requests of one client over its channel."""
+
+    def __init__(self, channel: Channel, timeout_s: float) -> None:
+        self._channel = channel
+        self._timeout_s = timeout_s
+        self._budget = RetryBudget(_now_ms())
+        self._is_closed = False
+
+    def close(self) -> None:
+        self._is_closed = True
+
+    def check_open(self) -> None:
+        """Raise ``Unavailable`` once it is closed."""
+        if self._is_closed:
+            raise Unavailable(CLOSED)
+
+    async def ask(
+        self,
+        kind: int,
+        request: Callable[[], object] | None = None,
+        *,
+        is_patient: Callable[[], bool] = lambda: True,
+        more_s: float = 0.0,
+    ) -> bytes:
+        """Send a request and return the body of its answer.
+
+        ``request`` says what is asked for, anew at each attempt.  ``is_patient`` tells whether a
+        registry that was lost is waited for; ``more_s`` is what the request may take on top of the
+        client's timeout.
+        """
+        timeout_s = self._timeout_s + more_s
+        self.check_open()
+        self._budget.earn(_now_ms())
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        tried: list[str] = []
+        refused: Unavailable | None = None
+        refused_by: Connection | None = None
+        try:
+            async with asyncio.timeout_at(deadline):
+                while True:
+                    connection = self._channel.connection
+                    if connection is None:
+                        connection = await self._channel.connected(patient=is_patient())
+                    try:
+                        if connection is not refused_by or not self._channel.has_choice:
+                            refused_by = connection
+                            return await connection.ask(kind, _encoded(request))
+                        refused_by = None
+                        return await self._ask_elsewhere(connection, kind, request)
+                    except Unavailable as error:
+                        refused = error
+                        tried.append(_told(connection.address, error))
+                        wait_s = BACKOFF.wait_ms(len(tried) - 1, draw(), error) / 1000
+                        is_too_late = loop.time() + wait_s >= deadline
+                        # What a lost connection owed is asked once on each that takes its place:
+                        # that adds no load to what the registry can have seen.
+                        may_retry = not connection.is_open or self._budget.spend(_now_ms())
+                        if is_too_late or not may_retry:
+                            if len(tried) > 1:
+                                raise _after(tried, error) from error
+                            raise
+                        await asyncio.sleep(wait_s)
+        except TimeoutError:
+            if refused is not None:
+                raise _after(tried, refused) from None
+            raise TimedOut(
+                f"no answer within {timeout_s:g} s: ask again, or allow more time"
+            ) from None
+
+    async def _ask_elsewhere(
+        self, than: Connection, kind: int, request: Callable[[], object] | None
+    ) -> bytes:
+        other = await self._channel.elsewhere(than)
+        try:
+            return await other.ask(kind, _encoded(request))
+        finally:
+            other.abort("it has answered")
+            await other.closed
+
+
+def _encoded(request: Callable[[], object] | None) -> bytes:
+    return b"" if request is None else wire.encode(request())
+
+
+def _told(address: Address, error: Unavailable) -> str:
+    return f"{address}: {error.message.removeprefix(f'{address}: ')}"
+
+
+def _after(tried: list[str], error: Unavailable) -> Unavailable:
+    """The same error, telling what has been tried."""
+    message = f"{error.message} (tried {len(tried)} times: {'; '.join(dict.fromkeys(tried))})"
+    if isinstance(error, Overloaded):
+        return Overloaded(message, retry_after=error.retry_after)
+    return type(error)(message)
+
+
+def _now_ms() -> int:
+    return time.monotonic_ns() // 1_000_000

@@ -1,0 +1,368 @@
+"""The session of a client: it keeps all that the client registered, for as long as it is attached.
+
+There is one per client, whatever it registers: its lease and its grace period are the shortest that
+any of its registrations asked for.  On each new connection the session is attached first.  Then
+whatever the registry lacks is sent in one write.
+"""
+
+import asyncio
+import logging
+import secrets
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from waypost._client.backoff import Retry
+from waypost._client.channel import Channel
+from waypost._client.check import Check
+from waypost._client.connection import Connection
+from waypost._client.desired_state import DesiredInstance, DesiredState, Due, error_of
+from waypost._client.live_views import LiveViews
+from waypost._client.request_sender import RequestSender
+from waypost._client.thread import ClientLoop
+from waypost._client.write_sender import WriteSender, Written
+from waypost._protocol import wire
+from waypost._protocol.commands import Refused
+from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
+from waypost.model import Health, Instance, InstanceId, ServiceName
+
+log = logging.getLogger("waypost")
+
+GOODBYE_S: Final = 1.0
+VERIFY_AFTER_S: Final = (0.2, 2.0)
+"""The registry dials the instance twice, because many programs register just before they listen."""
+ATTEMPTS_PER_LEASE: Final = 3
+"""After a restart the registry grants each session one lease.  Its client must return within it."""
+
+
+class ClientSession:
+    """Keeps the registry up to date with what this client wants registered."""
+
+    def __init__(
+        self,
+        channel: Channel,
+        writes: WriteSender,
+        requests: RequestSender,
+        views: LiveViews,
+        *,
+        client_loop: ClientLoop,
+        timeout_s: float,
+    ) -> None:
+        self.client_loop = client_loop
+        self.channel = channel
+        self.timeout_s = timeout_s
+        """For how long the registry is waited for."""
+        self.desired_state = DesiredState()
+        self._retry = Retry(self.push, channel.leave)
+        """Attaches the session again."""
+        self._session_id = secrets.token_urlsafe(16)
+        self._writes = writes
+        self._requests = requests
+        self._views = views
+        writes.on_unattached = self._unattached
+        self._cluster = ""
+        self._lease_ms: tuple[int, int] | None = None
+        """The session's ttl and grace; None until something is registered under it."""
+        self._is_attached = False
+        self._attaching: asyncio.Task[None] | None = None
+        self._connection: Connection | None = None
+        self._is_careful = False
+        """One bad command made a whole write fail: send each command alone, to find it."""
+        self._alone: Due | None = None
+        self._changed = asyncio.Event()
+        self._verifying: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.get_running_loop()
+
+    # What providers want
+
+    def begin(
+        self,
+        instance: Instance,
+        *,
+        ttl_ms: int,
+        grace_ms: int,
+        health: Health,
+        checks: tuple[Check, ...] | None = None,
+    ) -> DesiredInstance:
+        """Register an instance; this client's session keeps it alive unless ``ttl_ms`` is 0."""
+        self._requests.check_open()
+        desired = DesiredInstance(instance, self._session_id if ttl_ms else "", health, checks)
+        self.desired_state.add(desired)
+        if ttl_ms:
+            self._shorten_lease(ttl_ms, min(grace_ms, ttl_ms))
+        self.push()
+        return desired
+
+    async def settle(self, desired: DesiredInstance, timeout_s: float | None = None) -> None:
+        """Wait until the registry has acknowledged what is wanted now, or raise why it has not.
+
+        Afterwards this client's own views show it, too.
+        """
+        version = desired.version
+        timeout_s = self.timeout_s if timeout_s is None else timeout_s
+        self.push()
+        try:
+            async with asyncio.timeout(timeout_s):
+                while desired.acknowledged < version and not desired.has_ended:
+                    await self.channel.connected()
+                    if desired.acknowledged < version and not desired.has_ended:
+                        await self._changed.wait()
+        except TimeoutError:
+            raise self._why_not(desired, timeout_s) from None
+        if desired.error is not None:
+            raise desired.error
+        await self.show(desired.instance.service)
+
+    async def show(self, service: ServiceName) -> None:
+        """Bring this client's own views of a service up to what it has just changed."""
+        connection = self.channel.connection
+        if connection is not None and self._views.is_behind(service, self.channel.seen):
+            with suppress(WaypostError, TimeoutError):
+                async with asyncio.timeout(self.timeout_s):
+                    await connection.fence()
+        live_view = self._views.find(service)
+        if live_view is not None:
+            live_view.settle(at_any_cost=True)
+
+    async def drain(
+        self, service: ServiceName, instance_id: InstanceId, deadline_s: float, incarnation: int = 0
+    ) -> wire.Drained:
+        """Take an instance out of new picks; with an incarnation, only if it still has that."""
+        request = wire.Drain(service, instance_id, round(deadline_s * 1000), incarnation)
+        body = await self._requests.ask(wire.DRAIN, lambda: request, more_s=deadline_s)
+        drained = wire.decode_drained(body)
+        self.channel.saw(drained.revision)
+        await self.show(service)
+        return drained
+
+    def leave(self, desired: DesiredInstance) -> None:
+        """Deregister an instance."""
+        self.desired_state.leave(desired)
+        self._tell_waiters()
+        self.push()
+
+    async def ended(self, desired: DesiredInstance) -> WaypostError | None:
+        """Wait until an instance is not registered any more; return the error that ended it."""
+        while not desired.has_ended:
+            await self._changed.wait()
+        return desired.error
+
+    def stand_still(self, is_still: bool) -> None:
+        """Report that the program's event loop stands still, or that it turns again."""
+        if is_still:
+            log.error("the event loop has stood still for a minute: its instances are critical")
+        self.desired_state.stand_still(is_still)
+        self.push()
+
+    def push(self) -> None:
+        """Send what is due: first the session, then the commands."""
+        if self._connection is None or self._attaching is not None or self._retry.is_due:
+            return
+        if self._lease_ms is not None and not self._is_attached:
+            self._attaching = self._loop.create_task(self._attach(self._connection))
+            return
+        self._writes.open()
+        if self._is_careful and self.desired_state.is_busy:
+            return
+        due_now = self.desired_state.due(1 if self._is_careful else None)
+        self._is_careful = self._is_careful and bool(due_now)
+        self._alone = due_now[0] if self._is_careful else None
+        for due in due_now:
+            future = self._writes.enqueue(due.command)
+            future.add_done_callback(partial(self._answered, due))
+
+    def verify(self, desired: DesiredInstance) -> None:
+        """Have the registry dial the advertised address once registered; warn if it cannot."""
+        task = self._loop.create_task(self._verify(desired))
+        self._verifying.add(task)
+        task.add_done_callback(self._verifying.discard)
+
+    async def _verify(self, desired: DesiredInstance) -> None:
+        while desired.state == "pending":
+            await self._changed.wait()
+        instance = desired.instance
+        body = wire.encode(wire.Verify(instance.service, instance.id))
+        verified = wire.Verified(False, "not asked", "")
+        for after_s in VERIFY_AFTER_S:
+            await asyncio.sleep(after_s)
+            if desired.state != "registered" or self._connection is None:
+                return
+            try:
+                verified = wire.decode_verified(await self._connection.ask(wire.VERIFY, body))
+            except WaypostError as error:
+                log.debug("%s could not be verified: %s", instance.id, error)
+                return
+            if verified.reachable:
+                return
+        log.warning(
+            "%s is registered as %s:%d, but the registry cannot reach it there (%s). It sees this "
+            "process at %s. If consumers cannot reach it either, register with host= (the address "
+            "that they can reach), and listen on it.",
+            instance.id,
+            instance.host,
+            instance.port,
+            verified.why,
+            verified.seen_as or "an unknown address",
+        )
+
+    # The channel calls these
+
+    def connected(self, connection: Connection) -> None:
+        """Attach the session to this connection; then send what the registry does not know."""
+        self.disconnected()
+        if connection.welcome.cluster != self._cluster:
+            self._cluster = connection.welcome.cluster
+            self.desired_state.forgotten()
+        self.desired_state.located(connection.local_host)
+        self._connection = connection
+        connection.on_moved = partial(self._moved, connection)
+        connection.on_superseded = self._superseded
+        self.push()
+
+    def disconnected(self) -> None:
+        """Send nothing until the next connection."""
+        self._connection = None
+        self._is_attached = False
+        if self._attaching is not None:
+            self._attaching.cancel()
+            self._attaching = None
+        self._retry.cancel()
+        self._tell_waiters()
+
+    def _unattached(self) -> None:
+        """Attach the session again: the node does not know it on this connection."""
+        self._is_attached = False
+        self._retry.later(UnknownSession("session: it is not attached to this connection"))
+
+    def _moved(self, connection: Connection) -> None:
+        """Attach the session here again: it was attached elsewhere, but this client is here."""
+        if connection is self._connection and self._is_attached:
+            log.warning(
+                "%s: the session was attached elsewhere: attaching it here again",
+                connection.address,
+            )
+            self._is_attached = False
+            self.push()
+
+    def _superseded(self, by: wire.Holding) -> None:
+        """Give up an instance whose id another process has registered."""
+        if (desired := self.desired_state.superseded(by)) is not None:
+            _log_end(desired)
+            self._tell_waiters()
+
+    async def close(self) -> None:
+        """End the session; the registry removes its instances at once."""
+        for task in list(self._verifying):
+            task.cancel()
+        connection, was_attached = self._connection, self._is_attached
+        self.disconnected()
+        if connection is not None and was_attached:
+            with suppress(TimeoutError, WaypostError):
+                async with asyncio.timeout(GOODBYE_S):
+                    await connection.ask(wire.DETACH, wire.encode(self._session_id))
+        for desired in self.desired_state:
+            desired.state = "left"
+        self._tell_waiters()
+
+    # The session
+
+    def _shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
+        before = self._lease_ms
+        if before is not None:
+            ttl_ms, grace_ms = min(before[0], ttl_ms), min(before[1], grace_ms)
+        self.channel.hurry(ttl_ms // ATTEMPTS_PER_LEASE)
+        if (ttl_ms, grace_ms) != before:
+            self._lease_ms = ttl_ms, grace_ms
+            self._is_attached = False
+
+    async def _attach(self, connection: Connection) -> None:
+        assert self._lease_ms is not None
+        lease_ms = self._lease_ms
+        body = wire.encode(wire.AttachSession(self._session_id, *lease_ms))
+        try:
+            attached = wire.decode_attached(await connection.ask(wire.ATTACH, body))
+            outcome = attached.outcomes[0]
+            if isinstance(outcome, Refused):
+                raise error_of(outcome)
+        except WaypostError as error:
+            self._attaching = None
+            if connection.is_open:
+                self._retry.later(error)
+            return
+        self._attaching = None
+        self._retry.succeeded()
+        self._is_attached = lease_ms == self._lease_ms
+        self.desired_state.attached(attached.revision, _by_key(attached.holds))
+        self.push()
+
+    # Answers
+
+    def _answered(self, due: Due, future: "asyncio.Future[Written]") -> None:
+        error = None if future.cancelled() else future.exception()
+        if future.cancelled() or error is not None:
+            self._unanswered(due, error)
+            return
+        if isinstance(self._retry.error, Denied):
+            self._retry.succeeded()
+        written = future.result()
+        must_attach = self.desired_state.answered(due, written.outcome, written.revision)
+        if must_attach:
+            self._is_attached = False
+        desired = due.desired
+        if desired.error is not None and desired.has_ended:
+            _log_end(desired)
+        self._tell_waiters()
+        if must_attach or self._is_careful or desired.version > desired.acknowledged:
+            self.push()
+
+    def _unanswered(self, due: Due, error: BaseException | None) -> None:
+        if error is not None and not isinstance(error, WaypostError):
+            raise error
+        if isinstance(error, Invalid) and due is self._alone:
+            self.desired_state.refused(due, error)
+            log.error("%s cannot be registered: %s", due.desired.instance.id, error)
+            self._tell_waiters()
+            self.push()
+            return
+        self.desired_state.failed(due)
+        if isinstance(error, Denied) and due is self._alone:
+            # Somebody may allow it yet.  Until then the others have their turn first.
+            self.desired_state.postpone(due.desired)
+            self._retry.later(error)
+        elif isinstance(error, Invalid | Denied):
+            self._is_careful = True
+            self._loop.call_soon(self.push)
+        elif error is not None:
+            self._retry.later(error)
+
+    def _why_not(self, desired: DesiredInstance, timeout_s: float) -> Unavailable:
+        name = f"{desired.instance.service}/{desired.instance.id}"
+        if self._connection is None:
+            return Unavailable(
+                f"{name}: not told within {timeout_s:g} s: {self.channel.unavailable()}"
+            )
+        is_denied = isinstance(self._retry.error, Denied)
+        retry = self._writes.retry if self._is_attached and not is_denied else self._retry
+        if retry.error is not None:
+            error = type(retry.error)
+            kind = error if issubclass(error, Unavailable) else Unavailable
+            return kind(f"{retry.error} (tried {retry.failures} times in {timeout_s:g} s)")
+        return TimedOut(
+            f"{name}: no answer within {timeout_s:g} s; it may still be carried out, and is said "
+            "again as long as it is wanted"
+        )
+
+    def _tell_waiters(self) -> None:
+        self._changed.set()
+        self._changed.clear()
+
+
+def _log_end(desired: DesiredInstance) -> None:
+    instance = desired.instance
+    log.error("%s of %s stands down: %s", instance.id, instance.service, desired.error)
+
+
+def _by_key(holds: list[wire.Holding] | None) -> dict[tuple[str, str], int] | None:
+    if holds is None:
+        return None
+    return {(holding.service, holding.id): holding.incarnation for holding in holds}

@@ -1,0 +1,1 @@
+"""The replicated log. It carries opaque bytes and does not depend on the catalog."""

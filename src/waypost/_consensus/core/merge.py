@@ -1,0 +1,55 @@
+"""Merges the entries of another log into this one.  Only a conflict removes entries.
+
+"If an existing entry conflicts with a new one (same index but different terms), delete the existing
+entry and all that follow it.  Append any new entries not already in the log" (Raft, figure 2, steps
+3 and 4 of AppendEntries).  Nothing is removed just because the other log ends earlier: messages may
+arrive late or twice.
+"""
+
+from waypost._consensus.core.entry import Index, parse
+from waypost._consensus.core.member_state import MemberState
+
+
+def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
+    """Merge the frames after ``prev``, where the logs are equal; return the index of the last one.
+
+    Raises ``CorruptData`` or ``ProtocolViolation`` if the frames do not continue the log, and
+    changes nothing then.
+    """
+    log = state.log
+    end = prev + len(frames)
+    first = prev + 1
+    if prev < log.last:
+        first = _first_difference(state, first, frames)
+    if first > end:
+        return end
+    entries = [parse(frame) for frame in frames[first - prev - 1 :]]
+    assert first > state.commit, f"entry {first} is committed, and another leader replaces it"
+    replaced = first <= log.last
+    log.put(entries)
+    if replaced:
+        state.journal.rewrite(first)
+        state.write_repairs()
+    return end
+
+
+def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...]) -> Index:
+    """Return the index of the first frame that is not in the log; repair damaged entries."""
+    log = state.log
+    # Committed entries are equal and may be compacted (openraft#511), so they are not compared.
+    end = first + len(frames)
+    for index in range(max(first, min(state.commit, log.first_fault - 1) + 1), end):
+        if index > log.last:
+            return index
+        frame = frames[index - first]
+        if log.at(index).frame == frame:
+            continue
+        if index not in log.faulty:
+            return index
+        entry = parse(frame)
+        if entry.index != index or not log.may_be(index, entry.chain):
+            return index
+        log.replace(entry)
+        state.repaired(index)
+        state.write_repairs()
+    return end

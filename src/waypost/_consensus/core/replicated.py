@@ -1,0 +1,268 @@
+"""The interface of a replicated core: inputs, and one ``Ready``, as ``core.Core`` specifies.
+
+``roles``, ``leader``, ``follower``, ``campaign`` and ``repair`` contain the rest of what Raft and
+Multi-Paxos have in common.  ``raft`` and ``paxos`` decide when to give a promise, what a new leader
+does with the logs it hears about, and when an append synchronises a follower (compare Howard and
+Mortier, "Paxos vs Raft: Have we reached consensus on distributed consensus?", 2020).
+"""
+
+from collections.abc import Sequence
+
+from waypost._consensus.core.contract import Message, Ready, Seq, Snap, Status, Token
+from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, Entry, Index, Nid, Ns
+from waypost._consensus.core.messages import (
+    Ack,
+    Append,
+    Handoff,
+    LogHello,
+    LogHelloAck,
+    Prepare,
+    Promise,
+    Read,
+    ReadAt,
+    Repair,
+    Repaired,
+)
+from waypost._consensus.core.roles import Roles
+from waypost.errors import Invalid
+
+
+class ReplicatedCore(Roles):
+    """One member of an epoch."""
+
+    # Status
+
+    @property
+    def status(self) -> Status:
+        """The present role and progress."""
+        state, leader = self._state, self._leader
+        return Status(
+            role=self._role,
+            ballot=self._ballot,
+            leader=state.me if leader else self._follower.leader,
+            last=state.log.last,
+            durable=state.durable,
+            commit=state.visible,
+            sealed=state.sealed,
+            fresh=state.freshness.at,
+            matches=leader.matches if leader else (),
+        )
+
+    # Inputs
+
+    def tick(self, now: Ns) -> None:
+        """Do what is due by now."""
+        self._set_time(now)
+        state = self._state
+        if self._leader is not None:
+            if self._leader.tick():
+                self._count()
+            else:
+                self._step_down(soon=False)
+        elif now >= self._election_at:
+            self._try_election()
+        if now >= self._follower.pending_reads.until:
+            state.reads_failed += self._follower.pending_reads.give_up()
+        if now >= state.answers.deadline:
+            state.answers.give_up(self._follower.leader)
+        self._repair.tick()
+
+    def receive(self, now: Ns, src: Nid, message: Message) -> None:
+        """Handle a message, unless it is from another epoch or a node that is not a member."""
+        self._set_time(now)
+        state = self._state
+        if message.ballot.epoch != state.epoch or src not in state.peers:
+            return
+        match message:
+            case Append():
+                self._on_append(src, message)
+            case Ack():
+                self._on_ack(src, message)
+            case Prepare():
+                if not message.pre:
+                    state.note_ballot(message.ballot)
+                # A disk that may have lost a promise must not give a new one.
+                if not state.journal.suspect:
+                    self._on_prepare(src, message)
+            case Promise():
+                self._on_promise(src, message)
+            case Read():
+                self._on_read(src, message)
+            case ReadAt():
+                if message.ballot == self._follower.ballot:
+                    self._follower.on_read_at(message)
+            case Handoff():
+                self._on_handoff(src, message)
+            case LogHello():
+                self._on_hello(src, message)
+            case LogHelloAck():
+                self._repair.on_hello_ack(src, message)
+            case Repair():
+                self._on_repair(src, message)
+            case Repaired():
+                self._repair.on_repaired(message)
+
+    def propose(self, now: Ns, payload: bytes, token: Token) -> None:
+        """Append a batch, or refuse it: this node does not lead, has no room, or the epoch ends."""
+        self._append(now, KIND_BATCH, payload, token)
+
+    def seal(self, now: Ns, payload: bytes, token: Token) -> None:
+        """Append the Seal of this epoch.  From now on, nothing else is proposed."""
+        self._append(now, KIND_SEAL, payload, token)
+
+    def _append(self, now: Ns, kind: int, payload: bytes, token: Token) -> None:
+        self._set_time(now)
+        state, leader = self._state, self._leader
+        answers, size = state.answers, len(payload)
+        if leader is None:
+            answers.refuse(token, self._follower.leader)
+        elif leader.target:
+            answers.refuse(token, leader.target)
+        elif (
+            state.log.seal
+            or not state.has_space
+            or (
+                answers.uncommitted_bytes
+                and answers.uncommitted_bytes + size > state.settings.uncommitted_bytes_max
+            )
+        ):
+            answers.refuse(token, state.me)
+        else:
+            answers.expect(self._put(kind, payload), token, size)
+
+    def read(self, now: Ns, token: Token) -> None:
+        """Confirm a read index: by a round if this node leads, otherwise through the leader."""
+        self._set_time(now)
+        if self._state.sealed:
+            self._state.reads_failed.append(token)
+        elif self._leader is not None:
+            self._leader.read(0, token)
+        else:
+            self._follower.read(token)
+
+    def transfer(self, now: Ns, to: Nid) -> None:
+        """Transfer the leadership, if this node leads.  Meanwhile, proposals are refused."""
+        self._set_time(now)
+        state = self._state
+        if to != state.me and to not in state.peers:
+            raise Invalid(
+                f"transfer: node {to} is not a member of epoch {state.epoch}: name one of "
+                f"{', '.join(map(str, (state.me, *state.peers)))}",
+                field="transfer",
+            )
+        if self._leader is not None and to != state.me:
+            self._leader.transfer(to)
+
+    def persisted(self, now: Ns, seq: Seq) -> None:
+        """Release the messages and answers that have waited for these writes."""
+        self._set_time(now)
+        state = self._state
+        state.journal.persisted(seq)
+        if self._leader is not None:
+            self._count()
+        elif self._campaign is not None:
+            self._count_promises()
+        else:
+            self._follower.persisted()
+
+    def applied(self, now: Ns, index: Index) -> None:
+        """Move the index up to which a snapshot may be taken."""
+        self._set_time(now)
+        state = self._state
+        assert state.applied <= index <= state.visible, (
+            f"applied {index} is outside {state.applied} to {state.visible}"
+        )
+        state.applied = index
+        state.freshness.applied(index)
+
+    def entries(self, first: Index, last: Index) -> Sequence[Entry]:
+        """Return the entries from ``first`` to ``last``, if they are still in memory."""
+        return self._state.log.between(first, last)
+
+    def snap(self, index: Index) -> Snap:
+        """Return the identity of a snapshot of the state right after ``index`` was applied."""
+        return self._state.identity(index)
+
+    def compact(self, snap: Snap) -> None:
+        """Record a durable snapshot, and drop the entries that are no longer needed."""
+        self._state.compact(snap)
+
+    def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:
+        """Continue from a peer's snapshot.  Its content is committed, whichever peer sent it."""
+        self._set_time(now)
+        assert src != self._state.me, "a snapshot from this very node"
+        if self._leader is None and self._state.install(snap):
+            self._campaign = None  # it was started with another log
+            self._status_is_due = True
+            self._follower.accept(snap.index)
+            self._follower.persisted()
+            self._learn_commit(snap.index)
+
+    def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:
+        """Note how a snapshot transfer to a peer has ended."""
+        self._set_time(now)
+        if self._leader is not None:
+            self._leader.snapshot_sent(to, index, ok=ok)
+
+    def set_disk_space(self, ok: bool) -> None:
+        """Without room, refuse proposals and try to transfer the leadership."""
+        self._state.has_space = ok
+        if self._leader is not None:
+            self._leader.retry_space = 0
+
+    # Recovery
+
+    def _recover(self) -> None:
+        """Repeat promises that this disk may have lost, and vote again when nothing is missing."""
+        state, healing, follower = self._state, self._repair, self._follower
+        forgotten = healing.forgotten
+        if forgotten is None:
+            return
+        vow = self._renewed_promise(forgotten)
+        if vow > state.journal.promised:
+            state.journal.promise(vow)
+        if self._admits(follower.ballot) and healing.has_caught_up(follower):
+            state.journal.trust()
+            self._status_is_due = True
+
+    # Output
+
+    def ready(self) -> Ready | None:
+        """Return what to do now; None if there is nothing."""
+        state = self._state
+        if state.journal.suspect:
+            self._recover()
+        if self._leader is not None:
+            self._leader.flush()
+        else:
+            self._follower.flush()
+        state.outbox += state.journal.released()
+        write = state.journal.take(state.now, state.commit)
+        visible = state.visible
+        if not (
+            write is not None
+            or state.outbox
+            or visible != self._last_visible
+            or self._status_is_due
+            or state.answers.done
+            or state.reads
+            or state.reads_failed
+            or state.send_snapshot
+            or state.restore is not None
+        ):
+            return None
+        ready = Ready(
+            visible,
+            tuple(state.outbox),
+            write,
+            tuple(state.answers.done),
+            tuple(state.reads),
+            tuple(state.reads_failed),
+            tuple(state.send_snapshot),
+            state.restore,
+            self.status if self._status_is_due else None,
+        )
+        state.drained()
+        self._last_visible = visible
+        self._status_is_due = False
+        return ready

@@ -1,0 +1,273 @@
+"""The core of a single node: the smallest one that fulfils the contract.
+
+The node alone is the quorum, so an entry is committed once it is durable, and not before.  Neither
+a ``Done`` nor a read may reveal an entry that a power loss could still undo (etcd-io/raft#105).
+Several proposals may be under way; each ``ready`` returns one write with everything since the last
+one.
+
+``snap.index <= applied <= commit <= durable <= last`` always holds.  After a restart, everything
+that recovery found is committed.  The round of the ballot grows with every start.  So if an index
+was lost with a disk and is filled again, the same (index, ballot) does not occur twice.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+
+from waypost._consensus.core.contract import (
+    FOREVER,
+    KIND_BATCH,
+    KIND_SEAL,
+    Ballot,
+    Boot,
+    Done,
+    Entry,
+    Hard,
+    Index,
+    Message,
+    Nid,
+    Ns,
+    Ready,
+    Seq,
+    Snap,
+    Status,
+    Token,
+    Write,
+)
+from waypost._consensus.core.entry import encode
+from waypost.errors import Invalid, ProtocolViolation
+
+UNCOMMITTED_BYTES_MAX = 16 << 20
+
+
+class SoloCore:
+    """The core of a cluster with one node."""
+
+    def __init__(
+        self, me: Nid, boot: Boot, *, uncommitted_bytes_max: int = UNCOMMITTED_BYTES_MAX
+    ) -> None:
+        assert me > 0, "0 is not a node id"
+        is_damaged = boot.suspect or len(boot.faulty) > 0
+        assert not is_damaged, "a cluster of one cannot repair its log: open it without peers"
+        promised = boot.hard.promised
+        self._me = me
+        self._ballot = Ballot(max(promised.epoch, 1), promised.round + 1, me)
+        self._snap = boot.snap
+        self._log = list(boot.entries)  # the entries after _snap, without a gap
+        self._chain = self._log[-1].chain if self._log else boot.snap.chain
+        self._seal = self._find_seal()
+        self._last = boot.snap.index + len(self._log)
+        self._durable = self._last
+        self._commit = self._seal or self._last
+        self._applied = boot.snap.index
+        self._now: Ns = 0
+        self._has_space = True
+        self._uncommitted_bytes = 0
+        self._uncommitted_bytes_max = uncommitted_bytes_max
+        self._waiting: deque[tuple[Index, Token, int]] = deque()  # index, token, payload bytes
+        self._unwritten: list[Entry] = []
+        self._seq: Seq = 0
+        self._writing: deque[tuple[Seq, Index]] = deque()  # writes under way, with their last entry
+        self._unwritten_snap: Snap | None = None
+        self._hard_is_due = True
+        self._status_is_due = True
+        self._done: list[Done] = []
+        self._reads: list[tuple[Token, Index]] = []
+        self._reads_failed: list[Token] = []
+
+    def _find_seal(self) -> Index:
+        """Return the index of this epoch's Seal, or 0."""
+        epoch = self._ballot.epoch
+        if self._snap.kind == KIND_SEAL and self._snap.ballot.epoch == epoch:
+            return self._snap.index
+        for entry in self._log:
+            if entry.kind == KIND_SEAL and entry.ballot.epoch == epoch:
+                return entry.index
+        return 0
+
+    @property
+    def deadline(self) -> Ns:
+        """Never: a single node waits for nobody."""
+        return FOREVER
+
+    @property
+    def status(self) -> Status:
+        """The present progress; a single node always leads."""
+        return Status(
+            role="leader",
+            ballot=self._ballot,
+            leader=self._me,
+            last=self._last,
+            durable=self._durable,
+            commit=self._commit,
+            sealed=self._seal if self._is_sealed else 0,
+        )
+
+    @property
+    def _is_sealed(self) -> bool:
+        return 0 < self._seal <= self._commit
+
+    def tick(self, now: Ns) -> None:
+        """Do nothing but set the time."""
+        self._set_time(now)
+
+    def receive(self, now: Ns, src: Nid, message: Message) -> None:
+        """Raise ``ProtocolViolation``: a single node has no peers."""
+        self._set_time(now)
+        raise ProtocolViolation(
+            f"node {src} sent {type(message).__name__} to a cluster of one: it has no members but "
+            f"node {self._me}; check that address"
+        )
+
+    def propose(self, now: Ns, payload: bytes, token: Token) -> None:
+        """Append a batch.  Refuse it if the epoch is sealed, the disk is full or too much waits.
+
+        A batch is never refused for its own size if nothing else waits.
+        """
+        self._append(now, KIND_BATCH, payload, token)
+
+    def seal(self, now: Ns, payload: bytes, token: Token) -> None:
+        """Append the Seal.  From now on, everything is refused."""
+        self._append(now, KIND_SEAL, payload, token)
+
+    def _append(self, now: Ns, kind: int, payload: bytes, token: Token) -> None:
+        self._set_time(now)
+        size = len(payload)
+        waiting = self._uncommitted_bytes
+        if (
+            self._seal
+            or not self._has_space
+            or (waiting and waiting + size > self._uncommitted_bytes_max)
+        ):
+            self._done.append(Done(token, "refused", 0, self._me))
+            return
+        entry = encode(self._last + 1, self._ballot, kind, payload, self._chain)
+        self._last = entry.index
+        self._chain = entry.chain
+        self._log.append(entry)
+        self._unwritten.append(entry)
+        self._waiting.append((entry.index, token, size))
+        self._uncommitted_bytes = waiting + size
+        if kind == KIND_SEAL:
+            self._seal = entry.index
+
+    def read(self, now: Ns, token: Token) -> None:
+        """Confirm a read at once at the commit index, because nothing newer was ever revealed.
+
+        After the Seal, reads fail here, because the next epoch may have continued elsewhere.
+        """
+        self._set_time(now)
+        if self._is_sealed:
+            self._reads_failed.append(token)
+        else:
+            self._reads.append((token, self._commit))
+
+    def transfer(self, now: Ns, to: Nid) -> None:
+        """Raise ``Invalid`` unless ``to`` is this node: there is no other one."""
+        self._set_time(now)
+        if to != self._me:
+            raise Invalid(
+                f"transfer: node {to} is not a member of this cluster of one: add it first",
+                field="transfer",
+            )
+
+    def peer_ended(self, now: Ns, nid: Nid) -> None:  # noqa: ARG002
+        """Do nothing but set the time: there is no other leader."""
+        self._set_time(now)
+
+    def persisted(self, now: Ns, seq: Seq) -> None:
+        """Commit what has become durable."""
+        self._set_time(now)
+        assert seq <= self._seq, f"write {seq} was never handed out, the last one is {self._seq}"
+        writing = self._writing
+        while writing and writing[0][0] <= seq:
+            self._durable = writing.popleft()[1]
+        self._commit = commit = min(self._durable, self._seal or self._durable)
+        waiting = self._waiting
+        while waiting and waiting[0][0] <= commit:
+            index, token, size = waiting.popleft()
+            self._uncommitted_bytes -= size
+            self._done.append(Done(token, "committed", index, self._me))
+            if index == self._seal:
+                self._status_is_due = True
+
+    def applied(self, now: Ns, index: Index) -> None:
+        """Move the index up to which a snapshot may be taken."""
+        self._set_time(now)
+        assert self._applied <= index <= self._commit, (
+            f"applied {index} is outside {self._applied} to {self._commit}"
+        )
+        self._applied = index
+
+    def entries(self, first: Index, last: Index) -> Sequence[Entry]:
+        """Return entries from memory; compacted ones are gone."""
+        snapped = self._snap.index
+        assert snapped < first <= last + 1 <= self._last + 1, (
+            f"entries {first} to {last} are outside {snapped + 1} to {self._last}"
+        )
+        return self._log[first - snapped - 1 : last - snapped]
+
+    def snap(self, index: Index) -> Snap:
+        """Return the identity of a snapshot of the state right after ``index`` was applied."""
+        if index == self._snap.index:
+            return self._snap
+        assert index <= self._applied, f"{index} is not applied, only {self._applied} is"
+        entry = self.entries(index, index)[0]
+        return Snap(index, entry.ballot, entry.kind, entry.chain)
+
+    def compact(self, snap: Snap) -> None:
+        """Drop the log up to ``snap`` from memory, and record the snapshot in the next write."""
+        assert snap == self.snap(snap.index), f"{snap} is not of this log"
+        if snap.index > self._snap.index:
+            del self._log[: snap.index - self._snap.index]
+            self._snap = snap
+            self._unwritten_snap = snap
+
+    def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:
+        """Raise ``ProtocolViolation``: a single node has no peers."""
+        self._set_time(now)
+        raise ProtocolViolation(f"node {src} sent a snapshot at {snap.index} to a cluster of one")
+
+    def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:
+        """Fail: this core never asks for a snapshot transfer."""
+        raise AssertionError(f"at {now}: a snapshot at {index} for node {to} ({ok=}) was not asked")
+
+    def set_disk_space(self, ok: bool) -> None:
+        """Refuse proposals while the disk is full; accepted ones continue."""
+        self._has_space = ok
+
+    def ready(self) -> Ready | None:
+        """Return one write with everything since the last one, and all answers."""
+        write = self._next_write()
+        # The commit index never moves without one of these, because every entry has a token.
+        is_due = self._done or self._reads or self._reads_failed or self._status_is_due
+        if write is None and not is_due:
+            return None
+        ready = Ready(
+            self._commit,
+            write=write,
+            done=tuple(self._done),
+            reads=tuple(self._reads),
+            reads_failed=tuple(self._reads_failed),
+            status=self.status if self._status_is_due else None,
+        )
+        self._status_is_due = False
+        self._done.clear()
+        self._reads.clear()
+        self._reads_failed.clear()
+        return ready
+
+    def _next_write(self) -> Write | None:
+        if not self._unwritten and self._unwritten_snap is None:
+            return None
+        self._seq += 1
+        hard = Hard(self._ballot, self._ballot, self._commit) if self._hard_is_due else None
+        write = Write(self._seq, hard, None, tuple(self._unwritten), self._unwritten_snap)
+        self._writing.append((self._seq, self._last))
+        self._unwritten.clear()
+        self._unwritten_snap = None
+        self._hard_is_due = False
+        return write
+
+    def _set_time(self, now: Ns) -> None:
+        assert now >= self._now, f"time went back from {self._now} to {now}"
+        self._now = now

@@ -1,0 +1,112 @@
+"""How a node without a core fetches committed entries from its peers.
+
+One ``Fetch`` is under way at a time, and only the answer to it triggers the next one.  Duplicate
+messages therefore do not multiply.  The entries in an answer are used in any case, because they are
+committed.
+"""
+
+from collections.abc import Callable
+
+from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns
+from waypost._consensus.core.entry import parse
+from waypost._consensus.core.reads import Freshness
+from waypost._consensus.epochs.handover import Handover
+from waypost._consensus.epochs.outbox import Outbox
+from waypost._consensus.epochs.peer_messages import Fetch, Fetched
+
+STALE_AFTER_ELECTIONS = 4
+"""If an answer is older than this, the peer that sent it is probably cut off itself."""
+
+
+class CatchUp:
+    """Fetches from one peer, and turns to the next one if that does not answer or is behind."""
+
+    def __init__(
+        self, log: Handover, outbox: Outbox, election: Ns, draw: Callable[[], float]
+    ) -> None:
+        self._log = log
+        self._outbox = outbox
+        self._election = election
+        self._draw = draw
+        self._targets: tuple[Nid, ...] = ()
+        self._position = 0
+        self._sent: Ns = -1
+        self.deadline: Ns = FOREVER
+        """When the next ``Fetch`` is due because there was no answer, or none was sent yet."""
+        self._freshness = Freshness()
+        self.leader: Nid = 0
+        """The leader, as far as the answers say."""
+
+    @property
+    def fresh(self) -> Ns:
+        """The state here is at least as new as what was committed at this time of our clock."""
+        return self._freshness.at
+
+    def applied(self, index: Index) -> None:
+        """The state machine has applied everything up to ``index``."""
+        self._freshness.applied(index)
+
+    @property
+    def _target(self) -> Nid:
+        return self._targets[self._position % len(self._targets)]
+
+    def start(self, now: Ns) -> None:
+        """Start to fetch from the peers of the newest epoch; keep the present peer if possible."""
+        self._freshness.applied(self._log.applied)
+        current = self._target if self._targets else 0
+        self._targets = targets = tuple(self._log.known.peers)
+        self.deadline = now if targets else FOREVER
+        self._sent = -1
+        if current in targets:
+            self._position = targets.index(current)
+        else:
+            self._position = int(self._draw() * len(targets))
+
+    def stop(self) -> None:
+        """Stop fetching: this node has a core now."""
+        self._targets = ()
+        self.deadline = FOREVER
+
+    def tick(self, now: Ns) -> None:
+        """Fetch from the next peer, because the present one did not answer in time."""
+        if self._sent >= 0:
+            self._position += 1
+        self._ask(now)
+
+    def _ask(self, now: Ns) -> None:
+        log = self._log
+        if not self._targets or log.learner_log is None:
+            return
+        self._sent = now
+        self.deadline = now + self._election
+        known, commit = log.known, log.learner_log.commit
+        fetch = Fetch(known.lineage, known.number, commit, now, log.may_have_voted, known.coming)
+        self._outbox.send(self._target, fetch)
+
+    def on_fetched(self, now: Ns, src: Nid, message: Fetched) -> None:
+        """Add the fetched entries to the log, and fetch more."""
+        log, learner_log = self._log, self._log.learner_log
+        known = log.known
+        if learner_log is None or known.newest is None:
+            return  # an answer to a request from before a restart
+        if message.released and message.number == known.number:
+            log.release(message.number)
+        before = learner_log.commit
+        if message.after <= before:
+            log.take([parse(frame) for frame in message.frames[before - message.after :]])
+        if log.learner_log is None:
+            return
+        if message.number == known.number and message.leader != self.leader:
+            self.leader = message.leader
+            self._outbox.status_is_due = True
+        if message.age >= 0:
+            self._freshness.offer(message.echo - message.age, message.commit)
+        if self._targets and src == self._target and message.echo == self._sent:
+            is_fresh = 0 <= message.age <= STALE_AFTER_ELECTIONS * self._election
+            if log.commit == before and (known.coming is not None or not is_fresh):
+                self._position += 1
+            elif self.leader in self._targets:
+                # The leader has new entries first, and must know which nodes want to become
+                # members.
+                self._position = self._targets.index(self.leader)
+            self._ask(now)

@@ -1,0 +1,180 @@
+"""The log at a node that has no core and only follows.
+
+``entries`` follow ``snap`` without a gap, and everything up to ``commit`` is committed.  Entries
+above ``commit`` come from a core that this node has left, and may be replaced.
+"""
+
+from collections.abc import Sequence
+
+from waypost._consensus.core.contract import Entry, Hard, Index, Snap
+from waypost._consensus.core.entry import KIND_SEAL, NO_BALLOT, header_at, payload_is_whole
+from waypost._consensus.core.epoch import Epoch
+from waypost.errors import CorruptData
+
+
+class LearnerLog:
+    """The log of a node without a core."""
+
+    def __init__(
+        self, snap: Snap, entries: Sequence[Entry], commit: Index, faulty: Sequence[Index] = ()
+    ) -> None:
+        self.snap = snap
+        self.entries = list(entries)
+        self._faulty: set[Index] = {index for index in faulty if index > snap.index}
+        # An unreadable entry cannot be applied.  The log from there on is fetched again.
+        self.commit = max(snap.index, min([commit, *(index - 1 for index in self._faulty)]))
+        assert self.commit <= self.last, f"committed {self.commit}, and the log ends at {self.last}"
+
+    @property
+    def last(self) -> Index:
+        """The index of the last entry."""
+        return self.snap.index + len(self.entries)
+
+    @property
+    def faulty(self) -> tuple[Index, ...]:
+        """The indexes of entries that cannot be read."""
+        return tuple(sorted(self._faulty))
+
+    def slice(self, first: Index, last: Index) -> Sequence[Entry]:
+        """Return the entries from ``first`` to ``last``, both included."""
+        begin = self.snap.index
+        assert begin < first <= last + 1 <= self.last + 1, (
+            f"entries {first} to {last} are outside {begin + 1} to {self.last}"
+        )
+        return self.entries[first - begin - 1 : last - begin]
+
+    def at(self, index: Index) -> Snap:
+        """Return the identity of a snapshot taken at ``index``."""
+        if index == self.snap.index:
+            return self.snap
+        entry = self.slice(index, index)[0]
+        return Snap(index, entry.ballot, entry.kind, entry.chain if entry.frame else 0)
+
+    def holds_up_to(self, epoch: Epoch) -> bool:
+        """Whether everything before ``epoch`` is here and readable.
+
+        The ballot of the last entry decides, not its index alone.  That entry is a Seal, except
+        before an epoch that was forced after the loss of a majority.
+        """
+        last = epoch.first - 1
+        if last <= self.snap.index:
+            return True
+        if last > self.last or any(index <= last for index in self._faulty):
+            return False
+        return self.entries[last - self.snap.index - 1].ballot == epoch.seal_ballot
+
+    def take(self, entries: Sequence[Entry]) -> tuple[Index | None, tuple[Entry, ...]]:
+        """Add committed entries.  The first of them must follow ``commit``.
+
+        Returns what to write: where to cut the log, if at all, and what to append.
+        """
+        self._check(entries)
+        begin = self.snap.index
+        cut: Index | None = None
+        new: tuple[Entry, ...] = ()
+        for position, entry in enumerate(entries):
+            if entry.index <= self.last:
+                own = self.entries[entry.index - begin - 1]
+                if own.frame == entry.frame:
+                    self._faulty.discard(entry.index)
+                    continue
+                cut = entry.index
+                self.cut(cut)
+            new = tuple(entries[position:])
+            break
+        self.entries += new
+        self.commit = entries[-1].index
+        return cut, new
+
+    def _check(self, entries: Sequence[Entry]) -> None:
+        """Raise ``CorruptData`` unless the entries continue the committed log."""
+        index, chain = self.commit, self.at(self.commit).chain
+        for entry in entries:
+            header = header_at(entry.frame)
+            assert header is not None, "entries are parsed before they get here"
+            if entry.index != index + 1 or (chain and header.prev != chain):
+                raise CorruptData(
+                    f"entry {entry.index} does not follow committed entry {index}: the node "
+                    "that sent it has another log; stop that node and check its data directory"
+                )
+            index, chain = entry.index, header.crc
+
+    def cut(self, start: Index) -> None:
+        """Drop the log from ``start`` on."""
+        assert start > self.commit, f"entry {start} is committed"
+        del self.entries[start - self.snap.index - 1 :]
+        self._faulty = {index for index in self._faulty if index < start}
+
+    def install(self, snap: Snap) -> Index | None:
+        """Use a snapshot that reaches further; returns where to cut the log on disk, if at all."""
+        assert snap.index > self.commit, f"{snap.index} is committed here already"
+        begin, first = self.snap.index, self.commit + 1
+        cut = None
+        if snap.index <= self.last:
+            if self.entries[snap.index - begin - 1].ballot == snap.ballot:
+                self._drop_up_to(snap)
+                self.commit = snap.index
+                return None
+            cut = first
+        elif first <= self.last:
+            cut = first
+        self.entries = []
+        self._faulty.clear()
+        self.snap, self.commit = snap, snap.index
+        return cut
+
+    def compact(self, snap: Snap) -> None:
+        """Drop the entries that a durable snapshot covers."""
+        assert snap.index <= self.commit, f"a snapshot at {snap.index} of what is not committed"
+        if snap.index > self.snap.index:
+            self._drop_up_to(snap)
+
+    def _drop_up_to(self, snap: Snap) -> None:
+        del self.entries[: snap.index - self.snap.index]
+        self._faulty = {index for index in self._faulty if index > snap.index}
+        self.snap = snap
+
+    def end_before(self, first: Index) -> Index | None:
+        """Commit everything before ``first`` and drop the rest; returns where to cut on disk."""
+        start = max(first, self.snap.index + 1)
+        cut = start if self.last >= start else None
+        if cut is not None:
+            self.cut(cut)
+        self.commit = self.last
+        return cut
+
+    def with_commit(self, hard: Hard) -> Hard:
+        """Return what to store with an entry: the promises, unchanged, and the commit index."""
+        return Hard(hard.promised, hard.accepted, self.commit, hard.suspect)
+
+
+def count_before(entries: Sequence[Entry], epoch: Epoch | None, coming: Epoch | None) -> int:
+    """Count the entries before the next epoch, which is known or sealed by one of them."""
+    for position, entry in enumerate(entries):
+        if coming is not None:
+            is_end = entry.index == coming.first - 1
+        else:
+            is_end = (
+                epoch is not None and entry.kind == KIND_SEAL and entry.ballot.epoch == epoch.number
+            )
+        if is_end:
+            return position + 1
+    return len(entries)
+
+
+def unreadable(entries: Sequence[Entry], above: Index) -> tuple[Index, ...]:
+    """Return the indexes after ``above`` of entries whose payload is damaged or missing.
+
+    Entries up to ``above`` have been applied and need no payload.
+    """
+
+    return tuple(
+        entry.index for entry in entries if entry.index > above and not _is_readable(entry)
+    )
+
+
+def _is_readable(entry: Entry) -> bool:
+    header = header_at(entry.frame)
+    return (
+        header is not None and entry.ballot != NO_BALLOT and payload_is_whole(header, entry.frame)
+    )

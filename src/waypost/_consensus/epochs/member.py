@@ -1,0 +1,423 @@
+"""One node's part in the log over all epochs.  Drivers use this instead of a core.
+
+A member of the present epoch runs a core, and every other node follows the committed log.
+``handover`` takes the node from one epoch to the next.  This module is the interface, and handles
+the messages between nodes that do not belong to a core:
+
+* an epoch is *released* once a majority of its members has everything before it.  Until then, every
+  node that knows the epoch announces it to the old and new members (``announcement``);
+* a node without a core fetches committed entries and gets new ones as they come, so it never counts
+  in a quorum (``catch_up``, ``catch_up_source``);
+* an epoch is ended only if the next one can work (``seal_conditions``).
+
+Every token gets exactly one answer, across epochs too.  Writes that arrive while a Seal is under
+way are held back and go into the next epoch.
+
+This module knows no protocol: ``make_core`` creates the cores.  It has no clock, no I/O and no
+randomness of its own.  Sources: Lamport, Malkhi and Zhou, "Stoppable Paxos" (2008); OmniPaxos
+(EuroSys 2023); Delos (OSDI 2020).
+"""
+
+from collections.abc import Callable, Mapping
+
+from waypost._consensus.core.contract import FOREVER, Boot, Done, Index, Nid, Ns, Seq, Snap, Token
+from waypost._consensus.core.epoch import Epoch, Peer, Proposed, encode_proposed
+from waypost._consensus.core.settings import Settings
+from waypost._consensus.epochs.announcement import Announcement
+from waypost._consensus.epochs.catch_up import CatchUp
+from waypost._consensus.epochs.catch_up_source import CatchUpSource
+from waypost._consensus.epochs.handover import Handover, MakeCore
+from waypost._consensus.epochs.outbox import Outbox
+from waypost._consensus.epochs.peer_messages import (
+    AskEpoch,
+    AskIndex,
+    EpochKnown,
+    Fetch,
+    Fetched,
+    IndexAt,
+    InEpoch,
+    PeerMessage,
+)
+from waypost._consensus.epochs.read_index import ReadIndexRequests
+from waypost._consensus.epochs.seal_conditions import (
+    LivePeers,
+    require_ready_majority,
+    require_released,
+    validate_next_epoch,
+)
+from waypost._consensus.epochs.step import MemberStatus, Step
+from waypost._consensus.epochs.tokens import Tokens
+from waypost.errors import ProtocolViolation
+
+__all__ = ["MakeCore", "Member", "MemberStatus", "Step"]
+
+
+class Member:
+    """One node of the log.  Its driver has the obligations that ``consensus.core`` describes."""
+
+    def __init__(
+        self,
+        me: Nid,
+        boot: Boot,
+        *,
+        lineage: int,
+        applied: Index,
+        now: Ns,
+        make_core: MakeCore,
+        draw: Callable[[], float],
+        settings: Settings,
+    ) -> None:
+        """``applied`` is the index of the state machine: that of ``boot.snap``, or 0."""
+        assert me > 0, "0 is not a node id"
+        self._me = me
+        self._lineage = lineage
+        self._now = now
+        self._outbox = Outbox()
+        self._tokens = Tokens(me, lineage, self._outbox)
+        self._log = Handover(
+            me,
+            boot,
+            lineage=lineage,
+            applied=applied,
+            make_core=make_core,
+            outbox=self._outbox,
+            tokens=self._tokens,
+        )
+        self._known = self._log.known
+        self._catch_up = CatchUp(self._log, self._outbox, settings.election, draw)
+        self._source = CatchUpSource(self._log, self._outbox, settings.heartbeat, settings.election)
+        self._announcement = Announcement()
+        self._read_index = ReadIndexRequests(
+            lineage, settings.election, draw, self._outbox, self._tokens
+        )
+        self._acted_on = (0, False)
+        """The newest epoch at the last ``_follow_up``, and whether a core was running."""
+        self._is_retired = False
+        self._living = LivePeers(2 * settings.election)
+        self._log.boot(now, boot)
+        self._follow_up()
+
+    # Status
+
+    @property
+    def deadline(self) -> Ns:
+        """The latest time at which to call ``tick``."""
+        core = self._log.core
+        return min(
+            FOREVER if core is None else core.deadline,
+            self._log.deadline,
+            self._catch_up.deadline,
+            self._source.deadline,
+            self._announcement.deadline,
+            self._read_index.deadline,
+        )
+
+    @property
+    def status(self) -> MemberStatus:
+        """The present role and progress."""
+        log, known = self._log, self._known
+        core, learner_log = log.core, log.learner_log
+        learners = tuple((nid, learner.commit) for nid, learner in self._source.learners.items())
+        if core is not None:
+            of_core = core.status
+            role, ballot, leader = of_core.role, of_core.ballot, of_core.leader
+            last, durable, fresh = of_core.last, of_core.durable, of_core.fresh
+            matches = of_core.matches + learners
+        else:
+            assert learner_log is not None
+            role, ballot, leader = "learner", log.hard.promised, self._catch_up.leader
+            last, durable, fresh = learner_log.last, log.durable, self._catch_up.fresh
+            matches = learners
+        return MemberStatus(
+            role=role,
+            ballot=ballot,
+            leader=leader,
+            epoch=known.newest or Epoch(known.lineage, 0, "", {}, 1),
+            started=known.started is not None and known.coming is None,
+            released=known.is_released,
+            last=last,
+            durable=durable,
+            commit=log.commit,
+            applied=log.applied,
+            fresh=fresh,
+            matches=matches,
+            peers=known.peers,
+        )
+
+    @property
+    def _leader(self) -> Nid:
+        """The leader, or the node that will probably lead; 0 if none is known."""
+        if self._log.core is not None:
+            return self._log.core.status.leader
+        newest = self._known.newest
+        return self._catch_up.leader or (newest.first_leader if newest is not None else 0)
+
+    # What a driver asks for
+
+    def begin_epoch(self, now: Ns, epoch: Epoch) -> None:
+        """Begin with this epoch: a new cluster starts, or a peer has told about it."""
+        self._set_time(now)
+        self._log.learn(epoch)
+        self._follow_up()
+
+    def peer_connected(self, now: Ns, nid: Nid) -> None:
+        """A connection to this node is open: exchange the newest epoch."""
+        self._set_time(now)
+        if self._known.newest is None:
+            self._outbox.send(nid, AskEpoch(self._lineage, 0))
+        else:
+            self._announce_to(nid)
+
+    def peer_ended(self, now: Ns, nid: Nid) -> None:
+        """The process of this node has probably ended: nothing listens at its address any more."""
+        self._set_time(now)
+        if self._log.core is not None:
+            self._log.core.peer_ended(now, nid)
+
+    def append(self, now: Ns, payload: bytes, token: Token) -> None:
+        """Append a batch and answer with a ``Done``.  It is held back while a Seal is under way."""
+        self._set_time(now)
+        core = self._log.core
+        self._tokens.append(core, now, payload, token, 0 if core is not None else self._leader)
+
+    def read(self, now: Ns, token: Token) -> None:
+        """Ask for a read index.  Many linearizable reads may share one token."""
+        self._set_time(now)
+        core = self._log.core
+        if core is not None:
+            self._tokens.read(core, now, token)
+        else:
+            leader = self._leader
+            self._read_index.ask(now, leader if leader != self._me else 0, token)
+
+    def change(
+        self,
+        now: Ns,
+        engine: str,
+        members: Mapping[Nid, Peer],
+        first_leader: Nid,
+        settings: Mapping[str, str],
+        token: Token,
+    ) -> None:
+        """End this epoch and begin the next one with these members.  The answer is a ``Done``.
+
+        Raises ``Invalid`` if such an epoch could never work, and ``Unavailable`` if it cannot now.
+        """
+        self._set_time(now)
+        core, epoch = self._log.core, self._known.started
+        if core is None or epoch is None or (status := core.status).role != "leader":
+            self._outbox.done.append(Done(token, "refused", 0, self._leader))
+            return
+        validate_next_epoch(epoch, engine, members, first_leader)
+        require_released(self._known, is_sealing=self._tokens.is_sealing or status.sealed > 0)
+        require_ready_majority(
+            epoch,
+            members,
+            self._me,
+            status.last,
+            dict(status.matches),
+            self._source.learners,
+            self._living.at(now),
+        )
+        proposed = Proposed(
+            epoch.number + 1, engine, dict(sorted(members.items())), first_leader, dict(settings)
+        )
+        self._tokens.seal(core, now, encode_proposed(proposed), token)
+
+    def transfer(self, now: Ns, to: Nid) -> None:
+        """Transfer the leadership to another node, if this one leads."""
+        self._set_time(now)
+        if self._log.core is not None:
+            self._log.core.transfer(now, to)
+
+    def set_disk_space(self, ok: bool) -> None:
+        """Say whether the disk has room.  Without room, only proposals are refused."""
+        self._log.has_space = ok
+        if self._log.core is not None:
+            self._log.core.set_disk_space(ok)
+
+    # What a driver reports
+
+    def persisted(self, now: Ns, seq: Seq) -> None:
+        """Every write up to ``seq`` is durable."""
+        self._set_time(now)
+        self._outbox.persisted(seq)
+        self._log.persisted(seq)
+
+    def applied(self, now: Ns, index: Index) -> None:
+        """The state machine has applied everything up to ``index``."""
+        self._set_time(now)
+        log = self._log
+        assert log.applied <= index <= log.handed, (
+            f"applied {index} is outside {log.applied} to {log.handed}"
+        )
+        log.applied = index
+        if log.core is not None:
+            log.core.applied(now, index)
+        else:
+            self._catch_up.applied(index)
+
+    def snap(self, index: Index) -> Snap:
+        """Return the identity of a snapshot of the state right after ``index`` was applied."""
+        if self._log.core is not None:
+            return self._log.core.snap(index)
+        assert self._log.learner_log is not None
+        return self._log.learner_log.at(index)
+
+    def compact(self, snap: Snap) -> None:
+        """Drop the log up to a snapshot that is verified and durable."""
+        self._log.compact(snap)
+
+    def snapshot_staged(self, now: Ns, src: Nid, snap: Snap, epoch: Epoch) -> None:
+        """Use a snapshot from a peer that is complete, verified and durable here."""
+        self._set_time(now)
+        self._log.install(src, snap, epoch)
+        self._follow_up()
+
+    def snapshot_sent(self, now: Ns, to: Nid, index: Index, *, ok: bool) -> None:
+        """Note how a transfer that ``Step.send_snapshot`` asked for has ended."""
+        self._set_time(now)
+        if not self._source.snapshot_sent(to, ok=ok):
+            self._log.snapshot_sent(to, index, ok=ok)
+
+    def external_log_changed(self, now: Ns) -> None:
+        """The external log has changed the core by itself: only the time is to be set."""
+        self._set_time(now)
+
+    def tick(self, now: Ns) -> None:
+        """Do what is due by now."""
+        self._set_time(now)
+        core = self._log.core
+        if core is not None and now >= core.deadline:
+            core.tick(now)
+        if now >= self._log.deadline:
+            self._log.tick()
+            self._follow_up()
+        if now >= self._catch_up.deadline:
+            self._catch_up.tick(now)
+        if now >= self._announcement.deadline:
+            for nid in self._announcement.next_targets(now, self._known.peers):
+                self._announce_to(nid)
+        if now >= self._read_index.deadline:
+            self._read_index.tick(now)
+        if now >= self._source.deadline:
+            self._serve_learners()
+
+    # What the driver must do
+
+    def ready(self) -> Step | None:
+        """Return the next step; None if there is nothing to do."""
+        outbox = self._outbox
+        step = outbox.next_step()
+        if step is None:
+            self._log.advance()
+            if outbox.status_is_due or self._source.learners:
+                self._follow_up()
+            step = outbox.next_step()
+        return self._last_step() if step is None else step
+
+    def _last_step(self) -> Step | None:
+        """Return a step with all remaining messages and answers."""
+        outbox = self._outbox
+        if self._tokens.has_confirmed:
+            outbox.reads += self._tokens.take_reads(self._log.handed)
+        if not outbox.status_is_due:
+            return outbox.last_step(None, is_retired=False)
+        outbox.status_is_due = False
+        is_retired = not self._is_retired and self._log.is_removed
+        self._is_retired = self._is_retired or is_retired
+        return outbox.last_step(self.status, is_retired=is_retired)
+
+    def _follow_up(self) -> None:
+        """Act on a log that has moved or an epoch that has begun: serve, announce, fetch."""
+        if self._source.is_due:
+            self._serve_learners()
+        known, has_core = self._known, self._log.core is not None
+        newest = (known.number, has_core)
+        if newest != self._acted_on:
+            if known.number > self._acted_on[0] and not known.is_released:
+                self._announcement.start(self._now)
+            self._acted_on = newest
+            if has_core:
+                self._catch_up.stop()
+            else:
+                self._catch_up.start(self._now)
+        if self._announcement.is_active and known.is_released:
+            self._announcement.stop()
+
+    # Messages from peers
+
+    def receive(self, now: Ns, src: Nid, message: PeerMessage) -> None:
+        """Handle a message from a peer.
+
+        Raises ``ProtocolViolation`` if it belongs to another history, and ``CorruptData`` if its
+        entries contradict the log here.
+        """
+        self._set_time(now)
+        lineage = message.epoch.lineage if isinstance(message, EpochKnown) else message.lineage
+        if lineage != self._lineage:
+            raise ProtocolViolation(
+                f"node {src} has the lineage {lineage:#x}, but this cluster has "
+                f"{self._lineage:#x}: check that address"
+            )
+        self._living.heard(now, src)
+        match message:
+            case InEpoch():
+                self._on_core_message(src, message)
+            case EpochKnown(epoch, is_released):
+                self._log.learn(epoch, is_released=is_released)
+                self._compare_epochs(src, epoch.number)
+            case AskEpoch():
+                self._compare_epochs(src, message.number)
+            case Fetch():
+                self._on_fetch(src, message)
+            case Fetched():
+                self._catch_up.on_fetched(now, src, message)
+            case AskIndex():
+                self._tokens.read_for(self._log.core, now, src, message.number)
+            case IndexAt():
+                self._read_index.on_answer(message.number, message.index)
+        self._follow_up()
+
+    def _on_core_message(self, src: Nid, message: InEpoch) -> None:
+        number = message.message.ballot.epoch
+        if number > self._known.number and message.epoch is not None:
+            self._log.learn(message.epoch)
+        self._compare_epochs(src, number)
+        self._log.receive(src, number, message.message)
+
+    def _compare_epochs(self, src: Nid, number: int) -> None:
+        """Compare epochs with a peer that knows epoch ``number``, and inform the one behind."""
+        known = self._known.number
+        if number > known:
+            if not self._log.has_heard_of(number):
+                self._outbox.send(src, AskEpoch(self._lineage, known))
+        elif number < known:
+            self._announce_to(src)
+        else:
+            self._announcement.mark_informed(src)
+
+    def _announce_to(self, nid: Nid) -> None:
+        if (newest := self._known.newest) is not None:
+            self._outbox.send(nid, EpochKnown(newest, self._known.is_released))
+
+    def _on_fetch(self, src: Nid, fetch: Fetch) -> None:
+        if fetch.epoch is not None:
+            self._log.learn(fetch.epoch)
+        self._compare_epochs(src, fetch.number)
+        self._source.on_fetch(self._now, src, fetch)
+        self._serve_learners()
+
+    def _serve_learners(self) -> None:
+        """Send the learners what is new, or tell them that there is nothing."""
+
+        core = self._log.core
+        if core is None:
+            self._source.send_entries(self._now, self._catch_up.leader, self._catch_up.fresh)
+        else:
+            status = core.status
+            self._source.send_entries(self._now, status.leader, status.fresh)
+
+    def _set_time(self, now: Ns) -> None:
+        self._now = now
+        self._log.set_time(now)

@@ -1,0 +1,101 @@
+"""Orders what a member asks its driver to do: steps, writes and messages.
+
+Writes are numbered without gaps, and steps leave in the order in which they were made.  Messages of
+a new epoch's core wait until the start of the epoch is durable.
+"""
+
+from collections import deque
+
+from waypost._consensus.core.contract import Done, Index, Nid, Seq, Snap, Token, Write
+from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
+from waypost._consensus.epochs.step import MemberStatus, Step
+
+
+class Outbox:
+    """The steps that are due, and the messages and answers that are not part of one yet."""
+
+    def __init__(self) -> None:
+        self.seq: Seq = 0
+        """The number of the last write."""
+        self.durable_seq: Seq = 0
+        self.done: list[Done] = []
+        self.reads: list[tuple[Token, Index]] = []
+        self.reads_failed: list[Token] = []
+        self.send_snapshot: list[tuple[Nid, Index]] = []
+        self.status_is_due = True
+        self._steps: deque[Step] = deque()
+        self._send: list[tuple[Nid, PeerMessage]] = []
+        self._gate: Seq = 0
+        self._gated: list[tuple[Nid, InEpoch]] = []
+
+    def send(self, nid: Nid, message: PeerMessage) -> None:
+        """Send a message that is true at any time."""
+        self._send.append((nid, message))
+
+    def step(self, step: Step) -> None:
+        """Add a step after all others."""
+        self._steps.append(step)
+
+    def write(self, write: Write, restore: Snap | None = None) -> None:
+        """Add a write as the last step.  It must have the next number."""
+        assert write.seq == self.seq + 1, f"write {write.seq} after {self.seq}"
+        self.seq = write.seq
+        self._steps.append(Step(write=write, restore=restore))
+
+    # Holding back the messages of a new epoch
+
+    def close_gate(self) -> None:
+        """Hold back the core's messages until the last write is durable."""
+        self._gate = self.seq
+        self._gated.clear()
+
+    def pass_gate(
+        self, messages: tuple[tuple[Nid, InEpoch], ...]
+    ) -> tuple[tuple[Nid, InEpoch], ...]:
+        """Return the core's messages if they may leave now, and hold them back otherwise."""
+        if self.durable_seq >= self._gate:
+            return messages
+        self._gated += messages
+        return ()
+
+    def persisted(self, seq: Seq) -> None:
+        """Every write up to ``seq`` is durable."""
+        assert seq <= self.seq, f"write {seq} was never handed out, the last one is {self.seq}"
+        self.durable_seq = seq
+        if self._gated and seq >= self._gate:
+            self._send += self._gated
+            self._gated.clear()
+
+    # What the driver takes
+
+    def next_step(self) -> Step | None:
+        """Return the step that is due first."""
+        return self._steps.popleft() if self._steps else None
+
+    def last_step(self, status: MemberStatus | None, *, is_retired: bool) -> Step | None:
+        """Return a step with all other messages and answers; None if there are none."""
+        if not (
+            self._send
+            or self.done
+            or self.reads
+            or self.reads_failed
+            or self.send_snapshot
+            or status is not None
+            or is_retired
+        ):
+            return None
+        step = Step(
+            send=tuple(self._send),
+            done=tuple(self.done),
+            reads=tuple(self.reads),
+            reads_failed=tuple(self.reads_failed),
+            send_snapshot=tuple(self.send_snapshot),
+            status=status,
+            retired=is_retired,
+        )
+        self._send.clear()
+        self.done.clear()
+        self.reads.clear()
+        self.reads_failed.clear()
+        self.send_snapshot.clear()
+        return step

@@ -1,0 +1,60 @@
+"""Linearizable reads at a node without a core: it asks the leader for the read index.
+
+An answer is valid for a read only if the request was sent after the read arrived.  So every request
+has its own number.  The first number is random, so that an answer from before a restart matches no
+request.
+"""
+
+from collections.abc import Callable
+
+from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns, Token
+from waypost._consensus.epochs.outbox import Outbox
+from waypost._consensus.epochs.peer_messages import AskIndex
+from waypost._consensus.epochs.tokens import Tokens
+
+TIMEOUT_ELECTIONS = 2
+
+
+class ReadIndexRequests:
+    """The requests that have not been answered yet."""
+
+    def __init__(
+        self, lineage: int, election: Ns, draw: Callable[[], float], outbox: Outbox, tokens: Tokens
+    ) -> None:
+        self._lineage = lineage
+        self._timeout = TIMEOUT_ELECTIONS * election
+        self._outbox = outbox
+        self._tokens = tokens
+        self._number = int(draw() * (1 << 52))
+        self._pending: dict[int, tuple[Token, Ns]] = {}  # oldest first
+        self.deadline: Ns = FOREVER
+
+    def ask(self, now: Ns, leader: Nid, token: Token) -> None:
+        """Ask the leader for a read index, for one read or for many that share a token."""
+        if leader == 0:
+            self._outbox.reads_failed.append(token)
+            return
+        self._number += 1
+        self._pending[self._number] = (token, now + self._timeout)
+        self.deadline = min(self.deadline, now + self._timeout)
+        self._outbox.send(leader, AskIndex(self._lineage, self._number))
+
+    def on_answer(self, number: int, index: Index) -> None:
+        """Handle the leader's answer.  Index 0 means that it could not confirm its leadership."""
+        request = self._pending.pop(number, None)
+        if request is None:
+            return
+        if index:
+            self._tokens.confirmed_by_leader(request[0], index)
+        else:
+            self._outbox.reads_failed.append(request[0])
+
+    def tick(self, now: Ns) -> None:
+        """Fail the requests that have waited for too long."""
+        for number, (token, until) in list(self._pending.items()):
+            if now < until:
+                break
+            del self._pending[number]
+            self._outbox.reads_failed.append(token)
+        first = next(iter(self._pending.values()), None)
+        self.deadline = FOREVER if first is None else first[1]

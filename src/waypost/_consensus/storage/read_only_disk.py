@@ -1,0 +1,74 @@
+"""A read-only view of a data directory, whether its node is stopped or running.
+
+It takes no lock, so files that a running node is writing may be incomplete.  Recovery deletes
+temporary files of a crash; here, ``unlink`` only hides them.
+"""
+
+import errno
+import fcntl
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from waypost._consensus.storage.disk import LOCK_NAME, File, read_at
+
+
+class ReadOnlyDisk:
+    """A ``Disk`` that refuses every change except ``unlink``, which only hides the file."""
+
+    def __init__(self, root: str | os.PathLike[str]) -> None:
+        self._root = Path(root)
+        self._removed: set[str] = set()
+
+    def names(self) -> list[str]:
+        """Return the names of all files except the lock and the hidden ones, sorted."""
+        found = {path.name for path in self._root.iterdir() if path.is_file()}
+        return sorted(found - self._removed - {LOCK_NAME})
+
+    def bytes_of(self, name: str) -> int:
+        return (self._root / name).stat().st_size
+
+    def holder(self) -> str:
+        """Return the process that runs on this directory; empty if there is none."""
+        try:
+            with (self._root / LOCK_NAME).open("rb") as lock:
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    return lock.read(32).decode("ascii", "replace").strip() or "unknown"
+        except OSError:
+            return ""
+        return ""
+
+    def create(self, name: str, size: int) -> File:  # noqa: ARG002
+        raise _refusal(name)
+
+    def open(self, name: str) -> File:
+        return os.open(self._root / name, os.O_RDONLY | os.O_CLOEXEC)
+
+    def close(self, file: File) -> None:
+        os.close(file)
+
+    def read(self, file: File, offset: int, size: int) -> bytes:
+        """Read until there are ``size`` bytes or the file ends."""
+        return read_at(file, offset, size)
+
+    def write(self, file: File, buffers: Sequence[bytes | memoryview], offset: int) -> None:  # noqa: ARG002
+        raise _refusal(str(file))
+
+    def sync(self, file: File) -> None:
+        raise _refusal(str(file))
+
+    def rename(self, old: str, new: str) -> None:  # noqa: ARG002
+        raise _refusal(old)
+
+    def unlink(self, name: str) -> None:
+        """Hide a file."""
+        self._removed.add(name)
+
+    def sync_names(self) -> None:
+        """Do nothing: nothing has changed."""
+
+
+def _refusal(name: str) -> OSError:
+    return OSError(errno.EROFS, os.strerror(errno.EROFS), name)

@@ -1,0 +1,277 @@
+"""Reads the data directory of a node at its start, and decides whether the node can run on it.
+
+``recovery`` handles the bytes of the segments.  This module combines them with the snapshot and the
+operator's decision into one ``Boot``.  A node with peers is told about damage and repairs it from
+them.  A node without peers refuses to start on damaged files, until the operator accepts the loss;
+the error names the file, the offset and what to do.
+
+Nothing is changed, except that temporary files are deleted.
+"""
+
+from collections.abc import Iterator
+
+import msgspec
+
+from waypost._consensus.core.contract import NO_BALLOT, Boot, Hard, Index, Nid, Snap
+from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.storage.disk import Disk, File
+from waypost._consensus.storage.heads import VERSION, SegmentHead, decode_head, head_version
+from waypost._consensus.storage.records import (
+    BATCH_HEADER_BYTES,
+    BODY_START,
+    encode_hole,
+    encode_left,
+    encode_started,
+    encode_truncate,
+    padded,
+)
+from waypost._consensus.storage.recovery import Segment, chain_of, replay
+from waypost._consensus.storage.replay import Damage, ReplayedLog
+from waypost.errors import CorruptData, Invalid
+
+FLAG = "--accept-data-loss"
+_CHUNK = bytes(1 << 20)
+_BATCH_BYTES = 4 << 20
+
+
+class StoredBatch(msgspec.Struct, frozen=True, gc=False):
+    """Frames that become durable together."""
+
+    frames: list[bytes]
+    body_bytes: int
+    last: Index
+    """The last index of the log after them."""
+    notes: int
+    """How many of them are not entries."""
+
+    @property
+    def padded_bytes(self) -> int:
+        """The size on disk."""
+        return padded(BATCH_HEADER_BYTES + self.body_bytes)
+
+
+class RecoveredDirectory(msgspec.Struct, frozen=True):
+    """What was found in a data directory."""
+
+    boot: Boot
+    log: ReplayedLog
+    chain: tuple[tuple[str, SegmentHead], ...]
+    """The files of the log with their heads, oldest first."""
+    stale: tuple[str, ...]
+    """Other segments.  They can be deleted once the log has a new one."""
+    number: int
+    """The highest number of a segment so far."""
+    notes: tuple[str, ...]
+
+
+def segment_name(number: int) -> str:
+    """Return the name of a segment's file.  The names sort like the numbers."""
+    return f"wal-{number:016x}.log"
+
+
+def recover_directory(
+    disk: Disk,
+    *,
+    cluster: int,
+    node: Nid,
+    snap: Snap,
+    snap_epoch: Epoch | None,
+    has_peers: bool,
+    accept_data_loss: bool,
+) -> RecoveredDirectory:
+    """Read the log.  Raises ``CorruptData`` if it is damaged and nothing can repair it."""
+    files = _segment_files(disk)
+    heads = _read_heads(disk, files, cluster, node)
+    doubts: list[Damage] = []
+    if files and files[-1] not in heads:
+        doubts.append(Damage(files[-1], 0, "both copies of the segment's head are unreadable"))
+    elif snap.index and not files:
+        doubts.append(Damage("wal-*.log", 0, f"no log beside the snapshot at {snap.index}"))
+    chain, log = _read_log(disk, heads, snap, accept_data_loss=accept_data_loss)
+    newest = chain[-1] if chain else "wal-*.log"
+    if log.first > snap.index + 1:
+        what = f"entries {snap.index + 1} to {log.first - 1} are in no snapshot and no segment"
+        doubts.append(Damage(chain[0], 0, what))
+    if doubts and not accept_data_loss:
+        raise _refusal(doubts[0], snap.index + 1)  # even with peers, there is nothing to start from
+
+    doubts += _join(log, snap, newest, has_peers=has_peers)
+    if log.suspicion is not None:
+        doubts.append(log.suspicion)
+    elif log.hard.suspect:
+        doubts.append(Damage(newest, 0, "in doubt since an earlier start"))
+    reach = max(log.last, snap.index)
+    if log.hard.commit > reach:
+        what = f"the log ends at {reach}, yet {log.hard.commit} was committed"
+        doubts.append(Damage(newest, 0, what))
+    faulty = sorted(index for index in log.faulty if index > snap.index)
+    notes = tuple(str(damage) for damage in (*log.notes, *doubts))
+    if accept_data_loss:
+        if faulty:
+            log.cut(faulty[0])
+        reach = max(log.last, snap.index)
+        doubts, faulty = [], []
+    elif not has_peers and faulty:
+        raise _refusal(log.faulty[faulty[0]], faulty[0])
+    elif not has_peers and doubts:
+        raise _refusal(doubts[0], reach + 1)
+
+    log.hard = Hard(
+        # Promises only grow, so a head that is no longer part of the log still counts.
+        max([log.hard.promised, *(head.hard.promised for head in heads.values())]),
+        log.hard.accepted,
+        min(max(log.hard.commit, snap.index), reach),
+        bool(doubts),
+    )
+    entries = tuple(log.entries[snap.index + 1 - log.first :])
+    return RecoveredDirectory(
+        Boot(log.hard, snap, entries, tuple(faulty), log.epoch, _left(log, snap_epoch)),
+        log,
+        tuple((file, heads[file]) for file in chain),
+        tuple(file for file in files if file not in chain),
+        max((int(file[4:-4], 16) for file in files), default=0),
+        notes,
+    )
+
+
+def _left(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
+    """Return the newest epoch that is known but not started.  A peer's snapshot may name one."""
+    number = log.epoch.number if log.epoch is not None else 0
+    left: Epoch | None = None
+    for epoch in (log.left, snap_epoch):
+        if epoch is not None and epoch.number > number:
+            left, number = epoch, epoch.number
+    return left
+
+
+def epochs_of(epoch: Epoch | None, left: Epoch | None, last: Index) -> tuple[StoredBatch, ...]:
+    """Return the epochs as a batch, with which every segment begins."""
+    frames: list[bytes] = []
+    if epoch is not None:
+        frames.append(encode_started(epoch))
+    if left is not None:
+        frames.append(encode_left(left))
+    return (StoredBatch(frames, sum(map(len, frames)), last, len(frames)),) if frames else ()
+
+
+def batches_of(log: ReplayedLog, first: Index) -> Iterator[StoredBatch]:
+    """Return the batches that rebuild the log on top of the segments before ``first``."""
+    frames: list[bytes] = []
+    size = notes = 0
+    if log.low < first:
+        frames.append(encode_truncate(log.low))
+        size, notes = len(frames[0]), 1
+    last = log.low - 1
+    for entry in log.entries[log.low - log.first :]:
+        frame = entry.frame or encode_hole(entry.index)
+        notes += not entry.frame
+        frames.append(frame)
+        size += len(frame)
+        last = entry.index
+        if size >= _BATCH_BYTES:
+            yield StoredBatch(frames, size, last, notes)
+            frames, size, notes = [], 0, 0
+    if frames:
+        yield StoredBatch(frames, size, last, notes)
+
+
+def _segment_files(disk: Disk) -> list[str]:
+    files: list[str] = []
+    for name in disk.names():
+        if name.startswith("wal-") and name.endswith(".tmp"):
+            disk.unlink(name)
+        elif name.startswith("wal-") and name.endswith(".log"):
+            files.append(name)
+    return files
+
+
+def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[str, SegmentHead]:
+    """Read all readable heads, and check that they belong to this node."""
+    heads: dict[str, SegmentHead] = {}
+    for name in files:
+        file = disk.open(name)
+        data = disk.read(file, 0, BODY_START)
+        disk.close(file)
+        version = head_version(data)
+        if version is not None and version != VERSION:
+            raise CorruptData(
+                f"{name}: written in format {version}, and this version of Waypost reads format "
+                f"{VERSION}: upgrade Waypost, or start the version that wrote it"
+            )
+        head = decode_head(data)
+        if head is None:
+            continue
+        if (head.cluster, head.node) != (cluster, node):
+            raise Invalid(
+                f"data directory: it belongs to node {head.node} of cluster {head.cluster:#x}, and "
+                f"this is node {node} of cluster {cluster:#x}: give each node its own directory",
+                field="data directory",
+            )
+        heads[name] = head
+    return heads
+
+
+def _read_log(
+    disk: Disk, heads: dict[str, SegmentHead], snap: Snap, *, accept_data_loss: bool
+) -> tuple[list[str], ReplayedLog]:
+    """Read the log that ends in the newest segment, or else in the newest usable one."""
+    usable = dict(heads)
+    while True:
+        chain = chain_of(usable) if usable else []
+        log = replay(_read_segments(disk, chain, heads))
+        if log.first <= snap.index + 1 or not accept_data_loss:
+            return chain, log
+        del usable[chain[-1]]
+
+
+def _read_segments(
+    disk: Disk, chain: list[str], heads: dict[str, SegmentHead]
+) -> Iterator[Segment]:
+    for position, name in enumerate(chain):
+        is_newest = position + 1 == len(chain)
+        end = None if is_newest else heads[chain[position + 1]].previous_end
+        file = disk.open(name)
+        data = _read_used(disk, file)
+        disk.close(file)
+        yield Segment(name, heads[name], data, end)
+
+
+def _read_used(disk: Disk, file: File) -> bytes:
+    """Return the content of a segment without the reserved space at its end.
+
+    Most of a new segment is such space.  It consists of zeros, and ``replay`` treats everything
+    beyond the end as zeros.
+    """
+    used = offset = 0
+    while chunk := disk.read(file, offset, len(_CHUNK)):
+        offset += len(chunk)
+        if chunk != _CHUNK[: len(chunk)]:
+            used = offset
+    return disk.read(file, 0, used)
+
+
+def _join(log: ReplayedLog, snap: Snap, file: str, *, has_peers: bool) -> list[Damage]:
+    """Make the log continue after the snapshot; return what is wrong with that."""
+    doubts: list[Damage] = []
+    if log.last < snap.index:
+        what = f"the log ends at {log.last}, before the snapshot at {snap.index}"
+    elif snap.index < log.first or log.entries[snap.index - log.first].ballot in (
+        snap.ballot,
+        NO_BALLOT,
+    ):
+        return doubts
+    else:
+        what = f"entry {snap.index} is not the one that the snapshot was taken at"
+    if not has_peers:
+        doubts.append(Damage(file, 0, what))
+        # With peers, this is a snapshot that they sent.  It was durable before the log recorded it.
+    log.restart_after(snap)
+    return doubts
+
+
+def _refusal(damage: Damage, index: Index) -> CorruptData:
+    return CorruptData(
+        f"{damage}. Acknowledged writes from entry {index} on may be lost. Restore the directory "
+        "from a backup; or, in a cluster, remove it and let this node join anew; or copy it away "
+        f"and start once with {FLAG}, to go on without those entries"
+    )

@@ -1,0 +1,1 @@
+"""Messages, commands and formats that the client and the server share."""

@@ -1,0 +1,1 @@
+"""Descriptions of MCP servers and A2A agents."""

@@ -1,0 +1,267 @@
+"""What an MCP server or an agent says about itself, and the health check that follows from it.
+
+A description is JSON: a ``server.json``, or an agent card.  It is kept in the instance's metadata,
+cut to the length of a value: ``mcp-0``, ``mcp-1`` and so on.  So every door and every older node
+can carry it.  An MCP server without one gives only its path, as the pair ``mcp=/path``.  Pure.
+
+Listings combine the paths in the description with the instance's address. A provider behind a proxy
+or load balancer replaces that address with the metadata key ``public_base_url``.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from itertools import count, takewhile
+from typing import Any, Final, Literal, cast
+from urllib.parse import SplitResult, urlsplit
+
+import msgspec
+
+from waypost._protocol.agents import mcp_messages, server_json
+from waypost._protocol.health_checks import Check, protocol_of, validate_checks
+from waypost.errors import Invalid
+from waypost.model import Instance
+
+Description = Mapping[str, Any]
+AgentProtocol = Literal["mcp", "a2a"]
+PROTOCOLS: Final[tuple[AgentProtocol, ...]] = ("mcp", "a2a")
+FIRST_KEYS: Final = frozenset(("mcp", "mcp-0", "a2a-0"))
+"""An instance without any of these in its metadata has no description."""
+HTTP_BINDINGS: Final = ("JSONRPC", "HTTP+JSON")
+"""The A2A protocol bindings that are checked and listed."""
+_BASE_URL: Final = re.compile(
+    r"https?://(\w[\w.-]*|\[[\da-fA-F:.]+\])(:(?P<port>[1-9]\d{0,4}))?(/[\w.~%/:@!$&'()*+,;=-]*)?",
+    re.ASCII,
+)
+_PIECE_CHARS: Final = 512
+DESCRIPTION_CHARS_MAX: Final = 48 * _PIECE_CHARS
+_DEPTH_MAX: Final = 32
+_PIECE_KEY: Final = re.compile(r"(mcp|a2a)-\d+")
+_SERVER_NAME: Final = re.compile(r"(?=.{3,200}$)[a-zA-Z0-9][a-zA-Z0-9.-]*/\w[\w.-]*", re.ASCII)
+VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)\w[\w.+!-]{0,254}", re.ASCII)
+
+
+class _Remote(msgspec.Struct, frozen=True, rename="camel"):
+    """A remote of a server, or an interface of an agent."""
+
+    url: str
+    type: str = ""
+    protocol_binding: str = ""
+    protocol_version: str = "1.0"
+    tenant: str = ""
+    headers: list[server_json.NamedInput] = []
+
+
+class _Skill(msgspec.Struct, frozen=True):
+    id: str
+    name: str
+    description: str = ""
+    tags: list[str] = []
+    examples: list[str] = []
+
+
+class Described(msgspec.Struct, frozen=True, rename="camel"):
+    """What is read here of a ``server.json`` or an agent card.
+
+    Some fields are only checked: clients reject a whole list for one entry with a wrong type.
+    """
+
+    name: str
+    description: str
+    version: str
+    representative_queries: list[str] = []
+    # Of a server
+    schema: str = msgspec.field(name="$schema", default="")
+    title: str = ""
+    website_url: str = ""
+    repository: server_json.Repository | None = None
+    icons: list[server_json.Icon] = []
+    meta: server_json.Extensions | None = msgspec.field(name="_meta", default=None)
+    packages: list[server_json.Package] = []
+    remotes: list[_Remote] = []
+    # Of an agent
+    skills: list[_Skill] = []
+    supported_interfaces: list[_Remote] = []
+    # Of an agent of A2A 0.3
+    url: str = ""
+    preferred_transport: str = "JSONRPC"
+
+    @property
+    def interfaces(self) -> list[_Remote]:
+        """An agent's interfaces over HTTP, the preferred one first."""
+        older = [_Remote(self.url, "", self.preferred_transport, "0.3")] if self.url else []
+        given = self.supported_interfaces or older
+        return [each for each in given if each.protocol_binding in HTTP_BINDINGS]
+
+
+def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
+    """Return the metadata for ``mcp=`` and ``a2a=``, or raise ``Invalid``."""
+    meta: dict[str, str] = {}
+    if mcp is None and a2a is None:
+        return meta
+    for protocol, given in zip(PROTOCOLS, (mcp, a2a), strict=True):
+        if given is None:
+            continue
+        try:
+            text = json.dumps(dict(given), separators=(",", ":"))
+        except (TypeError, ValueError, RecursionError) as error:
+            raise _unreadable(protocol, error) from None
+        read_description(protocol, text)
+        pieces = re.findall(f".{{1,{_PIECE_CHARS}}}", text)
+        meta |= {f"{protocol}-{number}": piece for number, piece in enumerate(pieces)}
+    return meta
+
+
+def pieces_in(meta: Mapping[str, str]) -> dict[str, str]:
+    """The pairs that hold descriptions."""
+    return {key: value for key, value in meta.items() if _PIECE_KEY.fullmatch(key)}
+
+
+def text_of(instance: Instance, protocol: AgentProtocol) -> str:
+    """The description of an instance as JSON; empty if it has none."""
+    return "".join(takewhile(bool, (instance.meta.get(f"{protocol}-{n}", "") for n in count())))
+
+
+def description_of(instance: Instance, kind: AgentProtocol) -> dict[str, Any] | None:
+    """Return what an instance was registered with as ``mcp=`` or ``a2a=``; None if nothing."""
+    text = text_of(instance, kind)
+    return msgspec.json.decode(text, type=dict[str, Any]) if text else None
+
+
+def mcp_path_of(instance: Instance) -> str:
+    """The path in the pair ``mcp=/path``; empty if there is none."""
+    path = instance.meta.get("mcp", "")
+    return path if path.startswith("/") and not path.startswith("//") else ""
+
+
+def mcp_url_of(instance: Instance, described: Described) -> SplitResult:
+    """Where a server answers.  Only the path and the query count: the address is the instance's."""
+    urls = (each.url for each in described.remotes if each.type == "streamable-http")
+    return urlsplit(next(urls, mcp_path_of(instance) or "/mcp"))
+
+
+def origin_of_instance(instance: Instance) -> str:
+    """Return the scheme, host and port of an instance as a URL."""
+    scheme = "https" if instance.meta.get("scheme") == "https" else "http"
+    host = f"[{instance.host}]" if ":" in instance.host else instance.host
+    return f"{scheme}://{host}:{instance.port}"
+
+
+def public_base_url_of(instance: Instance) -> str:
+    """Return the declared public base URL without a trailing slash, or "" if there is none.
+
+    Raises:
+        Invalid: The value is not an HTTP(S) URL to which a path can be appended.
+    """
+    url = instance.meta.get("public_base_url")
+    if url is None:
+        return ""
+    match = _BASE_URL.fullmatch(url)
+    if match is None or int(match["port"] or 0) > 65_535:
+        raise Invalid(
+            "The metadata value 'public_base_url' is not a valid base URL. Use an http or https "
+            "URL without credentials, query or fragment, such as 'https://tools.example.com'.",
+            field="meta",
+        )
+    return url.rstrip("/")
+
+
+@lru_cache(256)  # replicas have the same
+def read_description(protocol: AgentProtocol, text: str) -> Described:
+    """Parse a description, or raise ``Invalid``."""
+    if len(text) > DESCRIPTION_CHARS_MAX:
+        raise Invalid(
+            f"{protocol}: {len(text)} characters as JSON, at most {DESCRIPTION_CHARS_MAX}: leave "
+            "out examples, and give icons by their URLs",
+            field=protocol,
+        )
+    try:
+        fields = msgspec.json.decode(text, type=dict[str, Any])
+        _check_depth(fields, _DEPTH_MAX)
+        read = msgspec.convert({k: v for k, v in fields.items() if v is not None}, Described)
+        for each in (*read.remotes, *read.interfaces):
+            urlsplit(each.url)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise _unreadable(protocol, error) from None
+    if protocol == "mcp" and not _SERVER_NAME.fullmatch(read.name):
+        raise Invalid(
+            f"mcp: {read.name[:80]!r} is no name of a server: write it as 'com.example/tools', "
+            "with at most 200 characters",
+            field="mcp",
+        )
+    if protocol == "mcp" and not VERSION.fullmatch(read.version):
+        raise Invalid(
+            f"mcp: {read.version[:80]!r} is no version: give an exact one, such as '1.0.0'",
+            field="mcp",
+        )
+    return read
+
+
+def _check_depth(value: object, left: int) -> None:
+    if not left:
+        raise ValueError(f"it is nested more than {_DEPTH_MAX} levels deep")
+    if isinstance(value, dict):
+        value = list(cast("Description", value).values())
+    for each in cast("list[object]", value) if isinstance(value, list) else ():
+        _check_depth(each, left - 1)
+
+
+def _unreadable(protocol: AgentProtocol, error: Exception) -> Invalid:
+    what = "a server.json" if protocol == "mcp" else "an agent card"
+    return Invalid(f"{protocol}: {error}: give the fields of {what}", field=protocol)
+
+
+def with_protocol_checks(
+    instance: Instance, checks: tuple[Check, ...] | None
+) -> tuple[Check, ...] | None:
+    """Add a call of each protocol that an instance is described with, unless one is there.
+
+    An empty tuple asks for no checks at all, and stays empty.  Raises ``Invalid``.
+    """
+    if checks == () or FIRST_KEYS.isdisjoint(instance.meta):
+        return checks
+    public_base_url_of(instance)  # reject an invalid value at registration
+    # The certificate is for the service's name, and the check calls an address and has no secret.
+    tls = instance.meta.get("scheme") == "https"
+    origin = origin_of_instance(instance)
+    given = {name for each in checks or () for name in (each.id, protocol_of(each))}
+    for call in (_call_of_server(instance), _call_of_agent(instance)):
+        if call is not None and call.id not in given:
+            target = f"{origin}/{call.target.removeprefix('/')}"
+            check = msgspec.structs.replace(call, kind="http", target=target, tls_skip_verify=tls)
+            checks = (*(checks or ()), check)
+    validate_checks(checks or ())
+    return checks
+
+
+def _call_of_server(instance: Instance) -> Check | None:
+    path = mcp_path_of(instance)
+    if text := text_of(instance, "mcp"):
+        url = mcp_url_of(instance, read_description("mcp", text))
+        path = _target(url.path or "/", url.query)
+    headers, body = mcp_messages.DISCOVER_HEADERS, mcp_messages.DISCOVER
+    return Check("mcp", target=path, method="POST", headers=headers, body=body) if path else None
+
+
+def _call_of_agent(instance: Instance) -> Check | None:
+    """Ask for a task that does not exist, which reaches the agent's store and starts nothing."""
+    if not (text := text_of(instance, "a2a")):
+        return None
+    interfaces = read_description("a2a", text).interfaces
+    if not interfaces:
+        return Check("a2a", target="/.well-known/agent-card.json")
+    best = min(interfaces, key=lambda each: each.protocol_binding != "JSONRPC")
+    url, is_older = urlsplit(best.url), best.protocol_version.startswith("0.")
+    headers = {"content-type": "application/json", "a2a-version": "0.3" if is_older else "1.0"}
+    if best.protocol_binding != "JSONRPC":
+        path = url.path.rstrip("/") + ("/v1" if is_older else "") + "/tasks/waypost-check"
+        return Check("a2a", target=_target(path, url.query), headers=headers)
+    method = "tasks/get" if is_older else "GetTask"
+    body = mcp_messages.call(method, {"id": "waypost-check"})
+    target = _target(url.path, url.query)
+    return Check("a2a", target=target, method="POST", headers=headers, body=body)
+
+
+def _target(path: str, query: str) -> str:
+    return f"{path}?{query}" if query else path

@@ -1,0 +1,1 @@
+"""The registry server. It needs the extra ``waypost[server]``."""

@@ -1,0 +1,97 @@
+"""How ARD's clients select entries: by words, by the values of fields, and by an expression."""
+
+import re
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from waypost._server.api.agents.app import read_time_ms
+from waypost._server.api.agents.cards import Card
+from waypost.errors import Invalid, none_of
+
+_Scalar = str | float | bool
+_TERMS_MAX: Final = 64
+_FEW: Final = msgspec.Meta(max_length=_TERMS_MAX)
+_WORD: Final = re.compile(r"[\u3040-\u9fff]|[^\W_\u3040-\u9fff]+")
+"""Chinese and Japanese have no spaces, so each character counts as a word."""
+_COMMON: Final = frozenset(
+    _WORD.findall("a an and are can do for how i in is it me my of on or that the to use what with")
+)
+_WEIGHTS: Final = {
+    "displayName": 100,
+    "identifier": 90,
+    "representativeQueries": 90,
+    "capabilities": 80,
+    "tags": 80,
+    "description": 70,
+}
+_TERM: Final = re.compile(r"""\s*([\w.]+)\s*(?:>=|[=:>])\s*('[^']*'|"[^"]*"|\S+)\s*(?:AND\b|$)""")
+_TIMES: Final = {"createdAfter": "metadata.createdAt", "updatedAfter": "updatedAt"}
+_FIELDS: Final = (*_WEIGHTS, *_TIMES, "type", "version", "publisher", "publisherId", "metadata")
+
+
+class ArdQuery(msgspec.Struct, frozen=True):
+    text: Annotated[str, msgspec.Meta(max_length=2_000)] | None = None
+    filter: Annotated[dict[str, Annotated[list[_Scalar], _FEW] | _Scalar], _FEW] | None = None
+
+    def score(self, entry: Card) -> int:
+        """How much of the text an entry has, from 1 to 100; 0 if it does not match at all."""
+        for path, wanted in (self.filter or {}).items():
+            one_of = wanted if isinstance(wanted, list) else [wanted]
+            if one_of and set(values_at(entry, path)).isdisjoint(one_of):
+                return 0
+        asked = _stems(self.text or "")
+        if not asked:
+            return 1
+        found: dict[str, int] = {}
+        for field, weight in _WEIGHTS.items():
+            found = dict.fromkeys(asked & _stems(" ".join(values_at(entry, field))), weight) | found
+        return -(-sum(found.values()) // len(asked))
+
+
+def values_at(entry: Card, path: str) -> list[str]:
+    """The values of a field, such as ``tags`` or ``metadata.service``."""
+    if path in ("publisher", "publisherId"):
+        return [entry["identifier"].split(":")[2]]
+    first, _, rest = path.partition(".")
+    found: Any = entry["metadata"].get(rest, []) if first == "metadata" else entry.get(path, [])
+    return [found] if isinstance(found, str) else found
+
+
+def read_filter(text: str) -> Callable[[Card], bool]:
+    """Read the ``filter`` of ``GET /agents``, or raise ``Invalid``."""
+    terms: list[Callable[[Card], bool]] = []
+    while text.strip():
+        found = _TERM.match(text)
+        if found is None:
+            raise Invalid(
+                f"filter: {text[:80]!r} is not understood: write it as \"type = 'a,b' AND "
+                "updatedAfter > '2026-01-31'\"",
+                field="filter",
+            )
+        terms.append(_term(found[1], found[2].strip("'\"")))
+        text = text[found.end() :]
+    if len(terms) > _TERMS_MAX:
+        raise Invalid(f"filter: {len(terms)} terms: give at most {_TERMS_MAX}", field="filter")
+    return lambda entry: all(term(entry) for term in terms)
+
+
+def _term(field: str, value: str) -> Callable[[Card], bool]:
+    if field.partition(".")[0] not in _FIELDS:
+        raise Invalid(f"filter: {none_of(field, _FIELDS)}", field="filter")
+    if field in _TIMES:
+        after_ms = read_time_ms("filter", value)
+        return lambda entry: read_time_ms("", values_at(entry, _TIMES[field])[0]) > after_ms
+    if field == "displayName":
+        return lambda entry: value.lower() in entry[field].lower()
+    wanted = {each.strip() for each in value.split(",")}
+    return lambda entry: not wanted.isdisjoint(values_at(entry, field))
+
+
+@lru_cache(64)
+def _stems(text: str) -> frozenset[str]:
+    """The words without their usual English endings, so that "forecasts" finds "forecasting"."""
+    words = set(_WORD.findall(text.lower())) - _COMMON
+    return frozenset(re.sub(r"(?<=...)(ing|ed|ies|es|(?<!s)s|e|y)$", "", word) for word in words)

@@ -1,0 +1,98 @@
+"""Render a listing in the format of each specification."""
+
+from typing import Any, Final
+
+from waypost._protocol.agents.descriptions import HTTP_BINDINGS
+from waypost._server.api.agents.listings import AgentReplica, Listing, reversed_domain
+from waypost._server.registry.auth.audit_log import time_text
+
+Card = dict[str, Any]
+SERVER_CARD: Final = "application/mcp-server-card+json"
+AGENT_CARD: Final = "application/a2a-agent-card+json"
+_SCHEMAS: Final = "https://static.modelcontextprotocol.io/schemas"
+_SUMMARY_CHARS_MAX: Final = 100
+_QUERIES_MAX: Final = 5
+
+
+def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
+    """Build the ``server.json``, with one remote for each distinct URL of the replicas."""
+    given, described = listing.fields(), listing.described
+    remote: Card = {"type": "streamable-http"}
+    remote = next((r for r in given.get("remotes", ()) if r.get("type") == remote["type"]), remote)
+    remote.pop("variables", None)  # they were parts of its own URL
+    if title := given.pop("title", ""):
+        given["title"] = title[:_SUMMARY_CHARS_MAX]
+    urls = dict.fromkeys(replica.mcp_url() for replica in replicas)
+    return {
+        "$schema": f"{_SCHEMAS}/2025-12-11/server.schema.json",
+        **given,
+        "description": (described.description.strip() or described.name)[:_SUMMARY_CHARS_MAX],
+        "remotes": [remote | {"url": url} for url in urls],
+    }
+
+
+def server_card(listing: Listing) -> Card:
+    """An MCP Server Card (SEP-2127)."""
+    card = server_json(listing, listing.live)
+    card["$schema"] = f"{_SCHEMAS}/v1/server-card.schema.json"
+    card.pop("packages", None)
+    return card
+
+
+def agent_card(listing: Listing) -> Card:
+    """An agent card of A2A 1.0.  One that came as 0.3 keeps its fields for older clients."""
+    card: Card = {"capabilities": {}, "skills": []}
+    card |= {"defaultInputModes": ["text/plain"], "defaultOutputModes": ["text/plain"]}
+    card |= listing.fields()
+    card.pop("signatures", None)  # they cover the addresses, which are replaced
+    card.pop("additionalInterfaces", None)
+    card["skills"] = [{"description": s["name"], "tags": [s["id"]]} | s for s in card["skills"]]
+    interfaces = dict.fromkeys(
+        (replica.a2a_url(each.url), each.protocol_binding, each.protocol_version, each.tenant)
+        for replica in listing.live
+        for each in replica.described.interfaces
+    )
+    card["supportedInterfaces"] = [
+        {
+            "url": url,
+            "protocolBinding": binding,
+            "protocolVersion": ".".join(version.split(".")[:2]),
+            **({"tenant": tenant} if tenant else {}),
+        }
+        for url, binding, version, tenant in interfaces
+    ]
+    if "url" in card and listing.described.preferred_transport in HTTP_BINDINGS:
+        # A2A 0.3 has a single URL. The card's fields are those of the newest replica.
+        card["url"] = listing.live[-1].a2a_url(card["url"])
+    return card
+
+
+def ard_entry(listing: Listing, origin: str, domain: str) -> Card:
+    """An entry that ARD 0.91 and AI Catalog 0.9 both accept."""
+    described, url = listing.described, f"{origin}/{listing.key.protocol}/{listing.key.name}"
+    if listing.key.protocol == "mcp":
+        publisher, name = listing.key.name.split("/")
+        identifier, title = f"{reversed_domain(publisher)}:{name}", described.title or name
+        kind, url = SERVER_CARD, f"{url}/server-card"
+    else:
+        identifier, title = f"{domain}:{listing.key.name}:agent", described.name or listing.key.name
+        kind, url = AGENT_CARD, f"{url}/.well-known/agent-card.json"
+    skills = described.skills
+    queries = described.representative_queries or [text for s in skills for text in s.examples]
+    queries = list(dict.fromkeys(filter(None, queries)))
+    if len(queries) < 2:  # ARD asks for two to five
+        queries += [described.description or title, f"use {title}"]
+    tags = {tag for each in listing.replicas for tag in each.record.instance.tags}
+    return {
+        "identifier": f"urn:air:{identifier}",
+        "displayName": title,
+        "type": kind,
+        "url": url,
+        "description": described.description,
+        "version": described.version,
+        "tags": sorted(tags.union(*(each.tags for each in skills))),
+        "capabilities": [each.name for each in skills],
+        "representativeQueries": queries[:_QUERIES_MAX],
+        "updatedAt": time_text(listing.updated_ms),
+        "metadata": {"service": listing.key.service, "createdAt": time_text(listing.published_ms)},
+    }

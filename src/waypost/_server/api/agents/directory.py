@@ -1,0 +1,163 @@
+"""Which MCP servers and agents are alive, and which have gone.
+
+Nothing runs while nobody asks.  A request first reads what the history has gained, which tells
+when entries came and went, also before this node started.  Then it compares the services that it is
+about with the catalog, so an answer is never older than the catalog.
+
+An entry is listed while a replica may be picked and passes the check that calls its protocol.
+"""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Final
+
+from waypost._protocol.agents.descriptions import FIRST_KEYS, AgentProtocol, read_description
+from waypost._protocol.health_checks import protocol_of
+from waypost._server.api.agents.listings import AgentReplica, Listing, ListingKey, descriptions_of
+from waypost._server.catalog.rows import pack
+from waypost._server.catalog.services import key_of
+from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost.model import Change, Record, Revision, ServiceName, is_pickable
+
+DELETED_MAX: Final = 2_048
+"""How many entries without replicas are remembered, for clients that ask what has changed."""
+_MARKERS: Final = [pack(key) for key in FIRST_KEYS]
+
+Shows = Callable[[ServiceName], bool]
+
+
+class AgentDirectory:
+    """All listings of one node."""
+
+    def __init__(self, registry: NodeRegistry, domain: str) -> None:
+        self.domain = domain
+        self._registry = registry
+        self._by_name: dict[tuple[AgentProtocol, str], dict[ListingKey, Listing]] = {}
+        self._by_service: dict[ServiceName, dict[ListingKey, Listing]] = {}
+        self._deleted: dict[ListingKey, None] = {}
+        self._compared: dict[ServiceName, tuple[Revision | None, Revision | None]] = {}
+        """The revisions of each service's instances and checks, when it was last compared."""
+        self._revision: Revision = 0
+        self._asked_ms = 0
+        self._reading = asyncio.Lock()
+
+    async def all(
+        self, shows: Shows, start: tuple[str, str] = ("", "")
+    ) -> AsyncIterator[list[Listing]]:
+        """The ``versions`` of each name in order, from a protocol and a name on."""
+        await self.catch_up()
+        async for name in in_pieces(sorted(each for each in self._by_name if each >= start)):
+            if found := self.versions(*name, shows):
+                yield found
+
+    def versions(self, protocol: AgentProtocol, name: str, shows: Shows) -> list[Listing]:
+        """What has been listed under a name: first what still is, and the latest version first."""
+        for service in {key.service for key in self._by_name.get((protocol, name), ())}:
+            self._compare(service)
+        known = [
+            one for one in self._by_name.get((protocol, name), {}).values() if one.published_ms
+        ]
+        running = {each.key.service for each in known if each.replicas}
+        if len(running) > 1 and self._registry.catalog.mode != "open":
+            # Or else a second service could take the calls of the first, with a higher version.
+            _, owner = min(
+                (e.published_ms, e.key.service) for e in known if e.key.service in running
+            )
+            known = [each for each in known if each.key.service == owner]
+        shown = [each for each in known if shows(each.key.service)]
+        return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
+
+    async def catch_up(self) -> None:
+        """Learn of the entries that have come or gone since the last request."""
+        async with self._reading:
+            catalog, now_ms = self._registry.catalog, _now_ms()
+            revision, has_gap = catalog.history.revision, self._revision < catalog.history.floor
+            changed: set[ServiceName] = set()
+            if revision != self._revision:
+                async for found in in_pieces(catalog.history.containing(_MARKERS, self._revision)):
+                    if found is not None:
+                        # A client that has asked here has not seen it, whatever the leader's clock.
+                        self._replay(found[1], max(found[0] or now_ms, self._asked_ms))
+                        changed.add(found[1].record.instance.service)
+            if has_gap:
+                async for key in in_pieces(list(catalog.checks.instances)):
+                    if any(protocol_of(each.check) for each in catalog.checks.own(key)):
+                        changed.add(key[0])
+            async for service in in_pieces(changed):
+                self._compare(service)
+            self._revision, self._asked_ms = revision, now_ms
+
+    def _replay(self, change: Change, at_ms: int) -> None:
+        record, instance = change.record, change.record.instance
+        self._compared.pop(instance.service, None)
+        for key, text in descriptions_of(instance, self.domain):
+            is_new = key not in self._by_service.get(key.service, ())
+            listing = self._listing(key, text)
+            if is_new and change.kind != "up" and self._registry.catalog.history.floor:
+                listing.published_ms = listing.updated_ms = at_ms  # it is older than the history
+            if change.kind == "down" or not is_pickable(record):
+                listing.alive.discard(instance.id)
+                listing.note(listing.text, at_ms)
+            elif record.health == "passing" and change.kind != "up":  # checks begin as critical
+                listing.alive.add(instance.id)
+                listing.note(text, at_ms)
+            if self._registry.catalog.service(instance.service) is None:
+                self._retire(key)
+
+    def _compare(self, service: ServiceName) -> None:
+        catalog = self._registry.catalog
+        revisions = catalog.service_revision(service), catalog.checks.revisions.get(service)
+        if self._compared.get(service) == revisions:
+            return
+        found = {key: list[tuple[Record, str]]() for key in self._by_service.get(service, ())}
+        for record in sorted(catalog.records(service), key=lambda one: one.instance.incarnation):
+            for key, text in descriptions_of(record.instance, self.domain):
+                self._listing(key, text)
+                found.setdefault(key, []).append((record, text))
+        for key, described in found.items():
+            self._fill(self._by_service[service][key], described)
+            self._compared[service] = revisions
+        for key, described in found.items():
+            if not described and key in self._by_service.get(service, ()):
+                self._retire(key)
+
+    def _fill(self, listing: Listing, described: Iterable[tuple[Record, str]]) -> None:
+        listing.alive, listing.replicas, listing.live = set(), [], []
+        protocol, latest = listing.key.protocol, listing.text
+        for record, text in described:
+            states = self._registry.catalog.checks.own(key_of(record))
+            state = next((each for each in states if protocol_of(each.check) == protocol), None)
+            if state is None or state.check.method == "DELETE":  # any answer to that passes
+                continue
+            replica = AgentReplica(record, state.check, read_description(protocol, text))
+            listing.replicas.append(replica)
+            if state.status == "passing" and is_pickable(record):
+                listing.alive.add(record.instance.id)
+                listing.live.append(replica)
+                latest = text
+        listing.note(latest, _now_ms())
+
+    def _listing(self, key: ListingKey, text: str) -> Listing:
+        self._deleted.pop(key, None)
+        of_service = self._by_service.setdefault(key.service, {})
+        if key not in of_service:
+            of_service[key] = self._by_name.setdefault(key[:2], {})[key] = Listing(key, text)
+        return of_service[key]
+
+    def _retire(self, key: ListingKey) -> None:
+        """Remember an entry that has gone, and forget the oldest of them."""
+        self._deleted[key] = None
+        if len(self._deleted) > DELETED_MAX:
+            old = next(iter(self._deleted))
+            del self._deleted[old], self._by_name[old[:2]][old], self._by_service[old.service][old]
+            if not self._by_name[old[:2]]:
+                del self._by_name[old[:2]]
+            if not self._by_service[old.service]:
+                del self._by_service[old.service]
+                self._compared.pop(old.service, None)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

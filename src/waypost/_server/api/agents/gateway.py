@@ -1,0 +1,50 @@
+"""Serve the server card of each MCP server and the agent card of each A2A agent."""
+
+from starlette.requests import Request
+
+from waypost._protocol.agents.descriptions import AgentProtocol
+from waypost._protocol.agents.mcp_messages import JsonRpc
+from waypost._server.api.agents.app import DirectoryDoor, document
+from waypost._server.api.agents.cards import SERVER_CARD, agent_card, server_card
+from waypost._server.api.agents.directory import AgentDirectory
+from waypost._server.api.agents.listings import Listing
+from waypost._server.api.agents.mcp_registry_api import NAME_PATTERN
+from waypost._server.api.http_server.app import Answer, Handler
+from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.registry.operations.services import NodeRegistry
+
+
+class CardsDoor(DirectoryDoor):
+    """The routes under ``/mcp`` and ``/a2a``."""
+
+    def __init__(self, registry: NodeRegistry, directory: AgentDirectory) -> None:
+        routes: list[Route[Handler]] = [
+            Route("GET", "/mcp/{name}/server-card", CardsDoor._server_card),
+            Route("GET", "/mcp/{name}/versions/{version}/server-card", CardsDoor._server_card),
+            Route("GET", "/a2a/{agent}/.well-known/agent-card.json", CardsDoor._agent_card),
+        ]
+        super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), registry, directory)
+
+    def unknown_route(self, path: str) -> UnknownRoute:
+        return UnknownRoute(
+            f"{path[:200]!r} is not a card, and the registry does not forward calls. Call a URL "
+            "from /v0.1/servers (MCP) or /a2a/SERVICE/.well-known/agent-card.json (A2A)."
+        )
+
+    def error_body(self, status: int, message: str) -> object:  # noqa: ARG002
+        """Use JSON-RPC, so that an SDK that mistakes the registry for a server shows the error."""
+        return JsonRpc().failure(message)
+
+    async def _server_card(self, request: Request, name: str, version: str = "latest") -> Answer:
+        return document(request, server_card(await self._find("mcp", name, version)), SERVER_CARD)
+
+    async def _agent_card(self, request: Request, agent: str) -> Answer:
+        return document(request, agent_card(await self._find("a2a", agent.lower(), "latest")))
+
+    async def _find(self, protocol: AgentProtocol, name: str, version: str) -> Listing:
+        await self.directory.catch_up()
+        for listing in self.directory.versions(protocol, name, self.registry.catalog.shows):
+            if listing.is_listed and version in ("latest", listing.key.version):
+                return listing
+        raise UnknownRoute(f"{name[:200]!r} is not listed. See GET /agents for the live entries.")

@@ -1,0 +1,147 @@
+"""One entry of the directory: a version of an MCP server, or an agent, with its replicas."""
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote, urlsplit
+
+import msgspec
+
+from waypost._protocol.agents.descriptions import (
+    PROTOCOLS,
+    VERSION,
+    AgentProtocol,
+    Described,
+    mcp_path_of,
+    mcp_url_of,
+    origin_of_instance,
+    public_base_url_of,
+    read_description,
+    text_of,
+)
+from waypost._protocol.health_checks import Check
+from waypost.errors import Invalid
+from waypost.model import Instance, InstanceId, Record, ServiceName, validate_service
+
+_SEMANTIC: Final = re.compile(r"v?(\d+(?:\.\d+)*)(?:-([^+]*))?(?:\+.*)?")
+_LABEL_CHARS_MAX: Final = 100
+_URL_PUNCTUATION: Final = "%/?:@!$&'()*+,;="
+"""Characters that RFC 3986 allows in a path or a query, and '%' to preserve existing escapes."""
+
+
+class ListingKey(NamedTuple):
+    protocol: AgentProtocol
+    name: str
+    version: str
+    """Empty for an agent, which has one card at a time."""
+    service: ServiceName
+
+
+class AgentReplica(msgspec.Struct, frozen=True):
+    """An instance with the health check that calls its protocol."""
+
+    record: Record
+    check: Check
+    described: Described
+
+    def url(self, path: str, query: str) -> str:
+        """Return the URL at which clients reach a path on this replica."""
+        instance = self.record.instance
+        base = public_base_url_of(instance) or origin_of_instance(instance)
+        target = path.removeprefix("/") + (f"?{query}" if query else "")
+        return f"{base}/{quote(target, _URL_PUNCTUATION)}"
+
+    def mcp_url(self) -> str:
+        """Return the URL of the replica's MCP endpoint."""
+        # The check has the path that is known to work, but its query may contain a token.
+        query = mcp_url_of(self.record.instance, self.described).query
+        return self.url(urlsplit(self.check.target).path, query)
+
+    def a2a_url(self, declared: str) -> str:
+        """Return the replica's URL for an interface URL declared in its agent card."""
+        parts = urlsplit(declared)
+        return self.url(parts.path, parts.query)
+
+
+class Listing:
+    """What the directory knows under one key."""
+
+    def __init__(self, key: ListingKey, text: str) -> None:
+        self.key = key
+        self.text = text
+        """Its description as JSON; where the replicas differ, that of the one registered last."""
+        self.described = read_description(key.protocol, text)
+        self.published_ms = self.updated_ms = 0
+        """In Unix time; 0 if it has never been listed."""
+        self.alive: set[InstanceId] = set()
+        self.is_listed = False
+        self.replicas: list[AgentReplica] = []
+        """All replicas, including unhealthy and draining ones."""
+        self.live: list[AgentReplica] = []
+        """The replicas whose URLs are listed, oldest first."""
+
+    def note(self, text: str, at_ms: int) -> None:
+        """Take a description and a change of ``alive``, and their time if a client can see them."""
+        if (text, bool(self.alive)) == (self.text, self.is_listed):
+            return
+        self.text, self.described = text, read_description(self.key.protocol, text)
+        self.is_listed = bool(self.alive)
+        self.updated_ms = max(at_ms, self.updated_ms)
+        self.published_ms = self.published_ms or at_ms
+
+    def fields(self) -> dict[str, Any]:
+        """A copy of its description, without the field that only ARD has."""
+        fields = msgspec.json.decode(self.text, type=dict[str, Any])
+        fields.pop("representativeQueries", None)
+        return {name: value for name, value in fields.items() if value is not None}
+
+    def rank(self) -> tuple[object, ...]:
+        """Orders versions as semver.org does.  Others are older than those, and ordered by time."""
+        found = _SEMANTIC.fullmatch(self.key.version)
+        if found is None:
+            return False, self.published_ms
+        early = [(0, int(p)) if p.isdigit() else (1, p) for p in (found[2] or "").split(".")]
+        return True, [*map(int, found[1].split("."))], not found[2], early, self.published_ms
+
+
+def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKey, str]]:
+    """Where an instance belongs, with its description.  One that cannot be read is left out."""
+    for protocol in PROTOCOLS:
+        text = text_of(instance, protocol)
+        if not text and protocol == "mcp" and mcp_path_of(instance):
+            text = _made_up(instance, domain)
+        if text:
+            with suppress(Invalid):
+                public_base_url_of(instance)  # if invalid, don't list the private address instead
+                read = read_description(protocol, text)
+                if protocol == "mcp":
+                    yield ListingKey(protocol, read.name, read.version, instance.service), text
+                else:
+                    yield ListingKey(protocol, _label(instance.service), "", instance.service), text
+
+
+def reversed_domain(domain: str) -> str:
+    """Turn ``example.com`` into ``com.example``, and back."""
+    return ".".join(reversed(domain.split(".")))
+
+
+def _made_up(instance: Instance, domain: str) -> str:
+    server = {
+        "name": f"{reversed_domain(domain)}/{_label(instance.service)}",
+        "description": instance.meta.get("description", ""),
+        "version": instance.version if VERSION.fullmatch(instance.version) else "0.0.0",
+    }
+    return msgspec.json.encode(server).decode()
+
+
+def _label(service: ServiceName) -> str:
+    """A service's name as it may stand in a URL, a URN and the name of a server."""
+    dotted = ".".join(reversed(service.split("/")))
+    label = re.sub(r"[^a-z0-9._-]+", "-", dotted).strip(".-")[:_LABEL_CHARS_MAX] or "service"
+    return label if validate_service(label) == service else f"{label}-{_hash(service, 12)}"
+
+
+def _hash(text: str, digits: int) -> str:
+    return sha256(text.encode()).hexdigest()[:digits]

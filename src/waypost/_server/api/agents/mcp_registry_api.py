@@ -1,0 +1,142 @@
+"""The MCP registry API v0.1, for reading.  Most clients still ask for the same under ``/v0``.
+
+Source: github.com/modelcontextprotocol/registry, ``docs/reference/api``.  The API may gain
+parameters without a new version, so unknown ones are ignored.
+"""
+
+from typing import Final
+
+import msgspec
+from starlette.requests import Request
+
+from waypost._server.api.agents.app import (
+    DirectoryDoor,
+    cursor_at,
+    document,
+    json_answer,
+    page_size,
+    position_of,
+    read_time_ms,
+)
+from waypost._server.api.agents.cards import Card, server_json
+from waypost._server.api.agents.directory import AgentDirectory
+from waypost._server.api.agents.listings import AgentReplica, Listing
+from waypost._server.api.http_server.app import Answer, Handler
+from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.requests import query_pairs, read_number
+from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.registry.auth.audit_log import time_text
+from waypost._server.registry.operations.services import NodeRegistry
+
+NAME_PATTERN: Final = "[^/]++/[^/]++"
+"""A server's name has exactly one slash, so it does not matter whether a client escapes it."""
+
+
+class _ServerVersion(msgspec.Struct, frozen=True):
+    listing: Listing
+    live: list[AgentReplica]
+    """A snapshot, because the listing can change while the rest of the page is collected."""
+    is_latest: bool
+    updated_ms: int
+
+    @property
+    def position(self) -> tuple[str, str]:
+        return self.listing.key.name, self.listing.key.version
+
+    def is_called(self, version: str) -> bool:
+        return self.is_latest if version == "latest" else version in ("", self.listing.key.version)
+
+    def response(self) -> Card:
+        official = {
+            "status": "active" if self.live else "deleted",
+            "publishedAt": time_text(self.listing.published_ms),
+            "updatedAt": time_text(self.updated_ms),
+            "isLatest": self.is_latest,
+        }
+        return {
+            "server": server_json(self.listing, self.live),
+            "_meta": {"io.modelcontextprotocol.registry/official": official},
+        }
+
+
+def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_ServerVersion]:
+    """Each version of a name once, the highest first."""
+    found: dict[str, _ServerVersion] = {}
+    first = {each.key.version: each for each in reversed(listings)}  # two services may share one
+    updated_ms = 0
+    for each in sorted(listings, key=Listing.rank, reverse=True):
+        # Whether a live version is the latest changes when a higher one comes or goes.
+        updated_ms = max(updated_ms, each.updated_ms)
+        if each is first[each.key.version] and (each.is_listed or with_deleted):
+            at_ms = updated_ms if each.is_listed else each.updated_ms
+            found[each.key.version] = _ServerVersion(each, each.live, each is listings[0], at_ms)
+    return list(found.values())
+
+
+class McpRegistryDoor(DirectoryDoor):
+    """What is mounted under ``/v0.1`` and ``/v0``."""
+
+    def __init__(self, registry: NodeRegistry, directory: AgentDirectory) -> None:
+        door, one = McpRegistryDoor, "/servers/{name}/versions/{version}"
+        paths: list[tuple[str, str, Handler]] = [
+            ("GET", "/servers", door._list),
+            ("GET", "/servers/{name}", door._one),  # removed from the API, and still asked for
+            ("GET", "/servers/{name}/versions", door._versions),
+            ("GET", one, door._one),
+            ("PUT", one, door._refuse),
+            ("DELETE", one, door._refuse),
+            ("POST", "/publish", door._refuse),
+        ]
+        routes = [Route(verb, v + path, do) for v in ("/v0.1", "/v0") for verb, path, do in paths]
+        super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), registry, directory)
+
+    async def _list(self, request: Request) -> Answer:
+        asked = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
+        limit = page_size("limit", read_number("limit", asked.get("limit", "30")))
+        since_ms, after = 0, ("", "")
+        if "updated_since" in asked:
+            since_ms = read_time_ms("updated_since", asked["updated_since"])
+        if "cursor" in asked:
+            after = position_of("cursor", asked["cursor"], tuple[str, str])
+        with_deleted = "updated_since" in asked or _includes_deleted(request)
+        search, version = asked.get("search", "").lower(), asked.get("version", "")
+        found: list[_ServerVersion] = []
+        async for listings in self.directory.all(self.registry.catalog.shows, ("mcp", after[0])):
+            if len(found) > limit:
+                break
+            if search in listings[0].key.name.lower():
+                versions = _versions_of(listings, with_deleted=with_deleted)
+                later = [v for v in versions if v.updated_ms >= since_ms and v.position > after]
+                found += [each for each in later if each.is_called(version)]
+        page = sorted(found, key=lambda each: each.position)[:limit]
+        more = {"nextCursor": cursor_at(page[-1].position)} if len(found) > limit else {}
+        return _page(request, page, more)
+
+    async def _versions(self, request: Request, name: str) -> Answer:
+        return _page(request, await self._find(request, name, ""), {})
+
+    async def _one(self, request: Request, name: str, version: str = "latest") -> Answer:
+        found = await self._find(request, name, version)
+        return document(request, found[0].response())
+
+    async def _find(self, request: Request, name: str, version: str) -> list[_ServerVersion]:
+        await self.directory.catch_up()
+        listings = self.directory.versions("mcp", name, self.registry.catalog.shows)
+        versions = _versions_of(listings, with_deleted=_includes_deleted(request))
+        found = [each for each in versions if each.is_called(version)]
+        if not found:
+            raise UnknownRoute("Server not found")  # the specification's words
+        return found
+
+    async def _refuse(self, _request: Request, **_: str) -> Answer:
+        said = "this registry lists the servers that run: register yours with mcp=, or with --mcp"
+        return json_answer({"error": said}, 501)
+
+
+def _includes_deleted(request: Request) -> bool:
+    return request.query_params.get("include_deleted", "").lower() in ("true", "1")
+
+
+def _page(request: Request, versions: list[_ServerVersion], more: dict[str, str]) -> Answer:
+    servers = [each.response() for each in versions]
+    return document(request, {"servers": servers, "metadata": {"count": len(servers), **more}})

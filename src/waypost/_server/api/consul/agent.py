@@ -1,0 +1,599 @@
+"""``/v1/agent`` and ``/v1/status``: what is on a node, how it is, and how that changes.
+
+Every node of Waypost answers for the agents of all who call it.  In Consul an agent runs beside its
+services, and a service's id is unique only there.  Here the *node* of a call to ``/v1/agent`` is,
+in this order:
+
+1. the header ``X-Waypost-Node`` or the parameter ``node``, if given;
+2. this server's own name, for a caller on loopback: the usual agent beside its services;
+3. the caller's address.
+
+Each caller sees and changes what is on its node, and no more.  What belongs together is one log
+entry: the node, the service and its checks come at once.
+"""
+
+import hashlib
+from collections.abc import Mapping
+from itertools import islice
+from typing import Any, Final
+
+import msgspec
+
+from waypost import __version__
+from waypost._protocol.commands import (
+    Command,
+    Deregister,
+    DropCheck,
+    DropNode,
+    PutCheck,
+    PutNode,
+    Register,
+    SetHealth,
+)
+from waypost._protocol.health_checks import Check, CheckState, CheckStatus, NodeEntry
+from waypost._server.api.consul.blocking_queries import remaining
+from waypost._server.api.consul.bodies import (
+    CheckForm,
+    ServiceForm,
+    WantedService,
+    read_check,
+    read_status,
+    wanted,
+)
+from waypost._server.api.consul.call import Call, encode_json, is_here
+from waypost._server.api.consul.catalog_view import MAINTENANCE, NodesView, services_on
+from waypost._server.api.consul.errors import PLAIN, ConsulError
+from waypost._server.api.consul.filters import CHECK_FIELDS, SERVICE_FIELDS
+from waypost._server.api.consul.names import (
+    is_plain_id,
+    node_of,
+    qualified_id,
+    service_id_of,
+    service_of,
+)
+from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.reads.own_service import host_of, port_of
+from waypost.model import Instance, Record
+
+HEADER = "x-waypost-node"
+CONSUL_VERSION: Final = "1.16.4"
+"""The version of Consul that this door behaves like: clients read it to know what they may ask."""
+_EPOCH: Final = "1970-01-01T00:00:00Z"
+_CODES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
+_MAINTENANCES: Final = ("_node_maintenance", "_service_maintenance:")
+NODE_MAINTENANCE = "_node_maintenance"
+_NO_REASON = (
+    "Maintenance mode is enabled for this {}, but no reason was provided. "
+    "This is a default message."
+)
+
+
+class Agent:
+    """The agent that a call means, and what is on its node."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self.node = _node_of_call(call)
+
+    @property
+    def nodes(self) -> NodesView:
+        return self._call.view().nodes
+
+    @property
+    def is_server(self) -> bool:
+        """Whether it is one of the registry's own nodes."""
+        return self.node in dict(self._call.door.servers())
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the node was registered with an address."""
+        return self.node in self._call.registry.catalog.nodes.entries
+
+    @property
+    def address(self) -> str:
+        """The node's address: as known, or else that of the caller."""
+        caller, nodes = self._call.caller, self.nodes
+        here = nodes.servers.get(self._call.registry.name, "")
+        return nodes.address(self.node, (here if is_here(caller) else caller) or "127.0.0.1")
+
+    def records(self) -> list[Record]:
+        """What is on the node, by id."""
+        catalog = self._call.registry.catalog
+        found = [
+            (catalog.service(service) or {})[instance_id]
+            for service, instance_id in catalog.nodes.on(self.node)
+        ]
+        return sorted(found, key=lambda record: service_id_of(record.instance))
+
+    def find(self, service_id: str) -> Record | None:
+        """The instance on the node whose service has that id."""
+        found = services_on(self._call.registry.catalog, self.node, service_id)
+        return found[0] if found else None
+
+    def find_check(self, check_id: str) -> CheckState | None:
+        """The check with that id, of the node or of what is on it."""
+        return self._call.registry.catalog.check_on(self.node, check_id)
+
+    def named(self, name: str) -> list[Record]:
+        """The instances of a service on the node: found by whichever of the two has fewer."""
+        catalog, service = self._call.registry.catalog, service_of(name)
+        records = (catalog.service(service) if catalog.shows(service) else None) or {}
+        keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
+        if len(keys) > len(records):
+            keys = [key for each in records for key in catalog.nodes.with_id(self.node, each)]
+        found = [records[each] for of_service, each in sorted(keys) if of_service == service]
+        return sorted(found, key=lambda record: service_id_of(record.instance))
+
+    def instance_id(self, service: str, service_id: str) -> str:
+        """The id of a service's instance in the registry: see ``names``."""
+        door = self._call.door
+        return instance_id(
+            self._call.registry.catalog.service(service) or {},
+            service_id,
+            self.node,
+            is_alone=len(door.servers()) == 1 and self.node == self._call.registry.name,
+        )
+
+
+def instance_id(
+    records: Mapping[str, Record], service_id: str, node: str, *, is_alone: bool
+) -> str:
+    """The id that a service's instance on a node has, or will get."""
+    qualified = qualified_id(service_id, node)
+    if qualified in records or not is_plain_id(service_id):
+        return qualified
+    held = records.get(service_id)
+    if held is None:
+        return service_id if is_alone else qualified
+    return service_id if _is_that(held.instance, service_id, node) else qualified
+
+
+def _is_that(instance: Instance, service_id: str, node: str) -> bool:
+    return node_of(instance) == node and service_id_of(instance) == service_id
+
+
+def _node_of_call(call: Call) -> str:
+    named = call.query.headers.get(HEADER) or call.query.one("node")
+    if named:
+        return named
+    return call.registry.name if is_here(call.caller) else call.caller
+
+
+# What is read
+
+
+async def self_(call: Call) -> WholeAnswer:
+    """Describe the agent: its node, and this server."""
+    agent, door = Agent(call), call.door
+    shown = agent.nodes.shown(agent.node, agent.address)
+    leader = dict(door.servers()).get(call.registry.leader, "")
+    config = {
+        "Datacenter": door.datacenter,
+        "PrimaryDatacenter": door.datacenter,
+        "NodeName": agent.node,
+        "NodeID": shown["ID"],
+        "Partition": "",
+        "Revision": "",
+        "Server": agent.is_server,
+        "Version": CONSUL_VERSION,
+        "BuildDate": _EPOCH,
+    }
+    consul = {
+        "bootstrap": "false",
+        "known_datacenters": str(1 + len(door.sites)),
+        "leader": str(call.registry.source == "leader").lower(),
+        "leader_addr": leader,
+        "server": str(agent.is_server).lower(),
+    }
+    return call.plain(
+        {
+            "Config": config,
+            "DebugConfig": {},
+            "Coord": {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-05},
+            "Member": _member(
+                agent.node, f"{shown['Address']}:{port_of(door.address)}", door.datacenter
+            ),
+            "Stats": {"consul": consul, "waypost": {"version": __version__}},
+            "Meta": shown["Meta"],
+            "xDS": None,
+        }
+    )
+
+
+async def members(call: Call) -> WholeAnswer:
+    door = call.door
+    return call.plain([_member(*server, door.datacenter) for server in door.servers()])
+
+
+async def version(call: Call) -> WholeAnswer:
+    """Tell the version of Consul that this door behaves like."""
+    return call.plain({"SHA": "", "BuildDate": _EPOCH, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
+
+
+async def services(call: Call) -> WholeAnswer:
+    """What is on the node, by id."""
+    test = call.filter(SERVICE_FIELDS)
+    view = call.view()
+    found = [view.agent_service(record) for record in Agent(call).records()]
+    return call.plain({each["ID"]: each for each in found if test is None or test(each)})
+
+
+async def checks(call: Call) -> WholeAnswer:
+    """The checks of what is on the node, and of the node, by id."""
+    test = call.filter(CHECK_FIELDS)
+    agent, view = Agent(call), call.view()
+    found = list(view.stored_node_checks(agent.node))
+    for record in agent.records():
+        found += view.own_checks(record)
+    found.sort(key=lambda each: each["CheckID"])
+    return call.plain({each["CheckID"]: each for each in found if test is None or test(each)})
+
+
+async def service(call: Call) -> WholeAnswer:
+    """Show one service of the node; with ``hash``, wait until it differs from that."""
+    agent = Agent(call)
+    record = agent.find(call.rest)
+    if record is None:
+        raise ConsulError(404, f"unknown service ID: {call.rest[:200]}")
+    known, left_s = call.query.one("hash"), remaining(call.query.wait_s)
+    shown = _hashed(call, record)
+    while known == shown["ContentHash"] and (seconds := left_s()) > 0:
+        name = record.instance.service
+        await call.hold(call.door.topic(name), call.registry.revision, seconds)
+        if call.door.waits.is_closing:
+            break
+        record = agent.find(call.rest)
+        if record is None:
+            raise ConsulError(404, f"unknown service ID: {call.rest[:200]}")
+        shown = _hashed(call, record)
+    headers = [(b"x-consul-contenthash", shown["ContentHash"].encode())]
+    return call.plain(shown, headers=headers)
+
+
+async def health_by_id(call: Call) -> WholeAnswer:
+    """Tell the health of a service on the node: as a status, a word or JSON."""
+    record = Agent(call).find(call.rest)
+    if record is None:
+        nobody = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
+        return _told(call, 404, f"ServiceId {call.rest[:200]} not found", nobody)
+    shown = _aggregated(call, record)
+    status = shown["AggregatedStatus"]
+    return _told(call, _CODES[status], status, shown)
+
+
+async def health_by_name(call: Call) -> WholeAnswer:
+    """Tell the health of a service on the node by its worst instance there."""
+    records = Agent(call).named(call.rest)
+    if not records:
+        return _told(call, 404, f"ServiceName {call.rest[:200]} Not Found", [])
+    shown = [_aggregated(call, record) for record in records]
+    worst = max((each["AggregatedStatus"] for each in shown), key=list(_CODES).index)
+    return _told(call, _CODES[worst], worst, shown)
+
+
+def _member(name: str, address: str, datacenter: str) -> dict[str, Any]:
+    return {
+        "Name": name,
+        "Addr": host_of(address),
+        "Port": port_of(address),
+        "Tags": {"role": "consul", "dc": datacenter},
+        "Status": 1,
+        "ProtocolMin": 1,
+        "ProtocolMax": 5,
+        "ProtocolCur": 2,
+        "DelegateMin": 2,
+        "DelegateMax": 5,
+        "DelegateCur": 4,
+    }
+
+
+def _hashed(call: Call, record: Record) -> dict[str, Any]:
+    shown = call.view().agent_service(record)
+    digest = hashlib.blake2b(encode_json(shown), digest_size=8).hexdigest()
+    return {**shown, "ContentHash": digest}
+
+
+def _aggregated(call: Call, record: Record) -> dict[str, Any]:
+    view = call.view()
+    found = view.checks(record)
+    if any(each["CheckID"].startswith(_MAINTENANCES) for each in found):
+        status = "maintenance"
+    else:
+        status = max((each["Status"] for each in found), key=list(_CODES).index)
+    return {
+        "AggregatedStatus": status,
+        "Service": view.agent_service(record),
+        "Checks": found,
+    }
+
+
+def _told(call: Call, code: int, reason: str, shown: Any) -> WholeAnswer:
+    wants_text = call.query.one("format") == "text" or call.query.headers.get(
+        "accept", ""
+    ).startswith("text/plain")
+    headers = [(b"x-consul-reason", reason.encode("latin-1", "replace"))]
+    if wants_text:
+        return WholeAnswer.of(reason.encode(), code, PLAIN, headers)
+    return call.plain(shown, code, headers)
+
+
+async def leader(call: Call) -> WholeAnswer:
+    """The address of the leader; empty while there is none."""
+    return call.plain(dict(call.door.servers()).get(call.registry.leader, ""))
+
+
+async def peers(call: Call) -> WholeAnswer:
+    """The addresses of all servers."""
+    return call.plain([address for _, address in call.door.servers()])
+
+
+# What changes a service or the node
+
+
+async def register_service(call: Call) -> WholeAnswer:
+    """Register a service on the node, or replace it; its checks keep their status."""
+    want = wanted(await call.body(ServiceForm))
+    agent = Agent(call)
+    address = agent.address
+    instance_id = agent.instance_id(want.service, want.service_id)
+    instance = want.instance(instance_id, agent.node, address)
+    forms = [*([want.form.check] if want.form.check is not None else []), *want.form.checks]
+    forms = [form for form in forms if not form.is_empty]
+    own = call.registry.catalog.checks.own((want.service, instance_id))
+    known = {state.check.id: state for state in own}
+    commands = [*_node_commands(agent, address), Register(instance)]
+    given = set[str]()
+    for number, form in enumerate(forms, 1):
+        check = _check_of_service(call, agent, want, form, number, len(forms))
+        held = known.get(check.id)
+        if held is None and (
+            form.checkid or form.id
+        ):  # another service may have a check with this id
+            held = agent.find_check(check.id)
+        commands += put_check(held, (want.service, instance_id, ""), check, form)
+        given.add(check.id)
+    if call.query.is_set("replace-existing-checks"):
+        commands += [
+            DropCheck(want.service, instance_id, "", check_id)
+            for check_id in sorted(known.keys() - given)
+        ]
+    moved = agent.find(want.service_id)
+    if moved is not None and moved.instance.service != want.service:
+        commands.append(Deregister(moved.instance.service, moved.instance.id))
+    await call.write(commands, may_be_gone=True)
+    return WholeAnswer.of()
+
+
+async def deregister_service(call: Call) -> WholeAnswer:
+    """Remove a service from the node, and its checks with it."""
+    agent = Agent(call)
+    record = await _certain_record(call, agent, call.rest)
+    instance = record.instance
+    commands: list[Command] = [Deregister(instance.service, instance.id)]
+    if is_last(call.registry.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
+        commands.append(DropNode(agent.node))
+    await call.write(commands, may_be_gone=True)
+    return WholeAnswer.of()
+
+
+async def service_maintenance(call: Call) -> WholeAnswer:
+    """Take a service out of use, or back into it."""
+    is_on, reason = _enable(call, "service")
+    if not call.rest:
+        raise ConsulError(400, "Missing service ID")
+    record = await _certain_record(call, Agent(call), call.rest)
+    instance = record.instance
+    check_id = f"{MAINTENANCE}{service_id_of(instance)}"
+    if is_on:
+        check = Check(id=check_id, name="Service Maintenance Mode", kind="manual", notes=reason)
+        await call.write([PutCheck(instance.service, instance.id, "", check, "critical")])
+        return WholeAnswer.of()
+    commands: list[Command] = []
+    held = call.registry.catalog.checks.own((instance.service, instance.id))
+    if any(state.check.id == check_id for state in held):
+        commands.append(DropCheck(instance.service, instance.id, "", check_id))
+    if record.health == "draining":  # draining is shown as maintenance, so this ends it
+        commands.append(SetHealth(instance.service, instance.id, "passing"))
+    await call.write(commands)
+    return WholeAnswer.of()
+
+
+async def node_maintenance(call: Call) -> WholeAnswer:
+    """Take all that is on the node out of use, or back into it."""
+    is_on, reason = _enable(call, "node")
+    agent = Agent(call)
+    if is_on:
+        check = Check(
+            id=NODE_MAINTENANCE, name="Node Maintenance Mode", kind="manual", notes=reason
+        )
+        await call.write([PutCheck("", "", agent.node, check, "critical")])
+    elif any(
+        state.check.id == NODE_MAINTENANCE
+        for state in call.registry.catalog.checks.of_node(agent.node)
+    ):
+        await call.write([DropCheck("", "", agent.node, NODE_MAINTENANCE)])
+    return WholeAnswer.of()
+
+
+async def _certain_record(call: Call, agent: Agent, service_id: str) -> Record:
+    """Find a service on the node; before it is called unknown, this node catches up."""
+    record = agent.find(service_id)
+    if record is None:
+        await call.make_certain()
+        record = agent.find(service_id)
+    if record is None:
+        raise ConsulError(
+            404,
+            f'Unknown service ID "{service_id[:200]}". Ensure that the service ID is passed, not '
+            "the service name.",
+        )
+    return record
+
+
+def is_last(catalog: Catalog, node: str, going: int) -> bool:
+    """Whether a node was registered only with its services, and the last of them leaves."""
+    entry = catalog.nodes.entries.get(node)
+    return (
+        entry is not None
+        and entry == NodeEntry(node, entry.address, revision=entry.revision)
+        and len(list(islice(catalog.nodes.each_on(node), going + 1))) == going
+        and not catalog.checks.of_node(node)
+    )
+
+
+def alias_target(agent: Agent, form: CheckForm) -> str:
+    """The instance whose health an alias check repeats.
+
+    One that is not registered yet is assumed to have the name of its service as its id, as most do.
+    """
+    service_id = form.aliasservice
+    if not service_id:
+        return ""
+    record = agent.find(service_id)
+    if record is None:
+        return f"{service_id}/{agent.instance_id(service_id, service_id)}"
+    return f"{record.instance.service}/{record.instance.id}"
+
+
+def put_check(
+    held: CheckState | None, owner: tuple[str, str, str], check: Check, form: CheckForm
+) -> list[Command]:
+    """Give a check to its owner: a service and an instance, or a node.
+
+    ``held`` is the one that has its id on the agent.  In Consul there is one for each id: so it
+    leaves whom it belonged to, and what is known of it stays, whatever the definition says.
+    """
+    status = read_status(form.status, "critical") if form.status else ""
+    is_known = held is not None and check.kind != "manual"  # a manual check is never probed
+    if held is None or (held.service, held.id, held.node) == owner:
+        return [PutCheck(*owner, check, "" if is_known else status, form.output)]
+    return [
+        DropCheck(held.service, held.id, held.node, check.id),
+        PutCheck(
+            *owner,
+            check,
+            held.status if is_known else status,
+            held.output if is_known else form.output,
+        ),
+    ]
+
+
+def _node_commands(agent: Agent, address: str) -> list[Command]:
+    """Register a node that has a name of its own: else its address would not be known."""
+    if agent.is_server or address == agent.node or agent.is_registered:
+        return []
+    command = PutNode(NodeEntry(agent.node, address))
+    return [command] if is_allowed(command) else []
+
+
+def _check_of_service(
+    call: Call, agent: Agent, want: WantedService, form: CheckForm, number: int, count: int
+) -> Check:
+    check_id = form.checkid or form.id
+    default = f"service:{want.service_id}" + (f":{number}" if count > 1 else "")
+    name = form.name or f"Service '{want.name}' check"
+    return _probed_check(call, agent, form, check_id or default, name)
+
+
+def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: str) -> Check:
+    """Read a check that this registry runs itself."""
+    check = read_check(form, check_id, name, alias_target(agent, form), call.scripts_on)
+    (check,) = call.registry.checks_from(call.sender, (check,))
+    return check
+
+
+def _enable(call: Call, what: str) -> tuple[bool, str]:
+    if "enable" not in call.query:
+        raise ConsulError(400, "Missing value for enable")
+    given = call.query.one("enable")
+    if not given:
+        raise ConsulError(400, 'Invalid value for enable: ""')
+    return call.query.is_set("enable"), call.query.one("reason") or _NO_REASON.format(what)
+
+
+# What changes a check
+
+
+class UpdateForm(msgspec.Struct):
+    """The body of ``update``: a new status for a check."""
+
+    status: str = ""
+    output: str = ""
+
+
+async def register_check(call: Call) -> WholeAnswer:
+    """Give a check to a service of the node, or to the node."""
+    form = await call.body(CheckForm)
+    if not form.name:
+        raise ConsulError(400, "Missing check name")
+    agent = Agent(call)
+    service, instance_id, node = "", "", agent.node
+    if form.serviceid:
+        record = agent.find(form.serviceid)
+        if record is None:
+            await call.make_certain()
+            record = agent.find(form.serviceid)
+        if record is None:
+            raise ConsulError(404, f'ServiceID "{form.serviceid[:200]}" does not exist')
+        service, instance_id, node = record.instance.service, record.instance.id, ""
+    check_id = form.checkid or form.id or form.name
+    check = _probed_check(call, agent, form, check_id, form.name)
+    commands: list[Command] = []
+    if node and not (agent.is_server or agent.is_registered):
+        commands.append(PutNode(NodeEntry(node, agent.address)))
+    commands += put_check(agent.find_check(check_id), (service, instance_id, node), check, form)
+    await call.write(commands)
+    return WholeAnswer.of()
+
+
+async def deregister_check(call: Call) -> WholeAnswer:
+    state = await _certain_check(call, Agent(call))
+    await call.write([DropCheck(state.service, state.id, state.node, state.check.id)])
+    return WholeAnswer.of()
+
+
+async def pass_check(call: Call) -> WholeAnswer:
+    return await _report(call, "passing", call.query.one("note"))
+
+
+async def warn_check(call: Call) -> WholeAnswer:
+    return await _report(call, "warning", call.query.one("note"))
+
+
+async def fail_check(call: Call) -> WholeAnswer:
+    return await _report(call, "critical", call.query.one("note"))
+
+
+async def update_check(call: Call) -> WholeAnswer:
+    """Set the status of a check."""
+    form = await call.body(UpdateForm)
+    if form.status not in ("passing", "warning", "critical"):
+        raise ConsulError(400, f"Invalid check status: '{form.status[:40]}'")
+    return await _report(call, read_status(form.status, "critical"), form.output)
+
+
+async def _certain_check(call: Call, agent: Agent) -> CheckState:
+    state = agent.find_check(call.rest)
+    if state is None:
+        await call.make_certain()
+        state = agent.find_check(call.rest)
+    if state is None:
+        raise ConsulError(
+            404,
+            f'Unknown check ID "{call.rest[:200]}". Ensure that the check ID is passed, not the '
+            "check name.",
+        )
+    return state
+
+
+async def _report(call: Call, status: CheckStatus, output: str) -> WholeAnswer:
+    await call.registry.require_majority()  # otherwise a new check might be unknown here
+    state = await _certain_check(call, Agent(call))
+    if state.check.kind != "ttl":
+        raise ConsulError(500, f'CheckID "{call.rest[:200]}" does not have associated TTL')
+    await call.registry.report_check(
+        state.service, state.id, state.check.id, status, output, node=state.node
+    )
+    return WholeAnswer.of()

@@ -1,0 +1,271 @@
+"""``/v1/catalog``: services, nodes, and what runs where; read, and written without an agent.
+
+What is said of a check here is all that is known of it: nobody probes it.
+"""
+
+import re
+from typing import Any, Final, cast
+
+import msgspec
+
+from waypost._protocol.commands import (
+    Command,
+    Deregister,
+    DropCheck,
+    DropNode,
+    PutCheck,
+    PutNode,
+    Register,
+)
+from waypost._protocol.health_checks import NodeEntry, validate_node
+from waypost._server.api.consul.agent import instance_id
+from waypost._server.api.consul.bodies import (
+    CheckForm,
+    ServiceForm,
+    read_status,
+    reported_check,
+    wanted,
+    without_odd_weights,
+)
+from waypost._server.api.consul.call import Call, encode_json
+from waypost._server.api.consul.catalog_view import services_on
+from waypost._server.api.consul.errors import ConsulError
+from waypost._server.api.consul.filters import (
+    FLAT_FIELDS,
+    NODE_FIELDS,
+    SERVICE_FIELDS,
+    chosen_flat,
+    has_pairs,
+    wanted_meta,
+)
+from waypost._server.api.consul.names import listed_name, service_of
+from waypost._server.api.http_server.app import Answer, WholeAnswer
+from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.chunking import in_pieces, json_array
+from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost.errors import Invalid
+
+_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+
+
+async def datacenters(call: Call) -> WholeAnswer:
+    return call.plain([call.door.datacenter, *call.door.sites])
+
+
+async def services(call: Call) -> Answer:
+    """All services, each with all its tags."""
+    test = call.filter(FLAT_FIELDS)
+    meta = wanted_meta(call.query)
+    if test is None and not meta:
+        index = await call.read_digests(call.door.tags)
+
+        async def make() -> list[bytes]:
+            rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.door.tags.rows)
+            shows = call.registry.catalog.shows
+            shown = dict(row for name, row in rows.items() if shows(name))
+            return [encode_json(dict(sorted({**shown, OWN_SERVICE: ()}.items())))]
+
+        return await call.reply_kept("services", call.door.tags, index, make)
+    index = await call.read(call.door.checks)
+    catalog = call.registry.catalog
+    listed: dict[str, list[str]] = {}
+    async for name in in_pieces((OWN_SERVICE, *catalog.service_names())):
+        if entries := chosen_flat(call.query, call.view().catalog_entries(name), test):
+            records = (catalog.service(name) or {}).values()
+            shown = listed_name(name, records) if records else name
+            listed[shown] = sorted({tag for each in entries for tag in each["ServiceTags"]})
+    return call.reply(dict(sorted(listed.items())), index)
+
+
+async def service(call: Call) -> WholeAnswer:
+    """The instances of a service, each in one with its node."""
+    if not call.rest:
+        raise ConsulError(400, "Missing service name")
+    name = service_of(call.rest)
+    test = call.filter(FLAT_FIELDS)
+    index, name, doors = await call.read_service(name)
+    entries = [each for door in doors for each in door.view().catalog_entries(name)]
+    return call.reply(chosen_flat(call.query, entries, test), index)
+
+
+async def nodes(call: Call) -> Answer:
+    test = call.filter(NODE_FIELDS)
+    index = await call.read_digests(call.door.nodes)
+
+    async def make() -> list[bytes]:
+        view, meta = call.view().nodes, wanted_meta(call.query)
+        found: list[bytes] = []
+        async for name, otherwise in in_pieces(await view.all()):
+            shown = view.shown(name, otherwise)
+            if has_pairs(shown["Meta"], meta) and (test is None or test(shown)):
+                found.append(encode_json(shown))
+        return await json_array(found)
+
+    return await call.reply_kept("nodes", call.door.nodes, index, make)
+
+
+async def node(call: Call) -> WholeAnswer:
+    """One node and the services on it, by id; null for an unknown one."""
+    test = call.filter(SERVICE_FIELDS)
+    index = await call.read(call.door.checks)
+    found = await _on_node(call)
+    if found is None:
+        return call.reply(None, index)
+    shown = {each["ID"]: each for each in found[1] if test is None or test(each)}
+    return call.reply({"Node": found[0], "Services": shown}, index)
+
+
+async def node_services(call: Call) -> WholeAnswer:
+    """One node and the services on it, as a list."""
+    test = call.filter(SERVICE_FIELDS)
+    index = await call.read(call.door.checks)
+    found = await _on_node(call)
+    if found is None:
+        return call.reply({"Node": None, "Services": []}, index)
+    shown = [each for each in found[1] if test is None or test(each)]
+    return call.reply({"Node": found[0], "Services": shown}, index)
+
+
+async def _on_node(call: Call) -> tuple[dict[str, Any], list[dict[str, Any]]] | None:
+    """A node and the services on it, by id; None for an unknown one."""
+    name, view = call.rest, call.view()
+    if not name:
+        raise ConsulError(400, "Missing node name")
+    records = await call.door.on_node(name)
+    if not records and not call.door.has_node(name):
+        return None
+    found = [view.service(record) for record in records]
+    if name in view.nodes.servers:
+        entries = view.health_entries(OWN_SERVICE)
+        found += [each["Service"] for each in entries if each["Node"]["Node"] == name]
+    node = view.nodes.shown(name, records[0].instance.host if records else "")
+    return node, sorted(found, key=lambda each: each["ID"])
+
+
+class RegisterForm(msgspec.Struct):
+    """A node, and what is on it; the names are folded (see ``bodies``)."""
+
+    datacenter: str = ""
+    id: str = ""
+    node: str = ""
+    address: str = ""
+    taggedaddresses: dict[str, str] = {}
+    nodemeta: dict[str, str] = {}
+    service: ServiceForm | None = None
+    check: CheckForm | None = None
+    checks: list[CheckForm] = []
+    skipnodeupdate: bool = False
+
+
+class DeregisterForm(msgspec.Struct):
+    """A node, or one service or check of it."""
+
+    datacenter: str = ""
+    node: str = ""
+    serviceid: str = ""
+    checkid: str = ""
+
+
+def is_uuid(text: str) -> bool:
+    """Whether it may be the id of a node."""
+    return _UUID.fullmatch(text) is not None
+
+
+async def register(call: Call) -> WholeAnswer:
+    """Register a node, and with it a service and checks."""
+    form = await call.body(RegisterForm)
+    call.check_datacenter(form.datacenter)
+    if not form.node:
+        raise ConsulError(500, "Must provide node")
+    if not form.address and not form.skipnodeupdate:
+        raise ConsulError(500, "Must provide address if SkipNodeUpdate is not set")
+    if form.id and not is_uuid(form.id):
+        raise ConsulError(500, f"Bad node ID: {form.id[:80]!r} is not a UUID")
+    commands: list[Command] = []
+    entry = NodeEntry(form.node, form.address, form.id, form.taggedaddresses, form.nodemeta)
+    if not form.skipnodeupdate:
+        try:
+            validate_node(entry)
+        except Invalid as error:
+            raise ConsulError(500, error.message) from None
+        if form.service is None or is_allowed(PutNode(entry)):  # it has an address without that
+            commands.append(PutNode(entry))
+    placed = dict[str, tuple[str, str]]()
+    if form.service is not None:
+        commands += _service_commands(call, form, form.service, placed)
+    for each in (*([form.check] if form.check is not None else []), *form.checks):
+        if not each.is_empty:
+            commands += await _check_commands(call, form.node, each, placed)
+    await call.write(commands, may_be_gone=True)
+    return call.plain(True)
+
+
+async def deregister(call: Call) -> WholeAnswer:
+    """Remove a service, a check, or a node with all that is on it; repeating it is no error."""
+    form = await call.body(DeregisterForm)
+    call.check_datacenter(form.datacenter)
+    if not form.node:
+        raise ConsulError(500, "Must provide node")
+    await call.make_certain()
+    catalog = call.registry.catalog
+    commands: list[Command] = []
+    if form.checkid and not form.serviceid:
+        held = catalog.check_on(form.node, form.checkid)
+        if held is not None:
+            commands.append(DropCheck(held.service, held.id, held.node, form.checkid))
+    else:
+        records = await call.door.on_node(form.node, form.serviceid)
+        commands = [Deregister(each.instance.service, each.instance.id) for each in records]
+        is_known = form.node in catalog.nodes.entries or catalog.checks.of_node(form.node)
+        if not form.serviceid and is_known:
+            commands.append(DropNode(form.node))
+    await call.write(commands, may_be_gone=True)
+    return call.plain(True)
+
+
+def _service_commands(
+    call: Call, form: RegisterForm, service: ServiceForm, placed: dict[str, tuple[str, str]]
+) -> list[Command]:
+    if not (service.service or service.name):
+        raise ConsulError(
+            500, "Must provide service name (Service.Service) when service ID is provided"
+        )
+    catalog = call.registry.catalog
+    want = wanted(without_odd_weights(service))
+    records = catalog.service(want.service) or {}
+    name = instance_id(records, want.service_id, form.node, is_alone=False)
+    address = form.address or call.view().nodes.address(form.node, "127.0.0.1")
+    commands: list[Command] = [
+        Deregister(each.instance.service, each.instance.id)
+        for each in services_on(catalog, form.node, want.service_id)
+        if each.instance.service != want.service
+    ]
+    placed[want.service_id] = want.service, name
+    return [*commands, Register(want.instance(name, form.node, address))]
+
+
+async def _check_commands(
+    call: Call, node: str, form: CheckForm, placed: dict[str, tuple[str, str]]
+) -> list[Command]:
+    """Give a check to its owner; ids are unique on a node, so a previous owner loses it."""
+    check_id = form.checkid or form.id or form.name
+    if not check_id:
+        raise ConsulError(500, "Must provide CheckID or Name of a check")
+    service, instance, of_node = "", "", node
+    if form.serviceid:
+        if form.serviceid not in placed:
+            held = await call.door.on_node(node, form.serviceid)
+            if not held:
+                raise ConsulError(
+                    500, f'ServiceID "{form.serviceid[:200]}" is not registered on the node'
+                )
+            placed[form.serviceid] = held[0].instance.service, held[0].instance.id
+        service, instance = placed[form.serviceid]
+        of_node = ""
+    status = read_status(form.status, "critical")
+    check = reported_check(form, check_id)
+    put = PutCheck(service, instance, of_node, check, status, form.output)
+    before = call.registry.catalog.check_on(node, check_id)
+    if before is None or (before.service, before.id, before.node) == (service, instance, of_node):
+        return [put]
+    return [DropCheck(before.service, before.id, before.node, check_id), put]

@@ -1,0 +1,440 @@
+"""The catalog as clients see it: nodes, services and checks in Consul's JSON.
+
+Every instance is on a node: the one that it names, or else one that is called as its host.  A
+server is a node too, with the service ``consul`` on it; and every node has the check
+``serfHealth``, which Consul's clients expect to find.  It passes, unless somebody who watches the
+machine sets it: an instance whose connection broke says so in a check of its own, and a lost member
+of the registry must not take the services beside it out of use.
+
+Every instance is shown with the checks that count for it: its node's, its own, and, where it is not
+passing by its provider's word or by the registry's doubt, one that says so.  ``draining`` is shown
+as Consul's maintenance mode.  So ``?passing`` is what ``model.resolvable`` gives, without what
+warns.
+"""
+
+import ipaddress
+import uuid
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from itertools import chain
+from typing import Any, Final
+
+from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
+from waypost._server.api.consul.names import (
+    Extras,
+    extras_of,
+    node_of,
+    qualified_id,
+    service_id_of,
+    shown_name,
+    without_extras,
+)
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.transactions import IMPLIED_REVISION
+from waypost._server.registry.chunking import in_pieces, sorted_in_pieces
+from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, host_of, port_of
+from waypost.model import Instance, InstanceId, Record, Revision, ServiceName, resolvable
+
+SERF: Final = "serfHealth"
+_KNOWN_MAX: Final = 4_096
+_NAMESPACE: Final = uuid.UUID("6f1ad3c3-5a0b-4b4e-9d8e-3f6f0f5b3a10")
+MAINTENANCE: Final = "_service_maintenance:"
+_PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
+
+
+class NodesView:
+    """The nodes of one moment."""
+
+    __slots__ = ("_catalog", "_known", "datacenter", "servers")
+
+    def __init__(self, catalog: Catalog, servers: list[tuple[str, str]], datacenter: str) -> None:
+        self._catalog = catalog
+        self.datacenter = datacenter
+        self.servers = {name: host_of(address) for name, address in servers}
+        self._known: dict[tuple[str, str], dict[str, Any]] = {}
+
+    def address(self, name: str, otherwise: str = "") -> str:
+        """The address of a node: as registered, or that of a server, ``otherwise``, or its name."""
+        entry = self._catalog.nodes.entries.get(name)
+        if entry is not None and entry.address:
+            return entry.address
+        return self.servers.get(name) or otherwise or name
+
+    def of(self, instance: Instance) -> dict[str, Any]:
+        """The node that an instance is on."""
+        return self.shown(node_of(instance), instance.host)
+
+    def shown(self, name: str, otherwise: str = "") -> dict[str, Any]:
+        """A node; ``otherwise`` is its address if none was registered."""
+        key = name, otherwise
+        found = self._known.get(key)
+        if found is None:
+            entry = self._catalog.nodes.entries.get(name) or NodeEntry(name)
+            found = self.entry(entry, otherwise)
+            if len(self._known) < _KNOWN_MAX:
+                self._known[key] = found
+        return found
+
+    def entry(self, entry: NodeEntry, otherwise: str = "") -> dict[str, Any]:
+        """A node with an entry, which may be an older one."""
+        name = entry.name
+        address = entry.address or self.address(name, otherwise)
+        return {
+            "ID": entry.id or str(uuid.uuid5(_NAMESPACE, name)),
+            "Node": name,
+            "Address": address,
+            "Datacenter": self.datacenter,
+            "TaggedAddresses": entry.tagged_addresses or tagged(address),
+            "Meta": entry.meta or (OWN_META if name in self.servers else {}),
+            "CreateIndex": entry.revision or IMPLIED_REVISION,
+            "ModifyIndex": entry.revision or IMPLIED_REVISION,
+        }
+
+    async def all(self) -> Iterable[tuple[str, str]]:
+        """The names of all nodes, in order, each with what its address would be otherwise."""
+        catalog = self._catalog
+        found = dict.fromkeys((*self.servers, *catalog.nodes.entries), "")
+        records = chain.from_iterable(map(catalog.records, catalog.service_names()))
+        async for record in in_pieces(records):
+            found.setdefault(node_of(record.instance), record.instance.host)
+        return await sorted_in_pieces(found.items())
+
+    def has_meta(self, name: str, wanted: Mapping[str, str]) -> bool:
+        """Whether a node has all these pairs."""
+        entry = self._catalog.nodes.entries.get(name)
+        meta = {} if entry is None else entry.meta
+        return all(meta.get(key) == value for key, value in wanted.items())
+
+
+def services_on(catalog: Catalog, node: NodeName, service_id: str) -> list[Record]:
+    """The instances that name a node and whose service has that id there: one, as a rule."""
+    found = [
+        (catalog.service(service) or {})[instance_id]
+        for instance_id in (qualified_id(service_id, node), service_id)
+        for service, _ in catalog.nodes.with_id(node, instance_id)
+    ]
+    return [record for record in found if service_id_of(record.instance) == service_id]
+
+
+def tagged(address: str) -> dict[str, str]:
+    """The tagged addresses that Consul gives a node with one address."""
+    kind = family(address)
+    addresses = {"lan": address, "wan": address}
+    if kind:
+        addresses |= {f"lan_{kind}": address, f"wan_{kind}": address}
+    return dict(sorted(addresses.items()))
+
+
+@lru_cache(_KNOWN_MAX)
+def family(address: str) -> str:
+    """``ipv4``, ``ipv6``, or nothing for a name."""
+    try:
+        return f"ipv{ipaddress.ip_address(address).version}"
+    except ValueError:
+        return ""
+
+
+class CatalogView:
+    """The catalog as clients of this door see it.
+
+    Services and checks of one moment; ``nodes`` has the nodes.
+    """
+
+    __slots__ = ("_catalog", "_servers", "_usable", "has_last_resort", "nodes")
+
+    def __init__(self, catalog: Catalog, servers: list[tuple[str, str]], datacenter: str) -> None:
+        self._catalog = catalog
+        self._servers = servers
+        self.nodes = NodesView(catalog, servers, datacenter)
+        self._usable: dict[ServiceName, set[InstanceId]] = {}
+        self.has_last_resort = True
+        """Whether suspects pass when nothing better is left."""
+
+    # Which
+
+    def records(self, service: str) -> list[Record]:
+        """The instances of a service, by node and id."""
+        found = self._catalog.service(service) or {}
+        return sorted(
+            found.values(), key=lambda each: (node_of(each.instance), service_id_of(each.instance))
+        )
+
+    def _is_usable(self, instance: Instance) -> bool:
+        """Whether a consumer should use it, considering the health of its siblings."""
+        service = instance.service
+        usable = self._usable.get(service)
+        if usable is None:
+            found = resolvable((self._catalog.service(service) or {}).values())
+            usable = self._usable[service] = {record.instance.id for record in found}
+        return instance.id in usable
+
+    # Services
+
+    def health_entries(self, service: str) -> list[dict[str, Any]]:
+        """A service as ``health/service`` shows it: each instance, its node and its checks."""
+        if service == OWN_SERVICE:
+            return [self._server_entry(name, address) for name, address in self._servers]
+        return [
+            {
+                "Node": self.nodes.of(record.instance),
+                "Service": self.service(record),
+                "Checks": self.checks(record),
+            }
+            for record in self.records(service)
+        ]
+
+    def catalog_entries(self, service: str) -> list[dict[str, Any]]:
+        """A service as ``catalog/service`` shows it: flat."""
+        if service == OWN_SERVICE:
+            return [
+                flat(self.nodes.shown(name), self._server(address))
+                for name, address in self._servers
+            ]
+        return [
+            flat(self.nodes.of(record.instance), self.service(record))
+            for record in self.records(service)
+        ]
+
+    def service(self, record: Record) -> dict[str, Any]:
+        """One instance, as the catalog has it."""
+        return _in_catalog(self._service(record), _created_at(record), record.revision)
+
+    def agent_service(self, record: Record) -> dict[str, Any]:
+        """One instance, as its agent has it."""
+        return {**self._service(record), "Datacenter": self.nodes.datacenter}
+
+    def _service(self, record: Record) -> dict[str, Any]:
+        instance = record.instance
+        extras = extras_of(instance)
+        address = self.service_address(record)
+        port = 0 if extras.no_port else instance.port
+        shown: dict[str, Any] = {
+            "ID": service_id_of(instance),
+            "Service": shown_name(instance),
+            "Tags": instance.tags,
+            "Meta": without_extras(instance.meta),
+            "Port": port,
+            "Address": address,
+            "Weights": _weights(instance.weight, extras),
+            "EnableTagOverride": extras.enable_tag_override,
+        }
+        if extras.kind:
+            shown["Kind"] = extras.kind
+        if instance.ports:
+            default = next((name for name, each in instance.ports.items() if each == port), "")
+            shown["Ports"] = [
+                {"Name": name, "Port": each, "Default": name == default}
+                for name, each in instance.ports.items()
+            ]
+        if instance.zone or extras.region:
+            shown["Locality"] = {"Region": extras.region, "Zone": instance.zone}
+        if extras.socket_path:
+            shown["SocketPath"] = extras.socket_path
+        tagged = {
+            name: {"Address": each.address, "Port": each.port}
+            for name, each in extras.tagged.items()
+        }
+        if kind := family(address):
+            of_service = {"Address": address, "Port": port}
+            tagged = {f"lan_{kind}": of_service, f"wan_{kind}": of_service} | tagged
+        if tagged:
+            shown["TaggedAddresses"] = tagged
+        return shown
+
+    def service_address(self, record: Record) -> str:
+        """The address of a service; empty if it is that of its node."""
+        instance = record.instance
+        extras = extras_of(instance)
+        if extras.address:
+            return extras.address
+        if instance.node and instance.host == self.nodes.address(instance.node, instance.host):
+            return ""
+        return instance.host
+
+    def _server(self, address: str) -> dict[str, Any]:
+        shown: dict[str, Any] = {
+            "ID": OWN_SERVICE,
+            "Service": OWN_SERVICE,
+            "Tags": [],
+            "Meta": {},
+            "Port": port_of(address),
+            "Address": "",
+            "Weights": {"Passing": 1, "Warning": 1},
+            "EnableTagOverride": False,
+        }
+        return _in_catalog(shown, 1, 1)
+
+    def _server_entry(self, name: str, address: str) -> dict[str, Any]:
+        return {
+            "Node": self.nodes.shown(name),
+            "Service": self._server(address),
+            "Checks": self.node_checks(name),
+        }
+
+    # Checks
+
+    def checks(self, record: Record) -> list[dict[str, Any]]:
+        """All that count for an instance: its node's, then its own."""
+        return [*self.node_checks(node_of(record.instance)), *self.own_checks(record)]
+
+    def node_checks(self, node: str) -> list[dict[str, Any]]:
+        """Those of a node."""
+        shown = self.stored_node_checks(node)
+        if any(each["CheckID"] == SERF for each in shown):
+            return shown
+        alive = "Agent alive and reachable"
+        return [*shown, _said(node, SERF, "Serf Health Status", "passing", "", alive)]
+
+    def stored_node_checks(self, node: str) -> list[dict[str, Any]]:
+        """Those that were registered for a node."""
+        return [check(state, node) for state in self._catalog.checks.of_node(node)]
+
+    def own_checks(self, record: Record) -> list[dict[str, Any]]:
+        """Those of an instance itself, and one that says why the registry doubts it, if it does."""
+        instance = record.instance
+        node = node_of(instance)
+        shown = [check(state, node, record) for state in self.stored(record)]
+        doubt = self._doubt(record)
+        if doubt is not None:
+            shown.append(doubt)
+        return shown
+
+    def stored(self, record: Record) -> tuple[CheckState, ...]:
+        """The checks that were registered for an instance."""
+        return self._catalog.checks.own((record.instance.service, record.instance.id))
+
+    def _doubt(self, record: Record) -> dict[str, Any] | None:
+        instance = record.instance
+        declared, why = self._catalog.declared(record)
+        status = declared if declared in ("passing", "warning") else "critical"
+        is_doubted = record.suspect or instance.weight == 0
+        if is_doubted and not (self.has_last_resort and self._is_usable(instance)):
+            status = "critical"
+            why = record.why or ("its weight is 0" if instance.weight == 0 else "probably gone")
+        if status == "passing":
+            return None
+        service_id = service_id_of(instance)
+        is_drained = record.health == "draining"
+        if is_drained and any(
+            each.check.id.startswith(MAINTENANCE) for each in self.stored(record)
+        ):
+            return None
+        return _said(
+            node_of(instance),
+            f"{MAINTENANCE if is_drained else 'waypost:'}{service_id}",
+            "Service Maintenance Mode" if is_drained else "Waypost health",
+            status,
+            why if is_drained else "",
+            why or declared,
+            record,
+        )
+
+
+def check(state: CheckState, node: str, record: Record | None = None) -> dict[str, Any]:
+    """A check of a node, or of the instance of ``record``."""
+    kept = state.check
+    return {
+        **_said(node, kept.id, kept.name, state.status, kept.notes, state.output, record),
+        "Type": "" if kept.kind == "manual" else kept.kind,
+        "Interval": interval_of(kept),
+        "Timeout": timeout_of(kept),
+        "Definition": definition_of(kept),
+        "CreateIndex": state.revision,
+        "ModifyIndex": state.revision,
+        **external_of(kept),
+    }
+
+
+def _said(
+    node: str,
+    check_id: str,
+    name: str,
+    status: str,
+    notes: str,
+    output: str,
+    record: Record | None = None,
+) -> dict[str, Any]:
+    """A check that was not registered: the registry adds it."""
+    instance = None if record is None else record.instance
+    return {
+        "Node": node,
+        "CheckID": check_id,
+        "Name": name,
+        "Status": status,
+        "Notes": notes,
+        "Output": output,
+        "ServiceID": "" if instance is None else service_id_of(instance),
+        "ServiceName": "" if instance is None else shown_name(instance),
+        "ServiceTags": () if instance is None else instance.tags,
+        "Type": "",
+        "Interval": "",
+        "Timeout": "",
+        "ExposedPort": 0,
+        "Definition": {},
+        "CreateIndex": 1 if record is None else _created_at(record),
+        "ModifyIndex": 1 if record is None else record.revision,
+    }
+
+
+def _created_at(record: Record) -> Revision:
+    """The revision at which an instance was registered, as far as that is known."""
+    return min(record.instance.incarnation, record.revision)
+
+
+def flat(node: dict[str, Any], service: dict[str, Any]) -> dict[str, Any]:
+    """A service and its node in one: ``ServiceNode``."""
+    shown = {
+        "ID": node["ID"],
+        "Node": node["Node"],
+        "Address": node["Address"],
+        "Datacenter": node["Datacenter"],
+        "TaggedAddresses": node["TaggedAddresses"],
+        "NodeMeta": node["Meta"],
+        "ServiceKind": service.get("Kind", ""),
+        "ServiceID": service["ID"],
+        "ServiceName": service["Service"],
+        "ServiceTags": service["Tags"],
+        "ServiceAddress": service["Address"],
+        "ServiceWeights": service["Weights"],
+        "ServiceMeta": service["Meta"],
+        "ServicePort": service.get("Port", 0),
+        "ServiceSocketPath": service.get("SocketPath", ""),
+        "ServiceEnableTagOverride": service["EnableTagOverride"],
+        "ServiceProxy": _PROXY,
+        "ServiceConnect": {},
+        "ServiceLocality": service.get("Locality"),
+        "CreateIndex": service["CreateIndex"],
+        "ModifyIndex": service["ModifyIndex"],
+    }
+    for name in ("Ports", "TaggedAddresses"):
+        if name in service:
+            shown[f"Service{name}"] = service[name]
+    return shown
+
+
+def _in_catalog(shown: dict[str, Any], created: int, modified: int) -> dict[str, Any]:
+    shown |= {
+        "Proxy": _PROXY,
+        "Connect": {},
+        "PeerName": "",
+        "CreateIndex": created,
+        "ModifyIndex": modified,
+    }
+    if not shown["Port"]:
+        del shown["Port"]
+    return shown
+
+
+def _weights(weight: float | None, extras: Extras) -> dict[str, int]:
+    passing = 1 if weight is None else round(weight)
+    if weight and not passing:
+        passing = 1
+    return {"Passing": passing, "Warning": extras.warning}
+
+
+def only_passing(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """The entries of ``health/service`` of which every check passes."""
+    return [
+        each for each in entries if all(check["Status"] == "passing" for check in each["Checks"])
+    ]

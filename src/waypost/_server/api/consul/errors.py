@@ -1,0 +1,87 @@
+"""The errors: in Consul's words, a status and a line of plain text.
+
+Clients read both: the status for what to do, and some the text for why.
+"""
+
+from typing import Final
+
+from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.errors import (
+    BodyTooLarge,
+    BodyTooSlow,
+    CrossSite,
+    HeadTooLarge,
+    UnknownHost,
+    UrlTooLong,
+    headers_of,
+)
+from waypost.errors import (
+    CutOff,
+    Denied,
+    Invalid,
+    Overloaded,
+    Rejected,
+    Unauthenticated,
+    Unavailable,
+    UnknownInstance,
+    UnknownService,
+    UnknownSession,
+    WaypostError,
+)
+
+PLAIN: Final = b"text/plain; charset=utf-8"
+_STATUSES: Final[dict[type[WaypostError], int]] = {
+    Unauthenticated: 401,
+    Denied: 403,
+    UnknownHost: 403,
+    CrossSite: 403,
+    UnknownService: 404,
+    UnknownInstance: 404,
+    UnknownSession: 404,
+    BodyTooSlow: 408,
+    BodyTooLarge: 413,
+    UrlTooLong: 414,
+    HeadTooLarge: 431,
+    Overloaded: 429,
+    Invalid: 400,
+    Rejected: 500,
+    CutOff: 503,
+    Unavailable: 500,
+}
+"""Consul's Go client gives up a lock if a read fails with anything but 500."""
+
+
+class ConsulError(WaypostError):
+    """A request that Consul would refuse, with the status and the words that it would use."""
+
+    code = "refused"
+
+    def __init__(self, status: int, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class MethodNotAllowed(ConsulError):
+    """The path is served, and not with that method."""
+
+    def __init__(self, method: str, allowed: str) -> None:
+        super().__init__(405, f"method {method[:20]} not allowed")
+        self.allowed = allowed
+
+
+class NoLeader(Unavailable):
+    """There is no leader, and the read demanded one: ``?stale`` would have been answered."""
+
+
+def error_answer(error: Exception) -> WholeAnswer:
+    """Answer with an error."""
+    if isinstance(error, ConsulError):
+        headers = (
+            [(b"allow", error.allowed.encode())] if isinstance(error, MethodNotAllowed) else []
+        )
+        return WholeAnswer.of(error.message.encode(), error.status, PLAIN, headers)
+    if isinstance(error, WaypostError):
+        status = next((_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES), 500)
+        headers = [(name.encode(), value.encode()) for name, value in headers_of(error).items()]
+        return WholeAnswer.of(error.message.encode(), status, PLAIN, headers)
+    return WholeAnswer.of(b"internal error: the log of this node says more", 500, PLAIN)

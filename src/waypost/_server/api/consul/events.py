@@ -1,0 +1,81 @@
+"""``/v1/event``: the latest events, which every server keeps.
+
+In Consul an event is gossiped, and each agent keeps what reached it and what its filters let in.
+Here an event is an entry of the log: every server has the same latest ones, in the same order, and
+filters are told and not applied.
+
+Source: Consul's documentation of events, and ``agent/event_endpoint`` of 1.16.
+"""
+
+import uuid
+
+import msgspec
+
+from waypost._protocol.commands import FireEvent
+from waypost._server.api.consul.blocking_queries import EventsTopic
+from waypost._server.api.consul.call import Call
+from waypost._server.api.consul.errors import ConsulError
+from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.catalog.events import UserEvent
+
+
+class EventView(msgspec.Struct, rename="pascal", frozen=True):
+    """An event as Consul shows it."""
+
+    id: str = msgspec.field(name="ID")
+    name: str
+    payload: bytes | None
+    node_filter: str
+    service_filter: str
+    tag_filter: str
+    version: int
+    l_time: int = msgspec.field(name="LTime")
+
+
+async def fire(call: Call) -> WholeAnswer:
+    """Fire an event."""
+    call.check_datacenter()
+    if not call.rest:
+        raise ConsulError(400, "Missing name")
+    query = call.query
+    event = FireEvent(
+        str(uuid.uuid4()),
+        call.rest,
+        await call.content(),
+        query.one("node"),
+        query.one("service"),
+        query.one("tag"),
+    )
+    await call.written(await call.registry.keys.fire(event))
+    shown = EventView(
+        event.id,
+        event.name,
+        event.payload or None,
+        event.node,
+        event.service,
+        event.tag,
+        1,
+        0,
+    )
+    return call.plain(shown)
+
+
+async def listing(call: Call) -> WholeAnswer:
+    """Show the latest, with ``name`` those of that name."""
+    name = call.query.one("name")
+    index = await call.read(EventsTopic(call.registry.keys, name))
+    events = call.registry.catalog.events.latest
+    return call.reply([_view(each) for each in events if name in ("", each.name)], index)
+
+
+def _view(event: UserEvent) -> EventView:
+    return EventView(
+        event.id,
+        event.name,
+        event.payload or None,
+        event.node,
+        event.service,
+        event.tag,
+        1,
+        event.number,
+    )

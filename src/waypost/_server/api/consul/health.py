@@ -1,0 +1,125 @@
+"""``/v1/health``: services with their nodes and checks, and checks by node, service and state."""
+
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final
+
+from waypost._server.api.consul.call import JSON, Call, encode_json
+from waypost._server.api.consul.catalog_view import CatalogView, check, only_passing
+from waypost._server.api.consul.errors import ConsulError
+from waypost._server.api.consul.filters import (
+    CHECK_FIELDS,
+    ENTRY_FIELDS,
+    Test,
+    by_check,
+    chosen_entries,
+    wanted_meta,
+)
+from waypost._server.api.consul.names import service_of
+from waypost._server.api.http_server.app import Answer, WholeAnswer
+from waypost._server.registry.chunking import in_pieces, json_array, sorted_in_pieces
+
+if TYPE_CHECKING:
+    from waypost._server.api.consul.app import ConsulDoor
+
+_STATES: Final = ("any", "passing", "warning", "critical")
+
+
+async def service(call: Call) -> WholeAnswer:
+    """The instances of a service, each with its node and its checks."""
+    name = _name(call)
+    test = call.filter(ENTRY_FIELDS)
+    is_passing = call.query.is_set("passing")
+    index, name, doors = await call.read_service(name)
+    if test is None and not call.query.is_narrowed and len(doors) == 1:
+        body = doors[0].entries(name, is_passing=is_passing)
+        return WholeAnswer.of(body, 200, JSON, call.headers(index))
+    entries = [each for view in _views(doors) for each in view.health_entries(name)]
+    entries = chosen_entries(call.query, entries, test)
+    if is_passing:
+        entries = only_passing(entries)
+    return call.reply(entries, index)
+
+
+async def node(call: Call) -> WholeAnswer:
+    """All checks of a node, and of what runs on it."""
+    test = call.filter(CHECK_FIELDS)
+    index = await call.read(call.door.checks)
+    view = call.view()
+    name = call.rest
+    records = await call.door.on_node(name)
+    if not records and not call.door.has_node(name):
+        return call.reply([], index)
+    own = [each for record in records for each in view.own_checks(record)]
+    found = [*view.node_checks(name), *sorted(own, key=by_check)]
+    return call.reply(_chosen(call, found, test), index)
+
+
+async def checks(call: Call) -> WholeAnswer:
+    """The checks of a service's instances."""
+    name = _name(call)
+    test = call.filter(CHECK_FIELDS)
+    index, name, doors = await call.read_service(name)
+    found = [each for view in _views(doors) for each in _checks_of(view, name)]
+    return call.reply(_chosen(call, found, test), index)
+
+
+async def state(call: Call) -> Answer:
+    """All checks that are in a state."""
+    wanted = call.rest
+    if not wanted:
+        raise ConsulError(400, "Missing check state")
+    test = call.filter(CHECK_FIELDS)
+    index = await call.read(call.door.checks)
+    if wanted not in _STATES:  # no check is in it
+        return call.reply([], index)
+
+    def encoded(checks: list[dict[str, Any]]) -> list[tuple[str, str, bytes]]:
+        checks = [each for each in checks if wanted in ("any", each["Status"])]
+        return [(*by_check(each), encode_json(each)) for each in _chosen(call, checks, test)]
+
+    async def make() -> list[bytes]:
+        view, catalog = call.view(), call.registry.catalog
+        of_nodes: list[tuple[str, str, bytes]] = []
+        others: list[tuple[str, str, bytes]] = []
+        if wanted in ("critical", "warning"):
+            async for name, states in in_pieces(catalog.checks.nodes.copy().items()):
+                others += encoded([check(each, name) for each in states if each.status == wanted])
+            async for record in in_pieces(await call.door.by_trouble.find(True)):
+                if catalog.shows(record.instance.service):
+                    others += encoded(view.own_checks(record))
+        else:
+            async for name, _ in in_pieces(await view.nodes.all()):
+                of_nodes += encoded(view.node_checks(name))
+            async for name in in_pieces(catalog.service_names()):
+                others += encoded(_checks_of(view, name))
+        return await json_array(
+            json for *_, json in chain(of_nodes, await sorted_in_pieces(others))
+        )
+
+    return await call.reply_kept(f"state {wanted}", call.door.checks, index, make)
+
+
+def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list[dict[str, Any]]:
+    """Those of nodes with the meta that is asked for."""
+    if meta := wanted_meta(call.query):
+        nodes = call.view().nodes
+        checks = [each for each in checks if nodes.has_meta(each["Node"], meta)]
+    return checks if test is None else [each for each in checks if test(each)]
+
+
+def _views(doors: list["ConsulDoor"]) -> list[CatalogView]:
+    """A service has spilled over because nothing here is to be used, not even a suspect."""
+    views = [door.view() for door in doors]
+    for door, view in zip(doors, views, strict=True):
+        view.has_last_resort = len(doors) == 1 or not door.sites
+    return views
+
+
+def _checks_of(view: CatalogView, name: str) -> list[dict[str, Any]]:
+    return [each for record in view.records(name) for each in view.own_checks(record)]
+
+
+def _name(call: Call) -> str:
+    if not call.rest:
+        raise ConsulError(400, "Missing service name")
+    return service_of(call.rest)

@@ -1,0 +1,93 @@
+"""The routes: which handler answers a method at a path of Consul's API, without ``/v1/``.
+
+Where a path ends with ``{rest}``, all that follows, slashes included, is ``call.rest``.
+"""
+
+import posixpath
+from typing import Final
+from urllib.parse import quote
+
+from starlette.types import Scope
+
+from waypost._server.api.consul import (
+    agent,
+    catalog,
+    events,
+    health,
+    kv,
+    sessions,
+    txn,
+    unsupported,
+)
+from waypost._server.api.consul.call import Handler
+from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.router import Route
+
+ROUTES: Final[tuple[Route[Handler], ...]] = (
+    Route("GET", "agent/self", agent.self_),
+    Route("GET", "agent/members", agent.members),
+    Route("GET", "agent/version", agent.version),
+    Route("GET", "agent/services", agent.services),
+    Route("GET", "agent/service/{rest}", agent.service),
+    Route("GET", "agent/checks", agent.checks),
+    Route("GET", "agent/health/service/id/{rest}", agent.health_by_id),
+    Route("GET", "agent/health/service/name/{rest}", agent.health_by_name),
+    Route("PUT", "agent/service/register", agent.register_service),
+    Route("PUT", "agent/service/deregister/{rest}", agent.deregister_service),
+    Route("PUT", "agent/service/maintenance/{rest}", agent.service_maintenance),
+    Route("PUT", "agent/maintenance", agent.node_maintenance),
+    Route("PUT", "agent/check/register", agent.register_check),
+    Route("PUT", "agent/check/deregister/{rest}", agent.deregister_check),
+    Route("PUT", "agent/check/pass/{rest}", agent.pass_check),
+    Route("PUT", "agent/check/warn/{rest}", agent.warn_check),
+    Route("PUT", "agent/check/fail/{rest}", agent.fail_check),
+    Route("PUT", "agent/check/update/{rest}", agent.update_check),
+    Route("GET", "status/leader", agent.leader),
+    Route("GET", "status/peers", agent.peers),
+    Route("GET", "catalog/datacenters", catalog.datacenters),
+    Route("GET", "catalog/services", catalog.services),
+    Route("GET", "catalog/service/{rest}", catalog.service),
+    Route("GET", "catalog/nodes", catalog.nodes),
+    Route("GET", "catalog/node/{rest}", catalog.node),
+    Route("GET", "catalog/node-services/{rest}", catalog.node_services),
+    Route("PUT", "catalog/register", catalog.register),
+    Route("PUT", "catalog/deregister", catalog.deregister),
+    Route("GET", "health/service/{rest}", health.service),
+    Route("GET", "health/node/{rest}", health.node),
+    Route("GET", "health/checks/{rest}", health.checks),
+    Route("GET", "health/state/{rest}", health.state),
+    Route("GET", "kv/{rest}", kv.get),
+    Route("PUT", "kv/{rest}", kv.put),
+    Route("DELETE", "kv/{rest}", kv.delete),
+    Route("PUT", "session/create", sessions.create),
+    Route("PUT", "session/destroy/{rest}", sessions.destroy),
+    Route("PUT", "session/renew/{rest}", sessions.renew),
+    Route("GET", "session/info/{rest}", sessions.info),
+    Route("GET", "session/node/{rest}", sessions.of_node),
+    Route("GET", "session/list", sessions.listing),
+    Route("PUT", "txn", txn.transact),
+    Route("PUT", "event/fire/{rest}", events.fire),
+    Route("GET", "event/list", events.listing),
+    Route("GET", "config/{rest}", unsupported.config_entries),
+    *(Route[Handler]("GET", path, unsupported.nothing) for path in unsupported.EMPTY),
+    *(
+        Route(method, path, unsupported.refusing(path))
+        for path in ("config/{rest}", *unsupported.EMPTY)
+        for method in ("PUT", "POST", "DELETE")
+    ),
+)
+
+
+def redirected(scope: Scope) -> WholeAnswer | None:
+    """The way to a path without empty parts and dots, as Go's server has it: no key has them."""
+    path: str = scope["path"]
+    if "//" not in path and "/." not in path:
+        return None
+    clean = "/" + posixpath.normpath(path).lstrip("/")
+    if path.endswith("/") and not clean.endswith("/"):
+        clean += "/"
+    if clean == path:
+        return None
+    query: bytes = scope["query_string"]
+    location = quote(clean).encode() + (b"?" + query if query else b"")
+    return WholeAnswer.of(status_code=301, headers=[(b"location", location)])

@@ -1,0 +1,185 @@
+"""``/v1/session``: what Consul calls a session is a lock session here.
+
+Source: Consul's documentation of sessions, and ``agent/consul/session_endpoint`` of 1.16.
+"""
+
+from typing import Final, Literal
+
+import msgspec
+
+from waypost._protocol.commands import OpenLockSession
+from waypost._server.api.consul.agent import Agent
+from waypost._server.api.consul.blocking_queries import LockSessionsTopic
+from waypost._server.api.consul.bodies import decode
+from waypost._server.api.consul.call import Call
+from waypost._server.api.consul.catalog_view import SERF
+from waypost._server.api.consul.durations import parse_ns, read_ns, shown
+from waypost._server.api.consul.errors import ConsulError
+from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX, LockSession
+from waypost.errors import Invalid, UnknownHolder
+
+_LOCK_DELAY_NS: Final = 15 * 10**9
+_SMALL: Final = 1_000
+"""A smaller number means seconds, as many clients assume; others are Go's nanoseconds."""
+_TTL_NS_MIN: Final = 10 * 10**9
+_TTL_NS_MAX: Final = 24 * 3600 * 10**9
+
+
+class _ServiceCheck(msgspec.Struct):
+    id: str = ""
+
+
+class _Create(msgspec.Struct):
+    name: str = ""
+    node: str = ""
+    lockdelay: str | int | float = _LOCK_DELAY_NS
+    behavior: str = ""
+    ttl: str = ""
+    checks: list[str] | None = None
+    nodechecks: list[str] | None = None
+    servicechecks: list[_ServiceCheck] = []
+
+
+class ServiceCheckView(msgspec.Struct, rename="pascal", frozen=True):
+    """A check of a service, as Consul shows it."""
+
+    id: str = msgspec.field(name="ID")
+    namespace: str = ""
+
+
+class SessionView(msgspec.Struct, rename="pascal", frozen=True):
+    """A lock session as Consul shows it."""
+
+    id: str = msgspec.field(name="ID")
+    name: str
+    node: str
+    lock_delay: int
+    behavior: str
+    ttl: str = msgspec.field(name="TTL")
+    node_checks: list[str]
+    service_checks: list[ServiceCheckView] | None
+    create_index: int
+    modify_index: int
+
+
+def session_view(lock_session: LockSession) -> SessionView:
+    checks = [ServiceCheckView(check_id) for check_id in lock_session.service_checks]
+    return SessionView(
+        lock_session.id,
+        lock_session.name,
+        lock_session.node,
+        lock_session.lock_delay_ms * 1_000_000,
+        lock_session.behavior,
+        shown(lock_session.ttl_ms * 1_000_000) if lock_session.ttl_ms else "",
+        list(lock_session.node_checks),
+        checks or None,
+        lock_session.created,
+        lock_session.created,
+    )
+
+
+async def create(call: Call) -> WholeAnswer:
+    """Create a lock session, and tell its id."""
+    call.check_datacenter()
+    content = await call.content()
+    asked = decode(content, _Create) if content.strip() else _Create()
+    if asked.behavior not in ("", "release", "delete"):
+        raise ConsulError(500, f"Invalid Behavior setting '{asked.behavior[:80]}'")
+    behavior: Literal["release", "delete"]
+    behavior = "delete" if asked.behavior == "delete" else "release"
+    node_checks = asked.nodechecks if asked.checks is None else asked.checks
+    node_checks = [SERF] if node_checks is None else node_checks
+    service_checks = [check.id for check in asked.servicechecks]
+    if asked.node and not call.door.has_node(asked.node):
+        raise ConsulError(500, "Missing node registration")
+    opened = OpenLockSession(
+        "",
+        asked.name,
+        asked.node or Agent(call).node,
+        _ttl_ms(asked.ttl),
+        behavior,
+        _lock_delay_ms(asked.lockdelay),
+        tuple(node_checks),
+        tuple(service_checks),
+    )
+    try:
+        revision, lock_session_id = await call.registry.keys.open(opened)
+    except Invalid as error:
+        raise ConsulError(500, error.message) from None
+    await call.written(revision)
+    return call.plain({"ID": lock_session_id})
+
+
+async def destroy(call: Call) -> WholeAnswer:
+    """End a lock session; that of an unknown one is no error."""
+    call.check_datacenter()
+    await call.written(await call.registry.keys.close(_id_of(call)))
+    return call.plain(True)
+
+
+async def renew(call: Call) -> WholeAnswer:
+    """Renew the lease of a lock session."""
+    call.check_datacenter()
+    lock_session_id = _id_of(call)
+    try:
+        lock_session = await call.registry.keys.renew(lock_session_id)
+    except UnknownHolder:
+        raise ConsulError(404, f"Session id '{lock_session_id[:200]}' not found") from None
+    return call.plain([session_view(lock_session)])
+
+
+async def info(call: Call) -> WholeAnswer:
+    """Show a lock session in a list, which is empty if there is none."""
+    lock_session_id = _id_of(call)
+    index = await call.read(LockSessionsTopic(call.registry.keys))
+    lock_session = call.registry.catalog.lock_sessions.find(lock_session_id)
+    return call.reply([] if lock_session is None else [session_view(lock_session)], index)
+
+
+async def of_node(call: Call) -> WholeAnswer:
+    node = call.rest
+    if not node:
+        raise ConsulError(400, "Missing node name")
+    index = await call.read(LockSessionsTopic(call.registry.keys))
+    return call.reply(_all(call, node), index)
+
+
+async def listing(call: Call) -> WholeAnswer:
+    index = await call.read(LockSessionsTopic(call.registry.keys))
+    return call.reply(_all(call), index)
+
+
+def _all(call: Call, node: str | None = None) -> list[SessionView]:
+    lock_sessions = call.registry.catalog.lock_sessions.all()
+    chosen = [each for each in lock_sessions if node is None or each.node == node]
+    return [session_view(each) for each in sorted(chosen, key=lambda each: each.id)]
+
+
+def _id_of(call: Call) -> str:
+    if not call.rest:
+        raise ConsulError(400, "Missing session")
+    return call.rest
+
+
+def _ttl_ms(text: str) -> int:
+    if not text:
+        return 0
+    try:
+        ttl_ns = parse_ns(text)
+    except ValueError as error:
+        raise ConsulError(500, f"Session TTL '{text[:80]}' invalid: {error}") from None
+    if ttl_ns and not _TTL_NS_MIN <= ttl_ns <= _TTL_NS_MAX:
+        limits = f"[{shown(_TTL_NS_MIN)}={shown(_TTL_NS_MAX)}]"
+        raise ConsulError(500, f"Invalid Session TTL '{text[:80]}', must be between {limits}")
+    return ttl_ns // 1_000_000
+
+
+def _lock_delay_ms(given: str | int | float) -> int:
+    try:
+        delay_ns = read_ns(given)
+    except ValueError as error:
+        raise ConsulError(400, f"Request decode failed: {error}") from None
+    if delay_ns < _SMALL:
+        delay_ns *= 10**9
+    return min(max(delay_ns // 1_000_000, 0), LOCK_DELAY_MS_MAX)

@@ -1,0 +1,481 @@
+"""``/v1/txn``: operations on keys, nodes, services and checks, all of them or none.
+
+One that only reads is answered from this node, as fresh as its flags ask; any other goes through
+the log, as one command.  Whether an operation goes through is decided in the catalog.  Only the
+address of a service that gives none is looked up here: it is that of its node, as set before in the
+transaction or as known.
+
+Source: Consul's documentation of transactions, and ``agent/consul/state/txn`` of 1.16.
+"""
+
+import base64
+import binascii
+from collections.abc import Callable
+from typing import Any, Final, Literal, assert_never
+
+import msgspec
+
+from waypost._protocol.commands import (
+    CheckKey,
+    DropKey,
+    KeyOperation,
+    OnCheck,
+    OnNode,
+    OnService,
+    PutKey,
+    ReadKey,
+)
+from waypost._protocol.commands import Operation as Part
+from waypost._protocol.health_checks import (
+    NodeEntry,
+    validate_check,
+    validate_check_id,
+    validate_node,
+    validate_node_name,
+)
+from waypost._server.api.consul.blocking_queries import CONSTANT
+from waypost._server.api.consul.bodies import (
+    UINT64_MAX,
+    CheckForm,
+    ServiceForm,
+    decode,
+    read_status,
+    reported_check,
+    wanted,
+    without_odd_weights,
+)
+from waypost._server.api.consul.call import Call
+from waypost._server.api.consul.catalog import is_uuid
+from waypost._server.api.consul.catalog_view import CatalogView, check
+from waypost._server.api.consul.errors import ConsulError
+from waypost._server.api.consul.kv import pair_view
+from waypost._server.api.consul.names import node_of, qualified_id
+from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.catalog.draft import Miss
+from waypost._server.catalog.keys import VALUE_BYTES_MAX
+from waypost._server.catalog.transactions import (
+    OPERATIONS_MAX,
+    Transacted,
+    TransactionEntry,
+    is_read,
+)
+from waypost.errors import Invalid
+
+_Verb = Literal["get", "set", "delete"]
+_VERBS: Final[dict[str, _Verb]] = {
+    "get": "get",
+    "set": "set",
+    "cas": "set",
+    "delete": "delete",
+    "delete-cas": "delete",
+}
+
+
+# Nodes, services and checks
+
+
+class _NodeForm(msgspec.Struct):
+    id: str = ""
+    node: str = ""
+    address: str = ""
+    taggedaddresses: dict[str, str] = {}
+    meta: dict[str, str] = {}
+    modifyindex: int = 0
+
+
+class _ServiceForm(ServiceForm):
+    modifyindex: int = 0
+
+
+class _CheckForm(CheckForm):
+    node: str = ""
+    modifyindex: int = 0
+
+
+class NodeStep(msgspec.Struct):
+    """``Node``; the names are folded (see ``bodies``), here and below."""
+
+    verb: str = ""
+    node: _NodeForm = msgspec.field(default_factory=_NodeForm)
+
+
+class ServiceStep(msgspec.Struct):
+    """``Service``."""
+
+    verb: str = ""
+    node: str = ""
+    service: _ServiceForm = msgspec.field(default_factory=_ServiceForm)
+
+
+class CheckStep(msgspec.Struct):
+    """``Check``."""
+
+    verb: str = ""
+    check: _CheckForm = msgspec.field(default_factory=_CheckForm)
+
+
+class NodeAddresses:
+    """Where nodes are, while the operations of one transaction are read in their order."""
+
+    def __init__(self, address: Callable[[str], str], servers: dict[str, str]) -> None:
+        """``address``: of a node, as far as known; ``servers``: the registry's own nodes."""
+        self.servers = servers
+        self._address = address
+        self._set: dict[str, str] = {}
+
+    def put(self, entry: NodeEntry) -> None:
+        """The transaction sets this node."""
+        if entry.address:
+            self._set[entry.name] = entry.address
+
+    def address(self, node: str) -> str:
+        """Where a node is."""
+        return self._set.get(node) or self._address(node)
+
+
+def _needs_address(step: Any) -> bool:
+    """Whether it takes the address of a node."""
+    if not isinstance(step, ServiceStep):
+        return False
+    return _VERBS.get(step.verb) == "set" and not step.service.address
+
+
+def _catalog_operation(
+    step: NodeStep | ServiceStep | CheckStep, places: NodeAddresses
+) -> OnNode | OnService | OnCheck | str:
+    """The operation, or what is wrong with it."""
+    try:
+        match step:
+            case NodeStep():
+                return _on_node(step, places)
+            case ServiceStep():
+                return _on_service(step, places)
+            case CheckStep():
+                return _on_check(step, places)
+    except (Invalid, ConsulError) as error:
+        return error.message
+
+
+def _on_node(step: NodeStep, places: NodeAddresses) -> OnNode:
+    form = step.node
+    verb, cas = _verb(step.verb, "Node", form.modifyindex)
+    if not form.node:
+        raise Invalid("Must provide node")
+    entry = NodeEntry(form.node)
+    validate_node_name(form.node)
+    if verb == "set":
+        if form.id and not is_uuid(form.id):
+            raise Invalid(f"Bad node ID: {form.id[:80]!r} is not a UUID")
+        entry = NodeEntry(form.node, form.address, form.id, form.taggedaddresses, form.meta)
+        validate_node(entry)
+        places.put(entry)
+    return OnNode(verb, entry, cas, form.node in places.servers)
+
+
+def _on_service(step: ServiceStep, places: NodeAddresses) -> OnService:
+    form, node = step.service, step.node
+    verb, cas = _verb(step.verb, "Service", form.modifyindex)
+    if not node:
+        raise Invalid("Must provide node")
+    validate_node_name(node)
+    service_id, instance = form.id or form.name or form.service, None
+    if verb == "set":
+        if not (form.service or form.name):
+            raise Invalid("Must provide service name (Service.Service) when service ID is provided")
+        want = wanted(without_odd_weights(form))
+        instance = want.instance(
+            qualified_id(want.service_id, node), node, form.address or places.address(node)
+        )
+    elif not service_id:
+        raise Invalid("Must provide service ID (Service.ID)")
+    return OnService(verb, node, _ids(service_id, node), instance, cas, node in places.servers)
+
+
+def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
+    form = step.check
+    verb, cas = _verb(step.verb, "Check", form.modifyindex)
+    check_id, node = form.checkid or form.id or form.name, form.node
+    if not node:
+        raise Invalid("Must provide node")
+    if not check_id:
+        raise Invalid("Must provide CheckID or Name of a check")
+    validate_node_name(node)
+    validate_check_id(check_id)
+    what = reported_check(form, check_id)
+    if verb == "set":
+        validate_check(what)
+    return OnCheck(
+        verb,
+        node,
+        what,
+        _ids(form.serviceid, node) if form.serviceid else (),
+        read_status(form.status, "critical"),
+        form.output,
+        cas,
+        node in places.servers,
+    )
+
+
+def _verb(given: str, of: str, index: int) -> tuple[_Verb, int]:
+    """What is to be done, and to which revision only; -1 stands for any."""
+    verb = _VERBS.get(given)
+    if verb is None:
+        raise Invalid(f'unknown {of} verb "{given[:80]}"')
+    if not 0 <= index <= UINT64_MAX:
+        raise Invalid("ModifyIndex must be an unsigned number of 64 bits")
+    return verb, index if given in ("cas", "delete-cas") else -1
+
+
+def _ids(service_id: str, node: str) -> tuple[str, ...]:
+    """What the instance of a service on a node may be called: see ``names``."""
+    qualified = qualified_id(service_id, node)
+    return (qualified,) if service_id.endswith(f"@{node}") else (qualified, service_id)
+
+
+def _catalog_error(step: NodeStep | ServiceStep | CheckStep, miss: Miss) -> str:
+    """Why, in Consul's words."""
+    match miss.kind:
+        case "no-node":
+            return "Missing node registration"
+        case "no-service":
+            return "Missing service registration"
+        case "missing":
+            return f"{_named(step)} doesn't exist"
+        case "stale":
+            verb = "delete" if step.verb == "delete-cas" else "set"
+            return f"failed to {verb} {_named(step)}, index is stale"
+        case _:
+            return miss.found
+
+
+def _named(step: NodeStep | ServiceStep | CheckStep) -> str:
+    match step:
+        case NodeStep():
+            return f'node "{step.node.node}"'
+        case ServiceStep():
+            form = step.service
+            return f'service "{form.id or form.name or form.service}" on node "{step.node}"'
+        case CheckStep():
+            held = step.check
+            return f'check "{held.checkid or held.id or held.name}" on node "{held.node}"'
+
+
+def _shown(found: TransactionEntry, view: CatalogView) -> dict[str, Any]:
+    """What a transaction read or set, as a result of Consul's."""
+    record = found.record
+    if found.check is not None:
+        node = found.check.node if record is None else node_of(record.instance)
+        return {"Check": check(found.check, node, record)}
+    if record is not None:
+        return {"Service": view.service(record)}
+    assert found.entry is not None, "something was found"
+    return {"Node": view.nodes.entry(found.entry)}
+
+
+# Keys, and all of them together
+
+
+class _Kv(msgspec.Struct):
+    verb: str = ""
+    key: str = ""
+    value: str = ""
+    flags: int = 0
+    index: int = 0
+    session: str = ""
+
+
+class _Given(msgspec.Struct):
+    kv: _Kv | None = None
+    node: NodeStep | None = None
+    service: ServiceStep | None = None
+    check: CheckStep | None = None
+
+
+_Step = _Kv | NodeStep | ServiceStep | CheckStep | None
+"""None says nothing."""
+
+
+class _Error(msgspec.Struct, rename="pascal", frozen=True):
+    op_index: int
+    what: str
+
+
+class _Answer(msgspec.Struct, rename="pascal", frozen=True):
+    results: list[dict[str, Any]] | None
+    errors: list[_Error] | None
+
+
+async def transact(call: Call) -> WholeAnswer:
+    call.check_datacenter()
+    given = _given(await call.content())
+    steps: list[_Step] = [each.kv or each.node or each.service or each.check for each in given]
+    if any(_needs_address(step) for step in steps):
+        await call.make_certain()
+    nodes = call.view().nodes
+    places = NodeAddresses(lambda name: nodes.address(name, "127.0.0.1"), nodes.servers)
+    made = [_part(step, places) for step in steps]
+    operations = [each for each in made if not isinstance(each, str)]
+    if len(operations) < len(made):
+        return _conflict(call, await _all_errors(call, steps, made))
+    is_reading = all(is_read(each) for each in operations)
+    index = await call.read(CONSTANT) if is_reading else 0
+    revision, done = await call.registry.keys.transact(operations)
+    await call.written(revision)
+    if done.missed:
+        return _conflict(call, _errors(steps, done))
+    answer = _Answer(_results(call, done), None)
+    return call.reply(answer, max(index, revision)) if is_reading else call.plain(answer)
+
+
+def _given(content: bytes) -> list[_Given]:
+    try:
+        given = decode(content, list[_Given])
+    except ConsulError as error:
+        why = error.message.removeprefix("Request decode failed: ")
+        raise ConsulError(400, f"Failed to parse body: {why}") from None
+    if len(given) > OPERATIONS_MAX:
+        raise ConsulError(
+            413,
+            f"Transaction contains too many operations ({len(given)} > {OPERATIONS_MAX})",
+        )
+    return given
+
+
+def _part(step: _Step, places: NodeAddresses) -> Part | str:
+    """The operation, or what is wrong with it."""
+    if step is None:
+        return "no operation specified: give one of KV, Node, Service and Check"
+    return _key_operation(step) if isinstance(step, _Kv) else _catalog_operation(step, places)
+
+
+def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
+    """What was read and set, in order."""
+    view = call.view()
+    results: list[dict[str, Any]] = [{"KV": pair_view(pair)} for pair in done.pairs]
+    for found in reversed(done.found):
+        results.insert(found.pairs_before, _shown(found, view))
+    return results
+
+
+def _key_operation(step: _Kv) -> KeyOperation | str:
+    """The operation, or what is wrong with it."""
+    key, index = step.key, step.index
+    if not key and step.verb not in ("delete-tree", "get-tree"):
+        return "Must provide key"
+    if not (0 <= index <= UINT64_MAX and 0 <= step.flags <= UINT64_MAX):
+        return "Index and Flags must be unsigned numbers of 64 bits"
+    match step.verb:
+        case "set" | "cas" | "lock" | "unlock":
+            return _put(step)
+        case "delete":
+            return DropKey(key)
+        case "delete-cas":
+            return DropKey(key, cas=index)
+        case "delete-tree":
+            return DropKey(key, is_prefix=True)
+        case "get":
+            return ReadKey(key)
+        case "get-or-empty":
+            return ReadKey(key, may_miss=True)
+        case "get-tree":
+            return ReadKey(key, is_prefix=True)
+        case "check-index":
+            return CheckKey(key, revision=index)
+        case "check-session":
+            return CheckKey(key, holder=step.session)
+        case "check-not-exists":
+            return CheckKey(key)
+        case _:
+            return f'unknown KV verb "{step.verb[:80]}"'
+
+
+def _put(step: _Kv) -> KeyOperation | str:
+    value = _value(step)
+    match step.verb:
+        case "cas":
+            return PutKey(step.key, value, step.flags, cas=step.index)
+        case "lock" | "unlock":
+            if not step.session:
+                return "missing session"
+            if step.verb == "lock":
+                return PutKey(step.key, value, step.flags, acquire=step.session)
+            return PutKey(step.key, value, step.flags, release=step.session)
+        case _:
+            return PutKey(step.key, value, step.flags)
+
+
+def _value(step: _Kv) -> bytes:
+    try:
+        value = base64.b64decode(step.value, validate=True)
+    except (binascii.Error, ValueError) as error:
+        raise ConsulError(400, f"Failed to parse body: failed to decode value: {error}") from None
+    if len(value) > VALUE_BYTES_MAX:
+        raise ConsulError(
+            413,
+            f'Value for key "{step.key[:80]}" is too large ({len(value)} > {VALUE_BYTES_MAX} '
+            "bytes)",
+        )
+    return value
+
+
+def _conflict(call: Call, errors: list[_Error]) -> WholeAnswer:
+    return call.plain(_Answer(None, errors), 409)
+
+
+async def _all_errors(call: Call, steps: list[_Step], made: list[Part | str]) -> list[_Error]:
+    """What is wrong with some operations, and why others would not go through."""
+    await call.make_certain()
+    errors = {number: each for number, each in enumerate(made) if isinstance(each, str)}
+    others = {number: each for number, each in enumerate(made) if not isinstance(each, str)}
+    missed = call.registry.keys.rehearse(list(others.values())).missed
+    errors |= {(number := list(others)[n]): _error_of(steps[number], miss) for n, miss in missed}
+    return [_Error(number, errors[number]) for number in sorted(errors)]
+
+
+def _errors(steps: list[_Step], done: Transacted) -> list[_Error]:
+    return [_Error(number, _error_of(steps[number], miss)) for number, miss in done.missed]
+
+
+def _error_of(step: _Step, miss: Miss) -> str:
+    assert step is not None, "what says nothing is never done"
+    return _key_error(step, miss) if isinstance(step, _Kv) else _catalog_error(step, miss)
+
+
+def _key_error(step: _Kv, miss: Miss) -> str:
+    """Why, in Consul's words."""
+    key = step.key
+    match miss.kind:
+        case "stale":
+            verb = "delete" if step.verb == "delete-cas" else "set"
+            return f'failed to {verb} key "{key}", index is stale'
+        case "held":
+            return f'failed to lock key "{key}", lock is already held'
+        case "delayed":
+            return f'failed to lock key "{key}" due to lock delay'
+        case "not-held":
+            return f'failed to unlock key "{key}", lock isn\'t held, or is held by another session'
+        case "unknown-holder":
+            return f'invalid session "{miss.found}"'
+        case "exists":
+            return f'key "{key}" exists'
+        case "missing" if step.verb == "get":
+            return f'key "{key}" doesn\'t exist'
+        case "missing":
+            what = "session" if step.verb == "check-session" else "index"
+            return f'failed to check {what}, key "{key}" doesn\'t exist'
+        case "revision":
+            return (
+                f'failed index check for key "{key}", current modify index {miss.found} != '
+                f"{step.index}"
+            )
+        case "holder":
+            return (
+                f'failed session check for key "{key}", current session "{miss.found}" != '
+                f'"{step.session}"'
+            )
+        case "too-large":
+            return "what the transaction reads is larger than 1 MiB: read less at once"
+        case "no-node" | "no-service" | "full":
+            raise AssertionError("a key needs no node")
+        case _:
+            assert_never(miss.kind)

@@ -1,0 +1,226 @@
+"""Asks other servers for the names that are not ours, for those who told us to.
+
+Each question goes out from a port of its own under an id of its own, and only an answer from the
+server asked, with that id and that question, is one (RFC 5452).  A question that came by TCP is
+asked by TCP.  The servers are asked one after the other, each for ``WAIT_S``; one that cannot say,
+or does not want to, is as good as silent (as for glibc's resolver, ``res_send.c``).
+
+Where an alias leads to a host of others, its addresses are written anew into our reply.  A reply of
+somebody else is compressed against itself, so its names are read in full first.  Only what leads to
+an address is taken: A, AAAA and CNAME.  A pointer has to lead back (RFC 1035, section 4.1.4), so
+that reading ends.
+"""
+
+import asyncio
+import contextlib
+import secrets
+import struct
+from collections.abc import Sequence
+from typing import Final
+
+from waypost._server.api.dns.message import (
+    AA,
+    AAAA,
+    CNAME,
+    FORMERR,
+    HEADER,
+    IN,
+    NAME_BYTES_MAX,
+    NOTIMP,
+    QUESTION_AT,
+    RA,
+    RD,
+    REFUSED,
+    SERVFAIL,
+    TC,
+    A,
+    write_record,
+)
+
+_RECORD_TAIL: Final = struct.Struct("!HHIH")
+_ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
+WAIT_S: Final = 2.0
+AT_ONCE_MAX: Final = 512
+_LENGTH: Final = struct.Struct("!H")
+_CODE: Final = 0xF
+_FAILURES: Final = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
+
+
+class Forwarder:
+    """The other servers."""
+
+    def __init__(self, servers: Sequence[tuple[str, int]]) -> None:
+        self._servers = servers
+        self._waiting = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether so many questions are waiting that no more are accepted."""
+        return self._waiting >= AT_ONCE_MAX
+
+    async def ask(
+        self, data: bytes, end: int, *, over_tcp: bool, whole: bool = False
+    ) -> bytes | None:
+        """Have a query answered, whose question ends at ``end``; None if no server answers.
+
+        If all answers are failures, it is the first of them.  ``whole``: what does not fit into a
+        datagram is asked for by TCP.
+        """
+        failure: bytes | None = None
+        self._waiting += 1
+        try:
+            for server in self._servers:
+                answer = await _ask_one(server, data, end, over_tcp=over_tcp)
+                if answer is not None and whole and is_cut(answer):
+                    answer = await _ask_one(server, data, end, over_tcp=True) or answer
+                if answer is not None and not has_failed(answer):
+                    return answer
+                failure = failure or answer
+        finally:
+            self._waiting -= 1
+        return failure
+
+
+def is_cut(reply: bytes) -> bool:
+    """Whether a reply is truncated."""
+    return bool(_flags(reply) & TC)
+
+
+def has_failed(reply: bytes) -> bool:
+    """Whether another server may know more: this one refuses, or only refers to others."""
+    flags = _flags(reply)
+    _, _, _, answers, _, extras = HEADER.unpack_from(reply)
+    is_referral = not (flags & (AA | RA | _CODE) or answers or extras)
+    return flags & _CODE in _FAILURES or is_referral
+
+
+def _flags(reply: bytes) -> int:
+    return int(HEADER.unpack_from(reply)[1])
+
+
+async def _ask_one(
+    server: tuple[str, int], data: bytes, end: int, *, over_tcp: bool
+) -> bytes | None:
+    query = secrets.token_bytes(2) + data[2:]
+    ask = _by_tcp if over_tcp else _by_udp
+    with contextlib.suppress(TimeoutError, OSError, asyncio.IncompleteReadError):
+        async with asyncio.timeout(WAIT_S):
+            return data[:2] + (await ask(*server, query, end))[2:]
+    return None
+
+
+def as_ours(reply: bytes) -> bytes:
+    """Another server's reply as this one passes it on: not authoritative, recursion available."""
+    return reply[:2] + _LENGTH.pack(_flags(reply) & ~AA | RA) + reply[4:]
+
+
+def _answers(reply: bytes, query: bytes, end: int) -> bool:
+    """Whether it is a reply to that query."""
+    return (
+        len(reply) >= end
+        and reply[:2] == query[:2]
+        and bool(reply[2] & 0x80)
+        and reply[QUESTION_AT:end].lower() == query[QUESTION_AT:end].lower()
+    )
+
+
+class _UdpQuestion(asyncio.DatagramProtocol):
+    """One question, by UDP."""
+
+    def __init__(self, query: bytes, end: int) -> None:
+        self._query = query
+        self._end = end
+        self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    def datagram_received(self, data: bytes, addr: object) -> None:  # noqa: ARG002
+        if _answers(data, self._query, self._end) and not self.answer.done():
+            self.answer.set_result(data)
+
+    def error_received(self, exc: Exception) -> None:
+        if not self.answer.done():
+            self.answer.set_exception(exc)
+
+
+async def _by_udp(host: str, port: int, query: bytes, end: int) -> bytes:
+    transport, asking = await asyncio.get_running_loop().create_datagram_endpoint(
+        lambda: _UdpQuestion(query, end), remote_addr=(host, port)
+    )
+    try:
+        transport.sendto(query)
+        return await asking.answer
+    finally:
+        transport.close()
+
+
+async def _by_tcp(host: str, port: int, query: bytes, end: int) -> bytes:
+    reader, writer = await asyncio.open_connection(host, port)
+    try:
+        writer.write(_LENGTH.pack(len(query)) + query)
+        while True:
+            (length,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
+            reply = await reader.readexactly(length)
+            if _answers(reply, query, end):
+                return reply
+    finally:
+        writer.close()
+
+
+# What others say of an alias
+
+
+def write_question(name: bytes, kind: int) -> bytes:
+    """A query for a name as it is written, without an id."""
+    return HEADER.pack(0, RD, 1, 0, 0, 0) + name + struct.pack("!HH", kind, IN)
+
+
+def read_records(reply: bytes, end: int) -> list[bytes]:
+    """The records of a reply that lead to an address; ``end`` is where its question ends.
+
+    There are none if the reply is malformed.
+    """
+    count = HEADER.unpack_from(reply)[3]
+    found: list[bytes] = []
+    at = end
+    for _ in range(count):
+        owner = _read_name(reply, at)
+        if owner is None or owner[1] + _RECORD_TAIL.size > len(reply):
+            return []
+        kind, rr_class, ttl_s, length = _RECORD_TAIL.unpack_from(reply, owner[1])
+        begin = owner[1] + _RECORD_TAIL.size
+        at = begin + length
+        if at > len(reply):
+            return []
+        data = reply[begin:at]
+        if kind == CNAME:
+            target = _read_name(reply, begin)
+            if target is None:
+                return []
+            data = target[0]
+        if rr_class == IN and (kind == CNAME or _ADDRESS_BYTES.get(kind) == length):
+            found.append(write_record(owner[0], kind, ttl_s, data))
+    return found
+
+
+def _read_name(reply: bytes, at: int) -> tuple[bytes, int] | None:
+    """A name in full, and where what follows it begins; None if it is none."""
+    name = bytearray()
+    after = 0
+    least = at
+    while at < len(reply) and len(name) < NAME_BYTES_MAX:
+        length = reply[at]
+        if length == 0:
+            return bytes(name) + b"\0", after or at + 1
+        if length >= 0xC0:
+            if at + 2 > len(reply):
+                return None
+            after = after or at + 2
+            at = (length & 0x3F) << 8 | reply[at + 1]
+            if at >= least:
+                return None
+            least = at
+        elif length > 63 or at + 1 + length > len(reply):
+            return None
+        else:
+            name += reply[at : at + 1 + length]
+            at += 1 + length
+    return None

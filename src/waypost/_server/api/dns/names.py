@@ -1,0 +1,247 @@
+"""The names: what each asks for, and which of them an instance's host is.
+
+    [TAG.]SERVICE.service[.DC].DOMAIN          a service, whose name may have dots itself; a
+                                               namespaced one, ``team-a/orders``, is
+                                               ``orders.team-a``
+    _SERVICE._PROTO[.NAMESPACE][.service][.DC].DOMAIN    RFC 2782; a proto other than tcp and udp
+                                               is a tag, as in Consul
+    NODE.node[.DC].DOMAIN                      a machine
+    HEX.addr[.DC].DOMAIN                       an address, written as 8 or 32 hex digits
+    ns.DOMAIN                                  who answers here
+
+``orders.team-a`` may be ``team-a/orders`` or the tag ``orders`` of ``team-a``: both are candidates,
+and the first of them that is registered is meant, the longest service name before the others.
+A datacenter is a site: with one in the name, a service is looked up there and nowhere else.
+
+Knows no registry.  The names are those of Consul's DNS interface.
+"""
+
+import functools
+import ipaddress
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+import msgspec
+
+from waypost._server.api.dns.message import LABEL_BYTES_MAX, NAME_BYTES_MAX, Labels, write_name
+from waypost._server.api.dns.settings import DATACENTER, DOMAINS
+from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost.errors import Invalid
+from waypost.model import AT_SITE, validate_service
+
+_CACHED = 65_536
+_KINDS: Final = (b"service", b"node", b"addr")
+_PLAIN_PROTOCOLS: Final = ("tcp", "udp")
+_HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
+
+
+@functools.lru_cache(_CACHED)
+def read_host(host: str) -> bytes | Labels | None:
+    """The address of a host (4 or 16 bytes), its name, or None for what DNS cannot express."""
+    if host.lower().rstrip(".") == "localhost":
+        return b"\x7f\x00\x00\x01"
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return _read_name(host)
+    if isinstance(address, ipaddress.IPv6Address):
+        if address.scope_id is not None:
+            return None
+        return address.ipv4_mapped.packed if address.ipv4_mapped else address.packed
+    return address.packed
+
+
+def _read_name(host: str) -> Labels | None:
+    labels = tuple(host.lower().removesuffix(".").encode().split(b"."))
+    if any(not 0 < len(each) <= LABEL_BYTES_MAX or b":" in each or b"%" in each for each in labels):
+        return None
+    return labels if sum(len(each) + 1 for each in labels) < NAME_BYTES_MAX else None
+
+
+class Candidate(msgspec.Struct, frozen=True, gc=False):
+    """A service, and a tag that its instances need to have if it is not empty."""
+
+    service: str
+    tag: str
+
+
+class OfService(msgspec.Struct, frozen=True, gc=False):
+    """Instances of the first of these that is registered."""
+
+    candidates: tuple[Candidate, ...]
+
+
+class OfNode(msgspec.Struct, frozen=True, gc=False):
+    """The addresses of a machine."""
+
+    name: str
+
+
+class OfAddress(msgspec.Struct, frozen=True, gc=False):
+    """An address that the name itself tells: 4 or 16 bytes."""
+
+    address: bytes
+
+
+class OfServer(msgspec.Struct, frozen=True, gc=False):
+    """This server, as the zone's name server."""
+
+
+class Apex(msgspec.Struct, frozen=True, gc=False):
+    """The domain itself."""
+
+
+class Branch(msgspec.Struct, frozen=True, gc=False):
+    """A name without records that has names below it."""
+
+
+class Nothing(msgspec.Struct, frozen=True, gc=False):
+    """A name of ours that does not exist, whatever is registered."""
+
+
+class Reverse(msgspec.Struct, frozen=True, gc=False):
+    """The names of an address."""
+
+    address: bytes
+
+
+class ForeignName(msgspec.Struct, frozen=True, gc=False):
+    """A name outside the registry's domains."""
+
+
+Meaning = (
+    OfService | OfNode | OfAddress | OfServer | Apex | Branch | Nothing | Reverse | ForeignName
+)
+
+
+class Names:
+    """The names of one registry: below these domains, in this datacenter."""
+
+    __slots__ = ("_datacenter", "_domains", "_sites")
+
+    def __init__(
+        self,
+        domains: Sequence[str] = DOMAINS,
+        datacenter: str = DATACENTER,
+        sites: Iterable[str] = (),
+    ) -> None:
+        """``sites`` are the other datacenters."""
+        self._sites = {site.encode() for site in sites}
+        self._domains: list[Labels] = [tuple(each.lower().encode().split(b".")) for each in domains]
+        self._datacenter = datacenter.lower().encode()
+
+    @property
+    def ends(self) -> tuple[bytes, ...]:
+        """How the domains are written at the end of a name."""
+        return tuple(map(write_name, self._domains))
+
+    def below(self, labels: Labels) -> int:
+        """How many labels at the end of a name are one of the domains; 0 if it is not ours."""
+        sizes = (len(each) for each in self._domains if labels[-len(each) :] == each)
+        return max(sizes, default=0)
+
+    def meaning_of(self, labels: Labels) -> Meaning:
+        """Tell what a name, in lower case, asks for."""
+        size = self.below(labels)
+        if not size:
+            return _reverse(labels)
+        parts = labels[:-size]
+        for site in (*self._sites, self._datacenter) if self._sites else ():
+            if parts[-1:] == (site,) or parts[-2:] == (site, b"dc"):
+                return self._at_site(_ours(parts, site), site)
+        return _ours(parts, self._datacenter)
+
+    def _at_site(self, meaning: Meaning, site: bytes) -> Meaning:
+        is_here = site == self._datacenter
+        if isinstance(meaning, OfNode) and not is_here:
+            return Nothing()  # only services are copied
+        if not isinstance(meaning, OfService):
+            return meaning
+        candidates = (
+            each
+            if is_here and each.service == OWN_SERVICE
+            else Candidate(each.service + AT_SITE + site.decode(), each.tag)
+            for each in meaning.candidates
+        )
+        return OfService(tuple(candidates))
+
+    def written(self, labels: Labels, kind: bytes) -> bytes:
+        """Write a name of ours in full, in the first domain; empty if DNS cannot write it."""
+        labels = (*labels, kind, self._datacenter, *self._domains[0])
+        if not all(0 < len(label) <= LABEL_BYTES_MAX for label in labels):
+            return b""
+        name = write_name(labels)
+        return name if len(name) <= NAME_BYTES_MAX else b""
+
+
+def _ours(parts: Labels, datacenter: bytes) -> Meaning:
+    """Tell what stands before the domain."""
+    if not parts:
+        return Apex()
+    if parts == (b"ns",):
+        return OfServer()
+    if parts[-2:] == (datacenter, b"dc"):
+        parts = parts[:-2]
+    elif parts[-1:] == (datacenter,):
+        parts = parts[:-1]
+    if not parts:
+        return Branch()
+    if parts[-1] not in _KINDS:
+        return _service(parts) if _is_rfc_2782(parts) else Nothing()
+    kind, parts = parts[-1], parts[:-1]
+    if not parts:
+        return Branch()
+    if kind == b"service":
+        return _service(parts)
+    if kind == b"node":
+        return OfNode(b".".join(parts).decode("latin-1"))
+    return _address(parts)
+
+
+def _is_rfc_2782(parts: Labels) -> bool:
+    return len(parts) in (2, 3) and all(each.startswith(b"_") for each in parts[:2])
+
+
+def _service(parts: Labels) -> Meaning:
+    words = [part.decode(errors="replace") for part in parts]
+    if _is_rfc_2782(parts):
+        name, protocol, *namespace = words
+        tag = protocol[1:] if protocol[1:] not in _PLAIN_PROTOCOLS else ""
+        found = [_candidate([name[1:], *namespace], tag)]
+    else:
+        found = [_candidate(words[tags:], ".".join(words[:tags])) for tags in range(len(words))]
+    return OfService(tuple(each for each in found if each is not None))
+
+
+def _candidate(words: list[str], tag: str) -> Candidate | None:
+    try:
+        return Candidate(validate_service(".".join(words)), tag)
+    except Invalid:
+        return None
+
+
+def _address(parts: Labels) -> Meaning:
+    if len(parts) == 1 and _HEX.fullmatch(parts[0]):
+        return OfAddress(bytes.fromhex(parts[0].decode()))
+    return Nothing()
+
+
+def _reverse(labels: Labels) -> Meaning:
+    """Read ``1.0.0.127.in-addr.arpa`` and its like for IPv6 (RFC 1035, 3.5; RFC 3596, 2.5)."""
+    if labels[-2:] == (b"in-addr", b"arpa") and len(labels) == 6:
+        text = b".".join(reversed(labels[:4])).decode("latin-1")
+    elif labels[-2:] == (b"ip6", b"arpa") and len(labels) == 34:
+        digits = b"".join(reversed(labels[:32])).decode("latin-1")
+        text = ":".join(digits[at : at + 4] for at in range(0, len(digits), 4))
+    else:
+        return ForeignName()
+    try:
+        return Reverse(ipaddress.ip_address(text).packed)
+    except ValueError:
+        return ForeignName()
+
+
+def hex_label(address: bytes) -> bytes:
+    """The first label of the name that ``OfAddress`` reads."""
+    return address.hex().encode()

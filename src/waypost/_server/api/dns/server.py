@@ -1,0 +1,239 @@
+"""The server: listens for DNS by UDP and TCP on one port, and has others asked for their names."""
+
+import asyncio
+import errno
+import ipaddress
+import time
+from functools import partial
+from typing import Final
+
+from waypost._client.rng import draw
+from waypost._protocol.identities import DNS, Mode
+from waypost._server.api.dns.catalog_view import CatalogView
+from waypost._server.api.dns.connection import DnsConnection
+from waypost._server.api.dns.datagrams import Address, Datagrams, Send
+from waypost._server.api.dns.forwarder import (
+    Forwarder,
+    as_ours,
+    has_failed,
+    is_cut,
+    read_records,
+    write_question,
+)
+from waypost._server.api.dns.message import (
+    PAYLOAD_MAX,
+    REFUSED,
+    SERVFAIL,
+    Question,
+    write_truncated,
+)
+from waypost._server.api.dns.metrics import DnsMetrics
+from waypost._server.api.dns.names import read_host
+from waypost._server.api.dns.replies import Alias, Replies
+from waypost._server.api.dns.reply_rate import ReplyRate
+from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.api.dns.zone import Zone
+from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
+
+_TRIES: Final = 16
+
+
+class DnsServer:
+    """The DNS door of one node."""
+
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        host: str,
+        port: int,
+        settings: DnsSettings | None = None,
+        *,
+        address: str = "",
+    ) -> None:
+        """``address``: of the node's native port, by which it is found as a service itself."""
+        settings = settings or DnsSettings()
+        self._host = host
+        self._port = port
+        self._registry = registry
+        self._counts = DnsMetrics()
+        self._known = CatalogView(registry, address)
+        self._zone = Zone(self._known, settings, draw, registry.sites)
+        self._forwarder = Forwarder(settings.forward) if settings.forward else None
+        self._replies = Replies(
+            self._known,
+            self._zone,
+            draw,
+            time.monotonic,
+            forwards=self._forwarder is not None,
+        )
+        self._reply_rate = ReplyRate(time.monotonic, draw)
+        self._datagrams: list[Datagrams] = []
+        self._server: asyncio.Server | None = None
+        self._tls_listener: TlsListener | None = None
+        self._connections: set[DnsConnection] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def start(self) -> tuple[str, int]:
+        """Listen; returns the host and the port that it got (a port of 0 asks for any)."""
+        for _ in range(_TRIES):
+            if (address := await self._open()) is not None:
+                break
+        else:
+            raise OSError(errno.EADDRINUSE, "no port was free for UDP and TCP alike")
+        self._zone.own_address = self._own_address(address[0])
+        for each in self._datagrams:
+            asyncio.get_running_loop().add_reader(each, each.on_readable)
+        self._registry.count_also(self._counts.metrics)
+        return address
+
+    def start_tls(
+        self, port: int, certificate: DoorCertificate, handshakes: HandshakeQueue
+    ) -> tuple[str, int]:
+        """Listen for DNS over TLS (RFC 7858), too; otherwise like ``start``."""
+        context = partial(certificate.context, "dot")
+        self._tls_listener = TlsListener(
+            listen(self._host, port), handshakes, context, self._connected
+        )
+        return self._tls_listener.address
+
+    async def _open(self) -> tuple[str, int] | None:
+        """Open both; None if the port that TCP got by chance is taken for UDP."""
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(self._connected, self._host, self._port)
+        try:
+            for listener in self._server.sockets:  # a host name may be several addresses
+                address: Address = listener.getsockname()
+                self._datagrams.append(
+                    Datagrams(
+                        listener.family,
+                        address,
+                        self._replies.reply,
+                        self._ask_elsewhere,
+                        self._counts,
+                        self._reply_rate,
+                    )
+                )
+        except OSError as error:
+            self._close_datagrams()
+            self._server.close()
+            await self._server.wait_closed()
+            if self._port or error.errno != errno.EADDRINUSE:
+                raise
+            return None
+        host, port = self._server.sockets[0].getsockname()[:2]
+        return host, port
+
+    def _close_datagrams(self) -> None:
+        for each in self._datagrams:
+            each.close()
+        self._datagrams.clear()
+
+    def _own_address(self, host: str) -> bytes | None:
+        """The address of this server, if it is known: where it listens, or what it advertises."""
+        own = read_host(host)
+        if isinstance(own, bytes) and not any(own):  # 0.0.0.0 is every address
+            own = read_host(self._known.advertised_host)
+        return own if isinstance(own, bytes) and any(own) else None
+
+    def obey(self, mode: Mode) -> None:
+        """While grants are enforced, tell what the identity ``dns`` may see.
+
+        To be called after each change of an identity, too.
+        """
+        seen = self._registry.seen_without_token(DNS) if mode == "enforced" else self._registry
+        # Nothing is told of checks here: so who sees all services sees all, and that is faster.
+        self._known.look_at(self._registry if seen.catalog.shows("") else seen)
+        self._replies.forget()
+
+    async def stop(self) -> None:
+        """Close everything; queries that wait for other servers get no answer."""
+        if self._tls_listener is not None:
+            self._tls_listener.close()
+        for each in self._datagrams:
+            asyncio.get_running_loop().remove_reader(each)
+        self._close_datagrams()
+        if self._server is not None:
+            self._server.close()
+        for connection in list(self._connections):
+            connection.abort()
+        for task in list(self._tasks):
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        if self._server is not None:
+            await self._server.wait_closed()
+            self._server = None
+        self._known.close()
+
+    def _connected(self) -> DnsConnection:
+        return DnsConnection(
+            self._connections, self._answer_connection, self._counts, self._registry.files
+        )
+
+    def _answer_connection(self, connection: DnsConnection, data: bytes) -> None:
+        reply = self._replies.reply(data, over_tcp=True)
+        if isinstance(reply, bytes):
+            connection.send(reply)
+        elif reply is not None:
+            self._ask_elsewhere(data, reply, connection.peer, connection.send, over_tcp=True)
+        else:
+            self._counts.ignored += 1
+
+    def _ask_elsewhere(
+        self,
+        data: bytes,
+        about: Question | Alias,
+        sender: Address,
+        send: Send,
+        *,
+        over_tcp: bool = False,
+    ) -> None:
+        """Forward a query for a name of others, if that is wanted, or refuse it."""
+        forwarder = self._forwarder
+        question = about.question if isinstance(about, Alias) else about
+        if forwarder is None or not question.wants_recursion or not _is_near(sender[0]):
+            if isinstance(about, Alias):
+                send(self._replies.told(data, about, (), over_tcp=over_tcp))
+            else:
+                send(self._replies.refuse(data, question, REFUSED))
+        elif forwarder.is_full:
+            send(self._replies.refuse(data, question, SERVFAIL))
+        else:
+            self._counts.forwarded += 1
+            asking = self._answer_elsewhere(forwarder, data, about, send, over_tcp=over_tcp)
+            task = asyncio.get_running_loop().create_task(asking)
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _answer_elsewhere(
+        self,
+        forwarder: Forwarder,
+        data: bytes,
+        about: Question | Alias,
+        send: Send,
+        *,
+        over_tcp: bool,
+    ) -> None:
+        if not isinstance(about, Alias):
+            answer = await forwarder.ask(data, about.end, over_tcp=over_tcp)
+            if answer is None:
+                send(self._replies.refuse(data, about, SERVFAIL))
+            elif over_tcp or len(answer) <= PAYLOAD_MAX:
+                send(as_ours(answer))
+            else:
+                send(write_truncated(as_ours(answer)))
+            return
+        query = write_question(about.target, about.question.kind)
+        answer = await forwarder.ask(query, len(query), over_tcp=over_tcp, whole=True)
+        if answer is None or has_failed(answer):  # which is not to say that there is no address
+            send(self._replies.refuse(data, about.question, SERVFAIL))
+            return
+        records = read_records(answer, len(query))
+        send(self._replies.told(data, about, records, over_tcp=over_tcp, is_cut=is_cut(answer)))
+
+
+def _is_near(host: str) -> bool:
+    """Whether queries of a client are forwarded: not if it is on the public network."""
+    address = ipaddress.ip_address(host.partition("%")[0])
+    return address.is_private or address.is_loopback or address.is_link_local

@@ -1,0 +1,312 @@
+"""The door: Eureka's REST operations, from a path to what is done and told.
+
+Clients append ``apps/…`` to what their users configured: so everything is served below ``/eureka``
+and below ``/eureka/v2``, with a slash at the end or without.  What Eureka demands of its answers is
+kept to the letter, because its clients look at nothing else: 204 and no body for a registration,
+404 for a heartbeat that should become a registration, XML to whoever does not ask for JSON.
+
+An override is kept as the reason of the instance's health.  A provider that registers again is
+read at the catalog's latest revision first, so that it undoes no override that was acknowledged.
+
+Source: Netflix/eureka wiki, "Eureka REST operations"; ``com.netflix.eureka.resources``.
+"""
+
+import re
+import zlib
+from functools import partial
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Scope
+
+from waypost._protocol.commands import Deregister, SetHealth
+from waypost._protocol.wire import Resolve
+from waypost._server.api.eureka.catalog_view import (
+    GZIP,
+    CatalogView,
+    Form,
+    What,
+    is_worth_packing,
+    pack,
+)
+from waypost._server.api.eureka.xml import parse
+from waypost._server.api.http_server.app import Answer, Handler, HttpDoor, LongAnswer
+from waypost._server.api.http_server.errors import BodyTooLarge, UnknownRoute
+from waypost._server.api.http_server.requests import BODY_BYTES_MAX, query_pairs, read_body
+from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.interop.eureka.bodies import (
+    WHY_OWN_DRAIN,
+    WHY_UNKNOWN,
+    InstanceInfo,
+    dirty_ms_of,
+    health_of,
+    instance_of,
+    overridden,
+    override_of,
+    overriding,
+    own_meta,
+    read_info,
+    read_status,
+    ttl_ms_of,
+)
+from waypost._server.interop.eureka.names import id_of, service_of
+from waypost._server.registry.auth.principals import require
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
+from waypost.model import Health, InstanceId, ServiceName
+
+_MILLIS = re.compile(r"[0-9]{1,18}")
+_LATEST: Final = Resolve("", consistency="linearizable")
+_MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
+_GZIPPED: Final = (b"content-encoding", b"gzip")
+_MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
+
+
+class _Posted(msgspec.Struct, frozen=True, gc=False):
+    """The body of a registration in JSON."""
+
+    instance: dict[str, Any]
+
+
+class EurekaDoor(HttpDoor[Route[Handler]]):
+    """What is mounted under ``/eureka``."""
+
+    name = "eureka"
+
+    def __init__(self, registry: NodeRegistry, view: CatalogView | None = None) -> None:
+        one = "apps/{app}/{instance}"
+        routes: list[Route[Handler]] = [
+            Route("GET", "apps", partial(self._told, "all")),
+            Route("GET", "apps/delta", partial(self._told, "delta")),
+            Route("GET", "apps/{app}", self._application),
+            Route("POST", "apps/{app}", self._register),
+            Route("GET", one, self._instance),
+            Route("PUT", one, self._renew),
+            Route("DELETE", one, self._cancel),
+            Route("PUT", f"{one}/status", self._override),
+            Route("DELETE", f"{one}/status", self._end_override),
+            Route("PUT", f"{one}/metadata", self._merge_metadata),
+            Route("GET", "instances/{instance}", self._anywhere),
+            Route("GET", "vips/{address}", partial(self._with_address, "vipAddress")),
+            Route("GET", "svips/{address}", partial(self._with_address, "secureVipAddress")),
+        ]
+        super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), registry)
+        self._view = CatalogView(registry) if view is None else view
+
+    def seen_by(self, registry: NodeRegistry) -> "EurekaDoor":
+        """Who sees all services is told what is kept for everybody: it tells nothing of checks."""
+        view = self._view if registry.catalog.shows("") else CatalogView(registry, self._view)
+        return EurekaDoor(registry, view)
+
+    def path_of(self, scope: Scope) -> str:
+        """The path below ``/eureka`` or ``/eureka/v2``, without a slash at its end.
+
+        It stays percent-encoded, since an id may have a slash in it, and is encoded in one way.
+        """
+        given: str = scope["raw_path"].decode("ascii")
+        segments = [quote(unquote(part), safe="") for part in given.split("/")[2:]]
+        if segments[:1] == ["v2"]:
+            del segments[0]
+        if segments and not segments[-1]:
+            del segments[-1]
+        return "/".join(segments)
+
+    async def call(
+        self, route: Route[Handler], request: Request, parameters: dict[str, str]
+    ) -> Answer:
+        """Call a route's handler, with its parameters decoded."""
+        decoded = {name: unquote(value) for name, value in parameters.items()}
+        return await super().call(route, request, decoded)
+
+    def unknown_route(self, path: str) -> UnknownRoute:
+        """Say what is served."""
+        if path.partition("/")[0] == "peerreplication":
+            return UnknownRoute(
+                "no registry of Eureka can be a peer here: let clients name the nodes of this "
+                "one, whichever; they replicate among themselves"
+            )
+        return UnknownRoute(
+            f"nothing is served at {unquote(path)[:200]!r}: Eureka's operations are apps, "
+            "apps/delta, apps/APP, apps/APP/ID, instances/ID, vips/ADDRESS and svips/ADDRESS"
+        )
+
+    # Reads
+
+    def _view_for(self, request: Request) -> CatalogView:
+        """A region is a site.  As in Eureka, one that is not known adds nothing."""
+        sites = self.registry.sites
+        if sites is None:
+            return self._view
+        regions = _query(request).get("regions", "").lower().split(",")
+        return self._view.with_regions(frozenset(sites.others.keys() & regions))
+
+    async def _told(self, what: What, request: Request) -> Answer:
+        form, gzip = _form(request), _takes_gzip(request)
+        if what == "delta":  # this client may know something newer than this node
+            await self.registry.require_majority()
+        body = await self._view_for(request).told(what, form, gzip=gzip)
+        return LongAnswer(body, _MEDIA[form], [_GZIPPED] if gzip else [])
+
+    async def _application(self, request: Request, app: str) -> Answer:
+        found = await self._view_for(request).application(service_of(app), _form(request))
+        return await _found(request, found, f"{app!r} has no instance")
+
+    async def _instance(self, request: Request, app: str, instance: str) -> Answer:
+        found = self._view.instance(service_of(app), id_of(instance), _form(request))
+        return await _found(request, found, f"{app!r} has no instance {instance!r}")
+
+    async def _anywhere(self, request: Request, instance: str) -> Answer:
+        found = await self._view.anywhere(id_of(instance), _form(request))
+        return await _found(request, found, f"there is no instance {instance!r}")
+
+    async def _with_address(self, field: str, request: Request, address: str) -> Answer:
+        return await _sent(
+            request, await self._view_for(request).with_address(field, address, _form(request))
+        )
+
+    # Writes
+
+    async def _register(self, request: Request, app: str) -> Answer:
+        info = _posted_info(request, await _body(request))
+        if info.app != app.upper():
+            raise Invalid(
+                f"Mismatched appName, expecting {app.upper()!r} but was {info.app!r}", field="app"
+            )
+        instance = instance_of(info)
+        await self.registry.make_fresh(_LATEST)
+        before = self._declared(instance.service, instance.id)
+        override = override_of(*before)
+        health, why = overridden(
+            info.status, info.overridden if override == "UNKNOWN" else override
+        )
+        if before == ("draining", WHY_OWN_DRAIN) and health != "draining":
+            # Only the instance itself took it out of service, so it may come back by itself.
+            await self.registry.set_health(instance.service, instance.id, health, why)
+        await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
+        return Response(status_code=204)
+
+    async def _renew(self, request: Request, app: str, instance: str) -> Answer:
+        try:
+            await self._refresh(request, app, instance)
+        except (UnknownService, UnknownInstance, UnknownSession) as error:
+            # Netflix's client reads any body of this answer as an instance, fails at a text, and
+            # then never registers again.
+            return Response(status_code=404, headers={"x-waypost-error": error.code})
+        return Response()
+
+    async def _refresh(self, request: Request, app: str, instance: str) -> None:
+        service, own_id = service_of(app), id_of(instance)
+        require(SetHealth(service, own_id, "passing"))
+        if self.registry.is_connected(service, own_id):
+            return  # a native client has the id now: after a 404, this copy would take it back
+        await self.registry.renew(service, own_id)
+        record = self.registry.record(service, own_id)
+        dirty = _query(request).get("lastDirtyTimestamp", "")
+        if self.registry.catalog.declared(record) == ("critical", WHY_UNKNOWN):
+            raise UnknownInstance("its override was removed: register it again to say how it is")
+        if _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty):
+            raise UnknownInstance("it has changed since it registered: register it again")
+
+    async def _cancel(self, request: Request, app: str, instance: str) -> Answer:  # noqa: ARG002
+        service, own_id = service_of(app), id_of(instance)
+        require(Deregister(service, own_id))
+        if not self.registry.is_connected(service, own_id):
+            await self.registry.deregister(service, own_id)
+        return Response()
+
+    async def _override(self, request: Request, app: str, instance: str) -> Answer:
+        value = _query(request).get("value", "")
+        health, why = overriding(read_status(value, "value"))
+        await self.registry.set_health(service_of(app), id_of(instance), health, why)
+        return Response()
+
+    async def _end_override(self, request: Request, app: str, instance: str) -> Answer:
+        service, own_id = service_of(app), id_of(instance)
+        value = _query(request).get("value", "UNKNOWN")
+        health, why = health_of(read_status(value, "value"))
+        require(SetHealth(service, own_id, health, why))
+        await self.registry.make_fresh(_LATEST)
+        record = self.registry.record(service, own_id)
+        if override_of(*self.registry.catalog.declared(record)) != "UNKNOWN":
+            await self.registry.set_health(service, own_id, health, why)
+        return Response()
+
+    async def _merge_metadata(self, request: Request, app: str, instance: str) -> Answer:
+        pairs = own_meta(_query(request))
+        await self.registry.merge_meta(service_of(app), id_of(instance), pairs)
+        return Response()
+
+    def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:
+        """How an instance is without its checks, and why; passing if there is none."""
+        try:
+            return self.registry.catalog.declared(self.registry.record(service, instance_id))
+        except (UnknownService, UnknownInstance):
+            return "passing", ""
+
+
+def _query(request: Request) -> dict[str, str]:
+    """The parameters; which of them are known is different for each client, and none is needed."""
+    return dict(query_pairs(request.scope["query_string"]))
+
+
+def _form(request: Request) -> Form:
+    return "json" if "json" in request.headers.get("accept", "").lower() else "xml"
+
+
+def _takes_gzip(request: Request) -> bool:
+    return "gzip" in request.headers.get("accept-encoding", "").lower()
+
+
+async def _found(request: Request, body: bytes | None, missing: str) -> Answer:
+    if body is None:
+        raise UnknownInstance(missing)
+    return await _sent(request, [body])
+
+
+async def _sent(request: Request, body: list[bytes]) -> Answer:
+    if _takes_gzip(request) and is_worth_packing(body):
+        return LongAnswer(await pack(body), _MEDIA[_form(request)], [_GZIPPED])
+    return LongAnswer(body, _MEDIA[_form(request)])
+
+
+async def _body(request: Request) -> bytes:
+    body = await read_body(request)
+    encoding = request.headers.get("content-encoding", "identity").lower()
+    if encoding == "identity":
+        return body
+    if encoding != "gzip":
+        raise Invalid(
+            f"content-encoding: {encoding[:40]!r} is not taken: send gzip, or as it is",
+            field="content-encoding",
+        )
+    unpacker = zlib.decompressobj(GZIP)
+    try:
+        body = unpacker.decompress(body, BODY_BYTES_MAX)
+    except zlib.error as error:
+        raise Invalid(f"body: not gzip: {error}", field="body") from None
+    if unpacker.unconsumed_tail:
+        raise BodyTooLarge(
+            f"body: unpacked, at most {BODY_BYTES_MAX} bytes are taken", field="body"
+        )
+    if not unpacker.eof:
+        raise Invalid("body: the gzip ends too early", field="body")
+    return body
+
+
+def _posted_info(request: Request, body: bytes) -> InstanceInfo:
+    if not body.strip():
+        raise Invalid("body: is required: send an instance, as JSON or as XML", field="body")
+    if "xml" in request.headers.get("content-type", "").lower() or body.lstrip()[:1] == b"<":
+        root, fields = parse(body)
+        if root != "instance":
+            raise Invalid(f"body: <instance> is expected, not <{root[:80]}>", field="body")
+        return read_info(fields)
+    try:
+        return read_info(msgspec.json.decode(body, type=_Posted).instance)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise Invalid(
+            f'body: {{"instance": {{...}}}} is expected: {str(error)[:200]}', field="body"
+        ) from None

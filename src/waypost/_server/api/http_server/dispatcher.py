@@ -1,0 +1,188 @@
+"""The doors that share a port: an ASGI application that finds the one whose path is asked for."""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from starlette.requests import Request
+from starlette.responses import PlainTextResponse
+from starlette.types import Message, Receive, Scope, Send
+
+from waypost._protocol.identities import Grants, Mode
+from waypost._server.api.http_server.app import AtOnce, HttpDoor
+from waypost._server.api.http_server.disconnects import ClientGone
+from waypost._server.api.http_server.hosts import Hosts
+from waypost._server.api.http_server.proxies import Proxies
+from waypost._server.api.http_server.requests import sender_of
+from waypost._server.api.http_server.tokens import sent_token, token_of
+from waypost._server.registry.auth.connections import Visitor
+from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
+from waypost._server.registry.auth.principals import CALLER, DOOR, Caller
+from waypost.errors import Unauthenticated, WaypostError
+
+AnyDoor = HttpDoor[Any]
+_FOR_EVERYBODY: Final = ("/healthz", "/readyz")
+SEEN_MAX: Final = 2_048
+"""How many doors are kept as somebody may see them; beyond that, all are dropped."""
+
+
+class Doors:
+    """All doors on the HTTP port of one node."""
+
+    def __init__(
+        self,
+        main: AnyDoor,
+        mounted: Mapping[str, AnyDoor],
+        hosts: Hosts,
+        proxies: Proxies | None = None,
+    ) -> None:
+        """``mounted`` has the doors by the first segment of their paths; ``main`` has the rest.
+
+        Requests without a token that were sent to a name which is not one of ``hosts`` are refused.
+        """
+        self._main = main
+        self._mounted = mounted
+        self._hosts = hosts
+        self._proxies = proxies or Proxies()
+        self.visitors = main.registry.visitors
+        self._requests: dict[asyncio.Task[object], tuple[Caller | None, Grants | None]] = {}
+        """Those that are not over yet, whose they are, and what he could do when they began."""
+        self._seen: dict[tuple[str, AnyDoor], AnyDoor] = {}
+        """Doors as somebody may see them, by the name of his identity."""
+        self.mode: Mode = "open"
+
+    def at_once(self, scope: Scope) -> AtOnce:
+        """Answer a request without a body if that needs no task."""
+        try:
+            if self.mode == "open":
+                self._hosts.check(scope)
+                return self._door(scope).at_once(scope)
+            if scope["method"] != "GET" or scope["path"] in _FOR_EVERYBODY:
+                return None
+            if self._door(scope).has_login:
+                return None
+            caller = self._caller_of(self._proxies.as_sent(scope))
+            return self._seen_by(caller, self._door(scope)).at_once(scope)
+        except WaypostError:
+            return None
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer one request."""
+        door = self._door(scope)
+        if door.preflight is not None and scope["method"] == "OPTIONS":
+            await door.preflight(scope, receive, send)
+            return
+        if self._proxies.networks:
+            scope = self._proxies.as_sent(scope)
+        try:
+            has_login = door.has_login and self.mode != "open"
+            proofs = await door.proofs_of(Request(scope, receive)) if has_login else []
+            caller = self._caller_of(scope, proofs)
+        except ClientGone:
+            return
+        except WaypostError as error:
+            if self.mode != "open":
+                scope["visitor"].note_refusal(error)
+            await door.error_answer(error)(scope, receive, send)
+            return
+        task = asyncio.current_task()
+        assert task is not None
+        self._requests[task] = caller, None if caller is None else caller.identity.grants
+        CALLER.set(caller)  # also to None: a task begins with the context of the request before it
+        DOOR.set(door.name)
+        try:
+            if caller is not None:
+                await self._answer_caller(caller, scope, receive, send)
+            elif self.mode == "enforced":
+                await self._one_word(scope["path"])(scope, receive, send)
+            else:
+                await door(scope, receive, send)
+        finally:
+            del self._requests[task]
+
+    def _caller_of(self, scope: Scope, proofs: Sequence[bytes] = ()) -> Caller | None:
+        """Find out for whom a request is; raises the error that refuses it."""
+        caller: Caller | None = scope.get("operator")
+        if caller is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
+            headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
+            visitor: Visitor = scope["visitor"]
+            visitor.address, visitor.is_exposed = scope["client"][0], scope["is_exposed"]
+            visitor.is_relayed = not sender_of(visitor.address, headers)
+            caller = visitor.identify(
+                token_of(scope, headers) if self.mode == "enforced" else sent_token(headers), proofs
+            )
+        if caller is None or not caller.has_token:  # a page in a browser has none
+            self._hosts.check(scope)
+        return caller
+
+    async def _answer_caller(
+        self, caller: Caller, scope: Scope, receive: Receive, send: Send
+    ) -> None:
+        """Answer within his limits, and tell the audit trail if he is denied."""
+        usage, taken = caller.usage, 0
+
+        async def receive_counted() -> Message:
+            nonlocal taken
+            message = await receive()
+            if usage is not None:
+                usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, len(message.get("body", b"")))
+                taken += len(message.get("body", b""))
+            return message
+
+        async def send_noted(message: Message) -> None:
+            if message.get("status") == 403:
+                scope["visitor"].note("denied", f"{scope['method']} {scope['path']}")
+            await send(message)
+
+        try:
+            await self._seen_by(caller, self._door(scope))(scope, receive_counted, send_noted)
+        finally:
+            if usage is not None:
+                usage.give_back(UNFINISHED, taken)
+
+    def _one_word(self, path: str) -> PlainTextResponse:
+        """Answer a health check.  Kubelets have no token, and one word tells a stranger nothing."""
+        if path == "/healthz":
+            return PlainTextResponse("alive\n")
+        is_ready, _ = self._main.registry.is_ready()
+        return PlainTextResponse("ready\n") if is_ready else PlainTextResponse("busy\n", 503)
+
+    def _seen_by(self, caller: Caller | None, door: AnyDoor) -> AnyDoor:
+        """The door as a caller may see it: the same for all of his requests."""
+        if caller is None or caller.identity.grants.admin:
+            return door
+        key = caller.identity.name, door
+        seen = self._seen.get(key)
+        if seen is None:
+            if len(self._seen) >= SEEN_MAX:
+                self._seen.clear()
+            seen = self._seen[key] = door.seen_by(door.registry.seen_by(caller))
+        return seen
+
+    def obey(self, mode: Mode) -> None:
+        """The mode or an identity has changed: end the requests that may not go on."""
+        self.mode = mode
+        self._seen.clear()
+        for task, (caller, grants) in self._requests.items():
+            try:
+                if caller is not None:
+                    caller.refresh()
+            except Unauthenticated:
+                task.cancel()
+            is_changed = caller is not None and caller.identity.grants != grants
+            if is_changed or (caller is None and mode == "enforced"):
+                task.cancel()
+
+    def close(self) -> None:
+        """Let every door answer what waits there, and end its streams."""
+        for door in (self._main, *self._mounted.values()):
+            door.close()
+
+    def abandon(self) -> None:
+        """Drop the requests that are not over yet."""
+        for task in self._requests:
+            task.cancel()
+
+    def _door(self, scope: Scope) -> AnyDoor:
+        path: str = scope["path"]
+        return self._mounted.get(path.lstrip("/").partition("/")[0], self._main)

@@ -1,0 +1,198 @@
+"""One request and its answer, between a connection and an application of ASGI.
+
+The names of headers are written as Go's servers write them, ``X-Consul-Index``: scripts look for
+them in that case.
+"""
+
+import asyncio
+import functools
+import time
+from collections.abc import Iterable
+from email.utils import formatdate
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Final
+
+from starlette.types import Message, Scope
+
+from waypost._server.api.http_server.app import Header, WholeAnswer
+
+if TYPE_CHECKING:
+    from waypost._server.api.http_server.connection import HttpConnection
+
+BODY_BYTES_HELD: Final = 65_536
+"""No more of a body is read from the socket before the application has taken this much."""
+_OF_BODIES: Final = (b"content-length", b"transfer-encoding")
+_NOT_IN_VALUES: Final = bytes.maketrans(b"\r\n\0", b"   ")
+_STATUS_LINES: Final = {each.value: each.phrase.encode() for each in HTTPStatus}
+
+
+class Exchange:
+    """One request and its answer: the two callables of ASGI."""
+
+    __slots__ = (
+        "_body", "_body_size", "_connection", "_has_all", "_has_told_all", "_is_chunked",
+        "_is_gone", "_news", "_start", "_wants_100", "has_body", "is_over", "keeps", "scope",
+        "task",
+    )  # fmt: skip
+
+    def __init__(self, connection: "HttpConnection", scope: Scope, *, keeps: bool) -> None:
+        self.scope = scope
+        self.keeps = keeps
+        """Whether the connection stays open after it."""
+        self.has_body = not dict(scope["headers"]).keys().isdisjoint(_OF_BODIES)
+        self.is_over = False
+        self.task: asyncio.Future[None] | None = None
+        """What answers it, or what its answer waits for."""
+        self._connection = connection
+        self._body = bytearray()
+        self._body_size = 0
+        self._has_all = self._has_told_all = False
+        self._is_gone = False
+        self._news: asyncio.Future[None] | None = None
+        self._wants_100 = (b"expect", b"100-continue") in scope["headers"]
+        self._start: Message | None = None
+        self._is_chunked = False
+
+    # The request
+
+    def feed(self, body: bytes) -> None:
+        self._body += body
+        self._body_size += len(body)
+        if len(self._body) > BODY_BYTES_HELD:
+            self._connection.pause_reading()
+        self._wake()
+
+    def complete(self) -> None:
+        self._has_all = True
+        if len(self._body) == self._body_size <= BODY_BYTES_HELD:
+            self.scope["body"] = bytes(self._body)  # whoever reads it need not watch the time
+        self._wake()
+
+    def leave(self) -> None:
+        """The client is gone."""
+        self._is_gone = True
+        self._wake()
+
+    async def receive(self) -> Message:
+        """Give the application the body as it arrives, and then the client's disconnect."""
+        if self._wants_100 and not self._has_all and not self._body:
+            self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
+        self._wants_100 = False
+        while not (self._is_gone or self.is_over):
+            if self._body or (self._has_all and not self._has_told_all):
+                body, self._body = bytes(self._body), bytearray()
+                self._has_told_all = self._has_all
+                if not self._has_all:
+                    self._connection.resume_reading()
+                return {"type": "http.request", "body": body, "more_body": not self._has_all}
+            self._news = asyncio.get_running_loop().create_future()
+            await self._news
+        return {"type": "http.disconnect"}
+
+    def _wake(self) -> None:
+        if self._news is not None and not self._news.done():
+            self._news.set_result(None)
+
+    # The answer
+
+    def answer(self, answer: WholeAnswer) -> None:
+        """Send a complete answer."""
+        self.is_over = True
+        head = self._head(answer.status_code, answer.headers, len(answer.body))
+        self._connection.write([head, answer.body])
+        self._connection.answered(self)
+
+    async def send(self, message: Message) -> None:
+        """Send a part of the answer; returns once the client can take more."""
+        if self._is_gone or self.is_over:
+            return
+        if message["type"] == "http.response.start":
+            self._start = message
+            return
+        body, is_last = message.get("body", b""), not message.get("more_body", False)
+        parts: list[bytes] = []
+        if self._start is not None:
+            status, headers = self._start["status"], self._start["headers"]
+            parts.append(self._head(status, headers, len(body) if is_last else None))
+            self._start = None
+        if body and self.scope["method"] != "HEAD":
+            parts += [b"%x\r\n" % len(body), body, b"\r\n"] if self._is_chunked else [body]
+        if is_last and self._is_chunked:
+            parts.append(b"0\r\n\r\n")
+        self._connection.write(parts)
+        if is_last:
+            self.is_over = True
+            self._wake()
+            self._connection.answered(self)
+        else:
+            await self._connection.drained()
+
+    def _head(self, status: int, headers: Iterable[Header], length: int | None) -> bytes:
+        """The head of the answer; ``length`` is that of its body, or None if more will come."""
+        scope = self.scope
+        request = scope["method"], scope["http_version"], self.keeps
+        head, self.keeps, self._is_chunked = _framed(status, tuple(headers), length, request)
+        return head + _date(int(time.time()))
+
+
+@functools.lru_cache(256)  # most answers have the headers of an earlier one
+def _framed(
+    status: int, given: tuple[Header, ...], length: int | None, request: tuple[str, str, bool]
+) -> tuple[bytes, bool, bool]:
+    """A head with the headers that tell where its body ends; whether the connection then stays
+    open, and whether the body goes in chunks."""
+    method, http_version, keeps = request
+    headers, is_chunked = list(given), False
+    has_length = any(name == b"content-length" for name, _ in headers)
+    if not has_length and status >= 200 and status not in (204, 304):
+        if length is not None:
+            headers.append((b"content-length", b"%d" % length))
+        elif http_version == "1.1":
+            is_chunked = method != "HEAD"
+            headers.append((b"transfer-encoding", b"chunked"))
+        else:
+            keeps = False
+    if (b"connection", b"close") in headers:
+        keeps = False
+    elif not keeps:
+        headers.append((b"connection", b"close"))
+    elif http_version == "1.0":
+        headers.append((b"connection", b"keep-alive"))
+    return _written(status, headers), keeps, is_chunked
+
+
+class _Names(dict[bytes, bytes]):
+    """The names of headers as they are sent, by their lower-case names."""
+
+    def __missing__(self, name: bytes) -> bytes:
+        written = self[name] = name.title() + b": "
+        return written
+
+
+_names: Final = _Names()
+
+
+@functools.lru_cache(1)
+def _date(second: int) -> bytes:
+    return b"Date: " + formatdate(second, usegmt=True).encode() + b"\r\n\r\n"
+
+
+def head_of_repeated(answer: WholeAnswer) -> bytes:
+    """The head of the answer to a GET of HTTP/1.1, on a connection that stays open."""
+    headers, request = tuple(answer.headers), ("GET", "1.1", True)
+    return _framed(answer.status_code, headers, len(answer.body), request)[0] + _date(
+        int(time.time())
+    )
+
+
+def head_of(status: int, headers: Iterable[Header]) -> bytes:
+    """Write the head of an answer."""
+    return _written(status, headers) + _date(int(time.time()))
+
+
+def _written(status: int, headers: Iterable[Header]) -> bytes:
+    """The head of an answer, up to its date."""
+    lines = [b"HTTP/1.1 %d %b" % (status, _STATUS_LINES.get(status, b""))]
+    # A value that repeats what a client sent must not start a new header or another response.
+    lines += [_names[name] + value.translate(_NOT_IN_VALUES) for name, value in headers]
+    return b"\r\n".join([*lines, b""])

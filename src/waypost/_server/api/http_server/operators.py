@@ -1,0 +1,79 @@
+"""Serves root and the node's own user on its unix socket (``transport.operator_socket``)."""
+
+import asyncio
+from pathlib import Path
+from typing import Final, cast
+
+from waypost._protocol.connection_string import connection_text
+from waypost._server.api.http_server.connection import HttpConnection
+from waypost._server.api.http_server.server import HttpServer
+from waypost._server.pki.operator_token import operator_token
+from waypost._server.registry.auth.principals import SOCKET, OperatorCaller
+from waypost._server.registry.node import Node
+from waypost._server.transport.operator_socket import (
+    ASK_FOR_LINE,
+    SOCKET_FILE,
+    bind_socket,
+    link_socket,
+    operator_at,
+)
+
+_ANY: Final = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
+
+
+class OperatorServer:
+    """The socket of one node."""
+
+    def __init__(self, node: Node, native_address: str, http: HttpServer | None) -> None:
+        self.node = node
+        self.http = http
+        host, _, self._port = native_address.rpartition(":")
+        self._host = _ANY.get(host, host)
+        self._server: asyncio.Server | None = None
+        self._files: list[Path | None] = []
+
+    async def start(self, data_dir: str, *, is_default: bool) -> None:
+        """Listen.  With ``is_default``, commands that name no registry come here."""
+        self._files = [Path(data_dir) / SOCKET_FILE]
+        self._server = await asyncio.get_running_loop().create_unix_server(
+            lambda: _FirstBytes(self), sock=bind_socket(data_dir)
+        )
+        if is_default:
+            self._files.append(link_socket(data_dir, self._host.strip("[]")))
+
+    def line(self, uid: int) -> str:
+        """The connection string of an operator."""
+        token = operator_token(self.node.operator_keys[0], uid)
+        return connection_text(token, [f"{self._host}:{self._port}"], self.node.fingerprint)
+
+    def stop(self) -> None:
+        if self._server is not None:
+            self._server.close()
+        for path in filter(None, self._files):
+            path.unlink(missing_ok=True)
+
+
+class _FirstBytes(asyncio.Protocol):
+    """A connection until it is known whether it speaks HTTP."""
+
+    def __init__(self, server: OperatorServer) -> None:
+        self._server = server
+        self._transport: asyncio.Transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        server, transport = self._server, self._transport
+        uid = operator_at(transport.get_extra_info("socket"))
+        if uid is not None and data == ASK_FOR_LINE:
+            transport.write(server.line(uid).encode())
+            transport.close()
+        elif uid is not None and server.http is not None:
+            operator = OperatorCaller(server.node, door=SOCKET, uid=uid)
+            connection = HttpConnection(server.http, operator=operator)
+            transport.set_protocol(connection)
+            connection.connection_made(transport)
+            connection.data_received(data)
+        else:
+            transport.close()

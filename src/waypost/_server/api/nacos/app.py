@@ -1,0 +1,245 @@
+"""The door: Nacos' HTTP API for naming, in its versions 1 and 3, and the login.
+
+Version 1 answers with ``ok`` or bare JSON.  Version 3 puts the same into an envelope with a code.
+
+Source: nacos.io, "Open API" of 1.x and "Client API" of 3.x.
+"""
+
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final, Self
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.types import Scope
+
+from waypost._protocol.identities import sha256_of
+from waypost._server.api.http_server.app import Answer, HttpDoor, WholeAnswer
+from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
+from waypost._server.api.http_server.router import Route, Router
+from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.api.nacos.catalog_view import POLL_MS, CatalogView, HostList, page_of
+from waypost._server.api.nacos.logins import (
+    LOGIN_S,
+    UNKNOWN_PROOF,
+    is_login_token,
+    login_token,
+    proof_of,
+)
+from waypost._server.api.nacos.parameters import NacosParameters, read_parameters
+from waypost._server.api.nacos.payloads import message_of
+from waypost._server.api.nacos.registrations import Registrations
+from waypost._server.catalog.services import is_orphan, key_of
+from waypost._server.interop.nacos.instances import ListedHost, host_of, id_of, timeouts_ms
+from waypost._server.interop.nacos.names import DEFAULT_GROUP
+from waypost._server.registry.auth.principals import CALLER
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost.errors import (
+    Unauthenticated,
+    Unavailable,
+    UnknownInstance,
+    UnknownService,
+    UnknownSession,
+    WaypostError,
+)
+
+_Route = Route[Callable[[NacosParameters], Awaitable[object]]]
+_LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login")
+_BEAT_TAKEN, _BEAT_UNKNOWN = 10_200, 20_404
+_CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
+"""Those of version 3, by the HTTP status."""
+_INSTANCE_NOT_FOUND, _SERVER_ERROR = 21_003, 30_000
+
+
+class _Envelope(msgspec.Struct, frozen=True, gc=False):
+    code: int
+    message: str
+    data: object = None
+
+
+class NacosDoor(HttpDoor[_Route]):
+    """What is mounted under ``/nacos``."""
+
+    name = "nacos"
+    has_login = True
+
+    def __init__(self, node: Node, registry: NodeRegistry, view: CatalogView) -> None:
+        routes: list[_Route] = [
+            Route("GET", "/v1/ns/instance/list", self._service_info),
+            Route("PUT", "/v1/ns/instance/beat", self._beat),
+            Route("GET", "/v1/ns/service/list", self._service_names),
+            Route("GET", "/v1/ns/operator/metrics", self._status),
+            Route("GET", "/v1/console/health/readiness", self._readiness),
+            Route("GET", "/v3/client/ns/instance/list", self._hosts),
+            Route("GET", "/v3/admin/ns/instance/list", self._all_hosts),
+            Route("GET", "/v3/admin/ns/service/list", self._service_page),
+            Route("GET", "/v3/admin/core/state/readiness", self._readiness),
+        ]
+        for path in ("/v1/ns/instance", "/v3/client/ns/instance", "/v3/admin/ns/instance"):
+            routes += [
+                _Route("POST", path, self._register),
+                _Route("DELETE", path, self._deregister),
+            ]
+            routes += [_Route("GET", path, self._host), _Route("PUT", path, self._update)]
+        routes += [_Route("POST", path, self._log_in) for path in _LOGINS]
+        super().__init__(Router(routes), registry)
+        self._node = node
+        self._view = view
+        self._registrations = Registrations(node, registry)
+
+    def seen_by(self, registry: NodeRegistry) -> Self:  # noqa: ARG002
+        """Every read goes through the view, which is told who asks."""
+        return self
+
+    def path_of(self, scope: Scope) -> str:
+        return super().path_of(scope).lstrip("/").removeprefix("nacos").rstrip("/")
+
+    async def proofs_of(self, request: Request) -> list[bytes]:
+        given = await read_parameters(request)
+        if self.path_of(request.scope) in _LOGINS:
+            proof = sha256_of(given.password)
+            is_right = self._node.catalog.identities.by_proof.get(proof) == given.username
+            return [proof if is_right else UNKNOWN_PROOF]
+        token = given.access_token or request.headers.get("accesstoken")
+        if is_login_token(bearer := sent_token(request.headers)):
+            token = bearer
+            # Otherwise the header would also be read as an access token, and refused.
+            others = [each for each in request.headers.raw if each[0] != b"authorization"]
+            request.scope["headers"] = others
+        return [proof_of(self._node, token)[0]] if token else []
+
+    async def call(self, route: _Route, request: Request, parameters: dict[str, str]) -> Answer:  # noqa: ARG002
+        result = await route.handler(await read_parameters(request))
+        is_enveloped = route.path.startswith("/v3/") and route.path not in _LOGINS
+        if is_enveloped and not isinstance(result, _Envelope):
+            result = _Envelope(0, "success", result)
+        if isinstance(result, str):
+            return WholeAnswer.of(result.encode(), content_type=b"text/plain")
+        return WholeAnswer.of(msgspec.json.encode(result), content_type=b"application/json")
+
+    def error_answer(self, error: Exception) -> Answer:
+        """Clients of version 1 only show the body, so both versions get an envelope."""
+        if not isinstance(error, WaypostError):
+            return super().error_answer(error)
+        status = 403 if isinstance(error, Unauthenticated) else status_of(error)
+        body = msgspec.json.encode(_Envelope(_CODES.get(status, _SERVER_ERROR), message_of(error)))
+        return Response(body, status, headers_of(error), "application/json")
+
+    def unknown_route(self, path: str) -> UnknownRoute:
+        return UnknownRoute(
+            f"nothing is served at {path[:200]!r}: below /nacos there are "
+            + ", ".join(self.router.resources)
+        )
+
+    async def _log_in(self, given: NacosParameters) -> object:
+        """A registry that is not enforced takes any password, such as that of the former Nacos."""
+        caller, proof = CALLER.get(), sha256_of(given.password)
+        return {
+            "accessToken": login_token(self._node, given.username, proof),
+            "tokenTtl": LOGIN_S,
+            "globalAdmin": caller is not None and caller.identity.grants.admin,
+            "username": given.username,
+        }
+
+    # Reads
+
+    def _list(self, given: NacosParameters) -> HostList:
+        return self._view.host_list(given.name(), CALLER.get())
+
+    async def _service_info(self, given: NacosParameters) -> object:
+        info = self._list(given).service_info(given.clusters, given.healthy_only)
+        return info | {"name": given.name().grouped, "cacheMillis": POLL_MS}
+
+    async def _hosts(self, given: NacosParameters) -> object:
+        return self._list(given).hosts(given.cluster_name, given.healthy_only)
+
+    async def _all_hosts(self, given: NacosParameters) -> list[ListedHost]:
+        """Operators see the disabled ones, too."""
+        hosts = [host_of(given.name(), record) for record in self._list(given).records()]
+        hosts = [host for host in hosts if given.cluster_name in ("", host.cluster_name)]
+        return [host for host in hosts if host.healthy or not given.healthy_only]
+
+    async def _host(self, given: NacosParameters) -> object:
+        name = given.name()
+        wanted = id_of(name, given.host())
+        for host in await self._all_hosts(given):
+            if id_of(name, host) == wanted:
+                return host
+        raise _unknown(given)
+
+    async def _service_names(self, given: NacosParameters) -> object:
+        names = await self._view.names(given.namespace_id, given.group_name, CALLER.get())
+        return {"count": len(names), "doms": page_of(names, given.page_no, given.page_size)}
+
+    async def _service_page(self, given: NacosParameters) -> object:
+        group = given.group_name_param or given.group_name or DEFAULT_GROUP
+        names = await self._view.names(given.namespace_id, group, CALLER.get())
+        names = [name for name in names if given.service_name_param in name]
+        page = page_of(names, given.page_no, given.page_size)
+        return {
+            "totalCount": len(names),
+            "pageNumber": given.page_no,
+            "pagesAvailable": math.ceil(len(names) / max(given.page_size, 1)),
+            "pageItems": [{"name": name, "groupName": group} for name in page],
+        }
+
+    async def _status(self, _: NacosParameters) -> object:
+        return {"status": "DOWN" if self._node.trouble else "UP"}
+
+    async def _readiness(self, _: NacosParameters) -> object:
+        if self._node.trouble:
+            raise Unavailable(self._node.trouble)
+        return "ok"
+
+    # Writes
+
+    async def _register(self, given: NacosParameters) -> object:
+        if not given.heart_beat:
+            await self._node.barrier()  # clients send each request to any node
+            await self._registrations.register(given.name(), given.host(), "", given.sender)
+        elif not await self._renew(given):
+            return _Envelope(_INSTANCE_NOT_FOUND, _unknown(given).message)
+        return "ok"
+
+    async def _deregister(self, given: NacosParameters) -> object:
+        await self._registrations.deregister(given.name(), given.host())
+        return "ok"
+
+    async def _update(self, given: NacosParameters) -> object:
+        name = given.name()
+        before = await self._registrations.find_latest(name, given.host())
+        if before is None:
+            raise _unknown(given)
+        await self._registrations.update(name, before, given.host(host_of(name, before)))
+        return "ok"
+
+    async def _beat(self, given: NacosParameters) -> object:
+        is_known, host = await self._renew(given), given.host()
+        if not is_known and given.beat:
+            await self._registrations.register(given.name(), host, "", given.sender)
+        return {
+            "code": _BEAT_TAKEN if is_known or given.beat else _BEAT_UNKNOWN,
+            "clientBeatInterval": timeouts_ms(host.metadata)[0],
+            "lightBeatEnabled": False,  # so every beat has what it takes to register again
+        }
+
+    async def _renew(self, given: NacosParameters) -> bool:
+        """Renew a host's lease; False if it has to register again."""
+        record = await self._registrations.find_latest(given.name(), given.host())
+        if record is None or is_orphan(record):
+            return False
+        try:
+            if not self.registry.is_connected(*key_of(record)):
+                await self.registry.renew(*key_of(record))
+        except (UnknownService, UnknownInstance, UnknownSession):
+            return False
+        return True
+
+
+def _unknown(given: NacosParameters) -> UnknownInstance:
+    return UnknownInstance(
+        f"no Nacos client has registered {given.ip[:80]}:{given.port} in {given.name().grouped!r}: "
+        "check the cluster and the namespace, or register it"
+    )

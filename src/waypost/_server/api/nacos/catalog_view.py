@@ -1,0 +1,277 @@
+"""The catalog as clients see it: the hosts of a service, and the names of services.
+
+Clients always get a whole list.  It is encoded once for all of them, and after a change only the
+hosts that changed are encoded again.  Draining instances are left out, like Nacos' disabled ones.
+"""
+
+import itertools
+from collections import OrderedDict
+from typing import Final
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from waypost._protocol import wire
+from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
+from waypost._server.api.nacos.registrations import owner_of
+from waypost._server.catalog.permissions import denied, may_ask
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
+from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
+from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.node import Node
+from waypost.errors import Invalid
+from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, ServiceName
+
+POLL_MS: Final = 3_000
+"""How often clients ask that get no pushes."""
+_CHECK_MS: Final = 10_000
+"""The same for the others, who only make sure."""
+_RESTAMP_MS: Final = 1_000
+CACHE_BYTES_MAX: Final = 48 << 20
+_PAYLOADS_MAX: Final = 16
+_LIST_BYTES, _ROW_BYTES = 4_096, 300
+"""About what Python's objects take for a list and for each of its rows, besides the texts."""
+_DUBBO_KEYS: Final = frozenset(("dubbo", "dubbo.endpoints"))
+push_ids: Final = map(str, itertools.count(1))
+
+
+class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
+    clusters: tuple[str, ...]
+    """Those in which it is found."""
+    healthy: bool
+    json: bytes
+
+
+class _Budget:
+    """Bounds what all lists keep, since a reader can ask for one service in countless spellings."""
+
+    def __init__(self) -> None:
+        self._sizes: OrderedDict[HostList, int] = OrderedDict()
+        self._total = 0
+
+    def keep(self, hosts: "HostList", size: int) -> None:
+        """Note a list's new size in bytes, and clear the oldest others to make room."""
+        self._total += size - self._sizes.pop(hosts, 0)
+        while self._sizes and self._total > CACHE_BYTES_MAX:
+            oldest, freed = self._sizes.popitem(last=False)
+            oldest.clear()
+            self._total -= freed
+        self._sizes[hosts] = size
+
+
+class HostList:
+    """The hosts of one service."""
+
+    def __init__(
+        self, node: Node, name: NacosName, services: tuple[ServiceName, ...], budget: _Budget
+    ) -> None:
+        self._node = node
+        self.name = name
+        self.services = services
+        self._shown_node = node.across_sites
+        self._includes = name.includes
+        self._budget = budget
+        self._stamp_ms = 0
+        self._push_id = next(push_ids)
+        self.clear()
+
+    def clear(self) -> None:
+        """Drop all that is encoded; the next request encodes it again."""
+        self._catalog_revision: int = -1
+        self._revisions: list[int | None] = []
+        self._by_row: dict[Row, _EncodedHost | None] = {}
+        self._hosts: list[_EncodedHost] | None = None
+        self._hosts_bytes = 0
+        self._payloads: dict[object, tuple[int, bytes]] = {}
+        """Those with the present hosts, each with the time for which it is valid."""
+
+    def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
+        """A JSON array; ``clusters`` has commas between them, and is empty for all."""
+        self._refresh()
+        wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
+        found = [
+            host.json
+            for host in self._hosts or ()
+            if (not wanted or wanted.intersection(host.clusters))
+            and (host.healthy or not healthy_only)
+        ]
+        return msgspec.Raw(b"[%b]" % b",".join(found))
+
+    def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
+        hosts = self.hosts(clusters, healthy_only)
+        # Clients drop a list unless it is later than theirs, which may be from another node.
+        self._stamp_ms = max(self._stamp_ms, self._node.wall_ms())
+        return {
+            "name": self.name.name,
+            "groupName": self.name.group,
+            "clusters": clusters,
+            "cacheMillis": _CHECK_MS,
+            "hosts": hosts,
+            "lastRefTime": self._stamp_ms,
+            "checksum": "",
+            "allIps": False,
+            "reachProtectionThreshold": False,
+            "valid": True,
+        }
+
+    def query_response(self, clusters: str, healthy_only: bool) -> bytes:
+        self._refresh()
+        key, period = (clusters, healthy_only), self._node.wall_ms() // _RESTAMP_MS
+        made_in, payload = self._payloads.get(key, (-1, b""))
+        if made_in != period:
+            info = self.service_info(clusters, healthy_only)
+            payload = success(ServiceQueryRequest, serviceInfo=info)
+            self._keep(key, period, payload)
+        return payload
+
+    def push(self, clusters: str) -> tuple[str, bytes]:
+        """The id and the payload of a push.  The id stays as long as the hosts do."""
+        self._refresh()
+        push_id = f"{self._push_id}:{clusters}"
+        stamp_ms, payload = self._payloads.get(clusters, (-1, b""))
+        if stamp_ms != self._stamp_ms:
+            body = {
+                "requestId": push_id,
+                "module": "naming",
+                "headers": dict[str, str](),
+                "serviceInfo": self.service_info(clusters),
+            }
+            payload = payload_of("NotifySubscriberRequest", body)
+            self._keep(clusters, self._stamp_ms, payload)
+        return push_id, payload
+
+    def records(self) -> list[Record]:
+        """All its instances, the draining ones included."""
+        return [each for each in map(unpack, self._rows()) if self._includes(each.instance)]
+
+    def _keep(self, key: object, time: int, payload: bytes) -> None:
+        if len(self._payloads) >= _PAYLOADS_MAX:
+            self._payloads.clear()
+        self._payloads[key] = time, payload
+        self._report_size()
+
+    def _report_size(self) -> None:
+        payloads_bytes = sum(len(payload) for _, payload in self._payloads.values())
+        self._budget.keep(self, _LIST_BYTES + self._hosts_bytes + payloads_bytes)
+
+    def _rows(self) -> list[Row]:
+        found = map(self._node.catalog.services.by_name.get, self.services)
+        return [row for service in found if service for row in service.rows.values()]
+
+    def _refresh(self) -> None:
+        catalog = self._shown_node.catalog
+        if catalog.revision == self._catalog_revision:
+            return
+        self._catalog_revision = catalog.revision
+        revisions = [catalog.service_revision(each) for each in self.services]
+        if revisions == self._revisions:
+            return
+        self._revisions, known = revisions, self._by_row
+        self._by_row = {row: known.get(row) or self._encode(unpack(row)) for row in self._rows()}
+        hosts = list(filter(None, self._by_row.values()))
+        if not any(host.healthy for host in hosts):  # then suspects are used, as at every door
+            trusted = [msgspec.structs.replace(each, suspect=False) for each in self.records()]
+            hosts = list(filter(None, map(self._encode, trusted)))
+        if hosts != self._hosts:
+            self._hosts, self._push_id = hosts, next(push_ids)
+            self._stamp_ms += 1  # two changes may come within a millisecond
+            self._payloads.clear()
+        rows_bytes = sum(map(len, self._by_row)) + _ROW_BYTES * len(self._by_row)
+        self._hosts_bytes = rows_bytes + sum(len(host.json) for host in hosts)
+        self._report_size()
+
+    def _encode(self, record: Record) -> _EncodedHost | None:
+        if record.health == "draining" or not self._includes(record.instance):
+            return None
+        host = host_of(self.name, record)
+        meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
+        if not host.healthy and not _DUBBO_KEYS.isdisjoint(meta):
+            return None  # Dubbo 3.3 calls every host of a push, healthy or not
+        # npm's client asks for DEFAULT by itself, and would miss all that other doors put in zones.
+        clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
+        return _EncodedHost(clusters, host.healthy, msgspec.json.encode(host))
+
+
+class _HostsAcrossSites(HostList):
+    """The same with spill-over.  ``orders.b`` is ``orders`` at site b, unless it exists itself."""
+
+    def __init__(
+        self, node: Node, name: NacosName, services: tuple[ServiceName, ...], budget: _Budget
+    ) -> None:
+        super().__init__(node, name, services, budget)
+        self._without_site = _split(node, name)[0]
+
+    def _rows(self) -> list[Row]:
+        assert self._node.sites is not None
+        found = {each: self._node.sites.find(each) for each in self.services}
+        own = [
+            lookup for each, lookup in found.items() if lookup.service == each and lookup.instances
+        ]
+        at_site = [lookup for each, lookup in found.items() if AT_SITE in each]
+        self._includes = (self.name if own else self._without_site).includes
+        services = filter(None, (lookup.instances for lookup in own or at_site))
+        return [row for service in services for row in service.rows.values()]
+
+
+def _split(node: Node, name: NacosName) -> tuple[NacosName, str]:
+    """A name without the site at its end, and that site; empty if there is none."""
+    bare, _, site = name.name.rpartition(".")
+    if bare.strip() and node.sites and (site == node.sites.own_name or site in node.sites.others):
+        return read_name(name.namespace, name.group, bare), site
+    return name, ""
+
+
+class CatalogView:
+    """The catalog as clients of this door see it."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._in_use: WeakValueDictionary[object, HostList] = WeakValueDictionary()
+        self._budget = _Budget()
+
+    def host_list(self, name: NacosName, caller: Caller | None) -> HostList:
+        """Raises ``Denied`` if the caller may not resolve the service."""
+        services, kind = _visible(caller, name), HostList
+        if self._node.sites is not None:
+            kind, (bare, site) = _HostsAcrossSites, _split(self._node, name)
+            services += tuple(each + AT_SITE + site for each in _visible(caller, bare) if site)
+        if caller is not None and not services:
+            raise denied(caller.identity, f"resolve {name.plain or name.hashed!r}")
+        key = name, services
+        hosts = self._in_use.get(key)
+        if hosts is None:
+            hosts = self._in_use[key] = kind(self._node, name, services, self._budget)
+        return hosts
+
+    async def names(
+        self, namespace: str | None, group: str | None, caller: Caller | None
+    ) -> list[str]:
+        """The names of the services in a group, sorted."""
+        self._node.admit("list")
+        asked, found = read_name(namespace, group, "any"), set[str]()
+        async for service in in_pieces(list(self._node.catalog.services.by_name.values())):
+            if not service:
+                continue
+            name = owner_of(service) or name_of(service[next(iter(service))].instance)
+            is_in_group = name and (name.namespace, name.group) == (asked.namespace, asked.group)
+            if name and is_in_group and service.name in _visible(caller, name):
+                found.add(name.name)
+        return sorted(found)
+
+
+def page_of(names: list[str], number: int, size: int) -> list[str]:
+    """Pages count from 1; as in Nacos, 0 is the first, too."""
+    if size < 0:
+        raise Invalid(f"pageSize: {size} is negative: give 1 or more", field="pageSize")
+    start = max(number - 1, 0) * size
+    return names[start : start + size]
+
+
+def _visible(caller: Caller | None, name: NacosName) -> tuple[ServiceName, ...]:
+    """The services of a name that a caller may see.  A grant for its plain form covers both."""
+    if caller is None or not caller.is_limited:
+        return name.services
+    found = tuple(each for each in name.services if may_ask(caller.identity, wire.RESOLVE, each))
+    return name.services if name.plain in found else found

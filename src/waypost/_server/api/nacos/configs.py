@@ -1,0 +1,89 @@
+"""Nacos' configurations, kept in the registry's keys as ``nacos/NAMESPACE/GROUP/DATA-ID``.
+
+The value is the content, and the flags say its format.  Nacos knows a version by its MD5.
+"""
+
+from hashlib import md5
+from typing import Final
+
+from waypost._protocol.commands import DropKey, PutKey, ReadKey
+from waypost._server.api.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
+from waypost._server.catalog.keys import Pair
+from waypost._server.catalog.permissions import denied, may
+from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, read_part
+from waypost._server.registry.auth.principals import Caller, require
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost.errors import Invalid, Rejected
+
+_FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
+"""By the flags of a key, so new ones go at the end."""
+_OF_NOTHING: Final = ("0", md5(usedforsecurity=False).hexdigest())
+_NOT_SERVED: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
+
+
+def key_of(config: ConfigId) -> str:
+    parts = (
+        read_part("tenant", config.tenant or PUBLIC, 64),
+        read_part("group", config.group or DEFAULT_GROUP, 128),
+        read_part("dataId", config.data_id, 256),
+    )
+    return "nacos/" + "/".join(part.replace("%", "%25").replace("/", "%2F") for part in parts)
+
+
+def md5_of(pair: Pair | None) -> str:
+    return "" if pair is None else md5(_content(pair).encode(), usedforsecurity=False).hexdigest()
+
+
+def read(registry: NodeRegistry, config: ConfigId, caller: Caller | None) -> Pair | None:
+    """Raises ``Denied`` unless the caller may read its key."""
+    key = key_of(config)
+    if caller is not None and caller.is_limited and not may(caller.identity, ReadKey(key)):
+        raise denied(caller.identity, f"read the key {key!r}")
+    return registry.catalog.keys.find(key)
+
+
+def query(registry: NodeRegistry, config: ConfigId, caller: Caller | None) -> dict[str, object]:
+    """The fields of a ``ConfigQueryResponse``."""
+    pair = read(registry, config, caller)
+    if pair is None:
+        raise NoConfig("config data not exist")
+    registry.note_read(pair.key, caller)
+    return {
+        "content": _content(pair),
+        "contentType": _FORMATS[pair.flags if pair.flags < len(_FORMATS) else 0],
+        "encryptedDataKey": "",
+        "md5": md5_of(pair),
+        "lastModified": pair.revision,  # keys have no time; this grows, too
+    }
+
+
+async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None:
+    key, additions = key_of(request), request.addition_map or {}
+    require(PutKey(key, b""))
+    for field in _NOT_SERVED:
+        if additions.get(field):
+            raise Invalid(
+                f"{field}: Waypost has no gray releases and no encryption: leave it out",
+                field=field,
+            )
+    revision, is_expected = -1, True
+    if request.cas_md5:
+        await registry.barrier()
+        pair = registry.catalog.keys.find(key)
+        revision = 0 if pair is None else pair.revision
+        is_expected = request.cas_md5 in (_OF_NOTHING if pair is None else (md5_of(pair),))
+    if is_expected:
+        form = additions.get("type") or ""
+        flags = _FORMATS.index(form) if form in _FORMATS else 0
+        put = PutKey(key, request.content.encode(), flags, revision)
+        _, is_expected = await registry.keys.put(put)
+    if not is_expected:
+        raise Rejected("casMd5: the configuration has changed: read it, and publish again")
+
+
+async def remove(registry: NodeRegistry, config: ConfigId) -> None:
+    await registry.keys.drop(DropKey(key_of(config)))
+
+
+def _content(pair: Pair) -> str:
+    return pair.value.decode(errors="replace")  # another door may have put any bytes there

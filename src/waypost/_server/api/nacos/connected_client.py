@@ -1,0 +1,423 @@
+"""What one gRPC client asks, and the session that keeps its instances registered.
+
+If the client closes its connection, its instances go at once.  If the node ends the connection, or
+dies, they stay for a lease: the client connects to another node and registers everything again.
+
+Queries and most registrations are answered without a task, which would double their cost.
+"""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from waypost._protocol.commands import Attach, Detach, Outcome, encode_part
+from waypost._server.api.nacos import configs, payloads
+from waypost._server.api.nacos.catalog_view import page_of
+from waypost._server.api.nacos.grpc_connection import CALLS_MAX, GrpcConnection
+from waypost._server.api.nacos.logins import proof_of
+from waypost._server.api.nacos.payloads import InstanceRequest, Message, success
+from waypost._server.api.nacos.standby import Standby
+from waypost._server.api.nacos.subscriptions import (
+    ConfigSubscription,
+    ServiceSubscription,
+    Subscriber,
+)
+from waypost._server.api.nacos.write_queue import WriteQueue
+from waypost._server.catalog.permissions import session_of
+from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ephemeral
+from waypost._server.interop.nacos.names import NacosName
+from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
+from waypost._server.registry.auth.principals import CALLER, DOOR, Caller
+from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.operations.services import write_for
+from waypost._server.registry.writes.errors import unwrap
+from waypost.errors import (
+    CutOff,
+    Denied,
+    Invalid,
+    Overloaded,
+    TimedOut,
+    Unauthenticated,
+    Unavailable,
+    UnknownSession,
+    WaypostError,
+)
+from waypost.model import Attachment, Record, SessionId
+
+if TYPE_CHECKING:
+    from waypost._server.api.nacos.server import NacosServer
+
+log = logging.getLogger("waypost.nacos")
+
+NACOS: Final = "nacos"
+UNREAD_BYTES_MAX: Final = 4 << 20
+PYTHON_LEASE_MS: Final = 40_000
+"""nacos-sdk-python 3.2 connects again at once, but registers again only by a timer of 30 s."""
+_SET_UP_NS: Final = 20_000_000_000
+_PING_NS: Final = 20_000_000_000
+_SILENT_NS: Final = 30_000_000_000
+_ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
+_SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
+_HEALTHY: Final = success(payloads.HealthCheckRequest)
+_REGISTERED: Final = success(InstanceRequest, type="registerInstance")
+_NAMING_WRITES: Final = (InstanceRequest, payloads.BatchInstanceRequest)
+_OF_THIS_NODE: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
+
+
+class ConnectedClient(GrpcConnection):
+    """One client's connection."""
+
+    def __init__(self, server: "NacosServer") -> None:
+        super().__init__(server.node.clock, server.stages)
+        self._server = server
+        self._node = server.node
+        self._id = f"nacos-{secrets.token_hex(8)}"
+        self._set_up_by_ns = self.heard_ns + _SET_UP_NS
+        self._subscriber: Subscriber | None = None
+        """None unless the connection is set up."""
+        self._login: tuple[str, int, Caller | None] = ("", 0, None)
+        """The latest login token, when it ends, and whose it is."""
+        self._callers: dict[bytes | None, Caller | None] = {}
+        """All for whom it has asked, by their proofs.  A client may log in late."""
+        self._sessions: dict[Caller | None, SessionId] = {}
+        self._writes = WriteQueue()
+        self._standby: Standby | None = None
+        self._lease_ms = LEASE_MS
+        self._keeps_instances = False
+        self._unanswered = self._unread_bytes = 0
+
+    # The connection
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._visitor = self._node.visitors.enter_by(NACOS, transport)
+        self._usage = self._node.visitors.usage_of(None, self._visitor.address)
+        try:
+            self._visitor.count_as_stranger()
+            self._server.admit(self)
+        except Unavailable:
+            self.close()
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self.is_closed = True
+        if (now_ns := self._node.clock()) - self.heard_ns < _SILENT_NS:
+            self.heard_ns = now_ns  # its lease counts from here
+        self._server.clients.discard(self)
+        self._visitor.leave()
+        self.hold_unread(0)
+        if self._subscriber is not None:
+            self._subscriber.close()
+            self._subscriber = None
+        if self._standby is not None:
+            self._standby.close()
+        # A client that leaves a node without a majority is probably looking for a better one.
+        if self._sessions and not self._keeps_instances and not self._node.is_cut_off:
+            self._server.run(self._end_sessions())
+
+    def send_away(self) -> None:
+        """Make the client connect anew; its instances stay meanwhile."""
+        if not self.is_closed:
+            self._keeps_instances = True
+            self.close()
+
+    def hold_unread(self, size: int) -> None:
+        if size == self._unread_bytes:
+            return
+        if size > UNREAD_BYTES_MAX:
+            raise Invalid(f"requests: at most {UNREAD_BYTES_MAX} bytes are taken at once")
+        assert self._usage is not None, "only admins have none"
+        self._usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, size - self._unread_bytes)
+        self._unread_bytes = size
+
+    def tick(self, now_ns: int) -> None:
+        if self._subscriber is None:
+            if now_ns > self._set_up_by_ns:
+                self.close()
+        elif now_ns - self.heard_ns > _SILENT_NS:
+            self.send_away()
+        elif now_ns - self.heard_ns > _PING_NS:
+            self.ping()
+        else:
+            self._subscriber.repeat_pushes(now_ns)
+
+    def message_received(self, message: bytes) -> None:
+        header, body = payloads.split_payload(message)
+        received = header.read(body)
+        if self._subscriber is not None:
+            if type(received) is payloads.Acknowledgement and received.result_code == 200:
+                self._subscriber.acknowledged(received.request_id or "")
+        elif type(received) is payloads.ConnectionSetupRequest:
+            self._subscriber = Subscriber(self._server.pusher, self)
+            if "Python" in (received.client_version or ""):
+                self._lease_ms = PYTHON_LEASE_MS
+            if received.ability_table is not None:  # the others do not know this message
+                self.push(_SETUP_ACK)
+
+    # Who asks
+
+    def _caller_of(self, token: str) -> Caller | None:
+        node = self._node
+        if node.catalog.mode == "open":
+            return self._callers.setdefault(None, None)
+        known, ends_ms, caller = self._login
+        if token == known and node.wall_ms() < ends_ms:
+            return caller
+        proof, ends_ms = proof_of(node, token)
+        caller = self._visitor.identify("", [proof] if token else [])
+        caller = self._callers.setdefault(None if caller is None else caller.sha256, caller)
+        self._login = token, ends_ms, caller
+        return caller
+
+    def obey(self) -> None:
+        """The mode or an identity has changed: if that concerns this client, it must ask anew."""
+        self._login = "", 0, None
+        try:
+            for caller in self._callers.values():
+                self._visitor.require_tls(caller)
+                if caller is not None:
+                    before = caller.identity.grants, caller.is_limited
+                    caller.refresh()
+                    if before != (caller.identity.grants, caller.is_limited):
+                        self.send_away()
+                elif self._node.catalog.mode == "enforced":
+                    self.send_away()
+        except (Unauthenticated, Denied):
+            self.send_away()
+
+    # Calls
+
+    def call_received(self, call: int, message: bytes) -> None:
+        kind = Message
+        try:
+            header, body = payloads.split_payload(message)
+            kind = header.kind
+            response = self._answer(call, header.read(body), header.token)
+        except WaypostError as error:
+            self._refuse(call, kind, error)
+        else:
+            if response is not None:
+                self.respond(call, response)
+
+    def _answer(self, call: int, request: Message, token: str) -> bytes | None:
+        """Return the response, or None if it follows later."""
+        kind = type(request)
+        if kind is payloads.ServerCheckRequest:
+            return success(kind, connectionId=self._id, supportAbilityNegotiation=True)
+        if self._subscriber is None:
+            raise payloads.NotSetUp("Connection is unregistered.")
+        if kind is payloads.HealthCheckRequest:
+            return _HEALTHY
+        caller = self._caller_of(token)
+        if type(request) is payloads.ServiceQueryRequest:
+            hosts = self._server.view.host_list(request.name(), caller)
+            return hosts.query_response(request.cluster or "", bool(request.healthy_only))
+        if type(request) is payloads.SubscribeServiceRequest:
+            return self._subscribe(self._subscriber, request, caller)
+        if type(request) is payloads.ConfigQueryRequest:
+            return success(kind, **configs.query(self._server.registry, request, caller))
+        if self._unanswered >= CALLS_MAX:  # HTTP/2 does not count the calls that were cancelled
+            raise Overloaded(f"requests: {CALLS_MAX} are unanswered: wait for them")
+        if not isinstance(request, _NAMING_WRITES):
+            self._server.run(self._answer_later(call, request, caller))
+        elif self._writes.waiting or not self._offer(call, request, caller):
+            self._enqueue(partial(self._write_in_turn, call, request, caller))
+        self._unanswered += 1
+        return None
+
+    def _refuse(self, call: int, kind: type[Message], error: WaypostError) -> None:
+        if isinstance(error, Unauthenticated):
+            self._visitor.note_refusal(error)
+        elif isinstance(error, Denied):
+            self._visitor.note("denied", kind.__name__)
+        self.respond(call, payloads.failure(kind, error))
+        if kind in _NAMING_WRITES and type(error) in _OF_THIS_NODE:
+            self.send_away()  # Go's client repeats a registration only on a new connection
+
+    async def _answer_later(self, call: int, request: Message, caller: Caller | None) -> None:
+        CALLER.set(caller)
+        DOOR.set(NACOS)
+        try:
+            self.respond(call, success(type(request), **await self._perform(request, caller)))
+        except WaypostError as error:
+            self._refuse(call, type(request), error)
+        except Exception:
+            log.exception("a request failed by our own mistake")
+            self._refuse(call, type(request), WaypostError("the server failed, and logged why"))
+        finally:
+            self._unanswered -= 1
+
+    async def _perform(self, request: Message, caller: Caller | None) -> dict[str, object]:
+        """Return the fields of the response."""
+        server = self._server
+        match request:
+            case InstanceRequest(type="deregisterInstance"):
+                await self._deregister(request.name(), request.host())
+                return {"type": request.type}
+            case InstanceRequest():
+                name, host = request.name(), request.host()
+                session = await self._session_of(caller) if host.ephemeral else ""
+                await server.registrations.register(name, host, session, self._visitor.address)
+                return {"type": request.type}
+            case payloads.BatchInstanceRequest():
+                name, hosts = request.name(), request.instances or []
+                await server.registrations.replace_all(name, hosts, await self._session_of(caller))
+                if self._standby is not None:
+                    self._standby.forget_service(name, but={id_of(name, each) for each in hosts})
+                return {"type": "batchRegisterInstance"}
+            case payloads.ServiceListRequest():
+                names = await server.view.names(request.namespace, request.group_name, caller)
+                page = page_of(names, request.page_no, request.page_size)
+                return {"count": len(names), "serviceNames": page}
+            case payloads.ConfigBatchListenRequest():
+                return {"changedConfigs": await self._listen(request, caller)}
+            case payloads.ConfigPublishRequest():
+                await configs.publish(server.registry, request)
+            case payloads.ConfigRemoveRequest():
+                await configs.remove(server.registry, request)
+            case _:
+                raise payloads.NotServed("this message belongs on the stream")
+        return {}
+
+    def _subscribe(
+        self, client: Subscriber, request: payloads.SubscribeServiceRequest, caller: Caller | None
+    ) -> bytes:
+        hosts = self._server.view.host_list(request.name(), caller)
+        clusters = request.clusters or ""
+        info, key = hosts.service_info(clusters), (hosts.name, clusters)
+        if request.subscribe:
+            self._node.admit("watch")
+            client.subscribe(key, ServiceSubscription(client, caller, hosts, clusters))
+        else:
+            client.unsubscribe(key)
+        return success(type(request), serviceInfo=info)
+
+    async def _listen(
+        self, request: payloads.ConfigBatchListenRequest, caller: Caller | None
+    ) -> list[dict[str, str]]:
+        """Return the configurations that differ from what the client has."""
+        changed: list[dict[str, str]] = []
+        async for known in in_pieces(request.config_listen_contexts or ()):
+            if (client := self._subscriber) is None:
+                break
+            if not request.listen:
+                client.unsubscribe(configs.key_of(known))
+                continue
+            pair = configs.read(self._server.registry, known, caller)
+            client.subscribe(configs.key_of(known), ConfigSubscription(client, caller, known))
+            if configs.md5_of(pair) != (known.md5 or ""):
+                changed.append(known.as_sent())
+        return changed
+
+    # Writes that wait for their turn
+
+    def _enqueue(self, write: Callable[[], Awaitable[None]]) -> None:
+        self._writes.waiting.append(write)
+        if len(self._writes.waiting) == 1:
+            self._server.run(self._writes.run())
+
+    async def _write_in_turn(self, call: int, request: Message, caller: Caller | None) -> None:
+        with contextlib.suppress(WaypostError):  # the slow way meets it again, and reports it
+            if not self.is_closed and self._offer(call, request, caller):
+                return
+        await self._writes.wait_for_offers()
+        await self._answer_later(call, request, caller)
+
+    async def _deregister(self, name: NacosName, host: Host) -> None:
+        registrations = self._server.registrations
+        record = await registrations.find_latest(name, host)
+        stood_by = host.ephemeral and self._standby and self._standby.forget(id_of(name, host))
+        if record is None or is_ephemeral(record) != host.ephemeral:
+            return
+        owned = self._node.owned(record.session)
+        holder = None if owned is None else owned.connection
+        if holder is self:
+            await registrations.remove(record)
+        elif not stood_by and holder not in self._server.clients:
+            await registrations.remove_unless_alive(record)
+
+    async def _register_again(self) -> None:
+        assert self._standby is not None
+        DOOR.set(NACOS)
+        await self._writes.wait_for_offers()
+        due = self._standby.take_due()
+        try:
+            for caller, session in list(self._sessions.items()):
+                if commands := [each for each in due if each.session == session]:
+                    for outcome in (await write_for(self._node, caller, [*commands])).outcomes:
+                        unwrap(outcome)
+        except WaypostError:
+            self.send_away()  # on a new connection, the client registers everything itself
+
+    # Registrations without a task: the log tells ``answered`` or ``failed``
+
+    def _offer(self, call: int, request: Message, caller: Caller | None) -> bool:
+        if type(request) is not InstanceRequest:
+            return False
+        session, host = self._sessions.get(caller), request.instance
+        if session is None or request.type != "registerInstance" or not host.ephemeral:
+            return False
+        commands = self._server.registrations.settled_commands(request.name(), host, session)
+        if not commands:
+            return False
+        self._node.admit("register")
+        if caller is None:
+            self._node.offer(encode_part(commands), commands, self, call, None, NACOS)
+        else:
+            caller.require(commands)
+            caller.offer(commands, self, call)
+        self._writes.offers += 1
+        return True
+
+    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        try:
+            unwrap(outcomes[0])
+        except WaypostError as error:
+            self.failed(ticket, error)
+        else:
+            self._unanswered -= 1
+            self._writes.offer_answered()
+            self.respond(ticket, _REGISTERED)
+
+    def failed(self, ticket: int, error: WaypostError) -> None:
+        self._unanswered -= 1
+        self._writes.offer_answered()
+        self._refuse(ticket, InstanceRequest, error)
+
+    # Sessions
+
+    async def _session_of(self, caller: Caller | None) -> SessionId:
+        """Open it at the first registration, so that a mere consumer costs the log nothing."""
+        if caller not in self._sessions:
+            node, lease_ms = self._node, self._lease_ms
+            session = self._id if caller is None else session_of(caller.identity.name, self._id)
+            done = await write_for(node, caller, [Attach(session, node.name, lease_ms, lease_ms)])
+            attachment = Attachment(unwrap(done.outcomes[0]))
+            node.own_session(session, attachment, lease_ms, lease_ms, self)
+            self._sessions[caller] = session
+        if self.is_closed:
+            raise UnknownSession("the connection has ended")
+        return self._sessions[caller]
+
+    async def _end_sessions(self) -> None:
+        DOOR.set(NACOS)
+        for caller, session in list(self._sessions.items()):
+            with contextlib.suppress(WaypostError):  # then its lease ends it
+                await write_for(self._node, caller, [Detach(session)])
+
+    def session_moved(self) -> None:
+        self.send_away()
+
+    def session_expired(self) -> None:
+        self.send_away()
+
+    def superseded(self, record: Record, by: int) -> None:  # noqa: ARG002
+        if self.is_closed:
+            return
+        if self._standby is None:
+            on_change = partial(self._enqueue, self._register_again)
+            self._standby = Standby(self._server.registry, on_change)
+        self._standby.add(record)

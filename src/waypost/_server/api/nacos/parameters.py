@@ -1,0 +1,120 @@
+"""The parameters of a request to Nacos' HTTP API, which may stand in the query or in a form."""
+
+import string
+from typing import Final, TypeVar
+from urllib.parse import quote
+
+import msgspec
+from starlette.requests import Request
+
+from waypost._server.api.http_server.requests import query_pairs, read_body, sender_of
+from waypost._server.interop.nacos.instances import Host
+from waypost._server.interop.nacos.names import NacosName, read_name
+from waypost.errors import Invalid
+
+FORM_BYTES_MAX: Final = 65_536
+"""A form is read before it is known who sends it, because the login token may be in it."""
+_T = TypeVar("_T")
+
+
+class Beat(msgspec.Struct, frozen=True, gc=False):
+    """The JSON in the parameter ``beat``."""
+
+    ip: str
+    port: int
+    cluster: str | None = None
+    weight: float = 1.0
+    metadata: dict[str, object] | None = None
+
+
+class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
+    """Those of all routes.  Clients send others, too."""
+
+    sender: str
+    """The address of the client, which it cannot set."""
+    access_token: str = ""
+    username: str = ""
+    password: str = ""
+    namespace_id: str = ""
+    group_name: str = ""
+    service_name: str = ""
+    group_name_param: str = ""
+    service_name_param: str = ""
+    cluster_name: str = ""
+    cluster: str = ""
+    clusters: str = ""
+    ip: str = ""
+    port: int = 0
+    weight: float | None = None
+    healthy: bool = True
+    enabled: bool | None = None
+    enable: bool | None = None
+    ephemeral: bool = True
+    metadata: str = ""
+    beat: str = ""
+    heart_beat: bool = False
+    healthy_only: bool = False
+    page_no: int = 1
+    page_size: int = 20
+
+    def name(self) -> NacosName:
+        return read_name(self.namespace_id, self.group_name, self.service_name)
+
+    def host(self, before: Host | None = None) -> Host:
+        """The host that they describe; what they leave out is as ``before``."""
+        if self.beat:
+            beat = _decode("beat", self.beat, Beat)
+            pairs = _as_texts(beat.metadata)
+            return Host(beat.ip, beat.port, beat.weight, cluster_name=beat.cluster, metadata=pairs)
+        if not self.ip or not self.port:
+            field = "port" if self.ip else "ip"
+            raise Invalid(f"{field}: is required: give the address of the instance", field=field)
+        before = before or Host(self.ip, self.port)
+        enabled = self.enable if self.enabled is None else self.enabled
+        return Host(
+            ip=self.ip,
+            port=self.port,
+            weight=before.weight if self.weight is None else self.weight,
+            healthy=self.healthy,
+            enabled=before.enabled if enabled is None else enabled,
+            ephemeral=self.ephemeral,
+            cluster_name=self.cluster_name or self.cluster,
+            metadata=_read_metadata(self.metadata) if self.metadata else before.metadata,
+        )
+
+
+async def read_parameters(request: Request) -> NacosParameters:
+    request.scope["body"] = form = await read_body(request, FORM_BYTES_MAX)
+    # curl sends the bytes of a form as they are.
+    encoded = quote(form, safe=string.punctuation).encode()
+    pairs = query_pairs(request.scope["query_string"] + b"&" + encoded)
+    given = {name: value for name, value in pairs if value}
+    given["sender"] = sender_of(request.scope["client"][0], request.headers)
+    try:
+        return msgspec.convert(given, NacosParameters, strict=False)
+    except msgspec.ValidationError as error:
+        raise Invalid(f"parameters: {error}", field="parameters") from None
+
+
+def _read_metadata(text: str) -> dict[str, str | None]:
+    """Read JSON, or ``a=1,b=2``."""
+    if text == "null":
+        return {}
+    if not text.lstrip().startswith("{") and all("=" in pair for pair in text.split(",")):
+        return {key: value for key, _, value in (pair.partition("=") for pair in text.split(","))}
+    return _as_texts(_decode("metadata", text, dict[str, object]))
+
+
+def _as_texts(pairs: dict[str, object] | None) -> dict[str, str | None]:
+    """JavaScript's clients send numbers, too."""
+    return {
+        key: value if isinstance(value, str | None) else msgspec.json.encode(value).decode()
+        for key, value in (pairs or {}).items()
+    }
+
+
+def _decode(field: str, text: str, kind: type[_T]) -> _T:
+    try:
+        return msgspec.json.decode(text, type=kind, strict=False)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise Invalid(f"{field}: give a JSON object: {error}", field=field) from None

@@ -1,0 +1,255 @@
+"""The messages of Nacos' gRPC protocol.
+
+Each is a protobuf ``Payload``, with the name of a Java class and some headers in its metadata, and
+JSON as its body.  Errors are such messages, too: gRPC's own status is always OK.  For a text or a
+list, null means the same as leaving it out.  Clients send many fields that are not read here.
+
+Source: ``nacos_grpc_service.proto`` and ``com.alibaba.nacos.api.remote`` of Nacos 3.1.
+"""
+
+import functools
+from typing import Final, Literal
+
+import msgspec
+
+from waypost._server.catalog.permissions import NEEDS_TOKEN
+from waypost._server.interop import protobuf
+from waypost._server.interop.nacos.instances import Host
+from waypost._server.interop.nacos.names import NacosName, read_name
+from waypost._server.interop.protobuf import FieldValues
+from waypost.errors import Denied, Invalid, Unauthenticated, Unavailable, WaypostError
+
+_METADATA, _BODY = 2, 3
+_TYPE, _HEADERS = 3, 7
+_KEY, _VALUE = 1, 2
+_METADATA_BYTES_MAX: Final = 8_192
+_FIELDS_MAX: Final = 64
+
+
+class NoConfig(WaypostError):
+    """Nobody has published that configuration."""
+
+
+class NotSetUp(WaypostError):
+    """The connection has no stream.  Clients then connect anew."""
+
+
+class NotServed(WaypostError):
+    """The door does not serve this type of request."""
+
+
+_ERROR_CODES: Final[dict[type[WaypostError], int]] = {
+    NoConfig: 300,
+    NotSetUp: 301,
+    NotServed: 302,
+    Invalid: 400,
+    Denied: 403,
+    Unauthenticated: 403,
+    Unavailable: 503,
+    WaypostError: 500,
+}
+
+
+class Message(msgspec.Struct, frozen=True, kw_only=True, rename="camel", gc=False):
+    """What a client sends.  A subclass has the name that is on the wire."""
+
+    request_id: str | None = None
+
+
+class ServerCheckRequest(Message, frozen=True):
+    pass
+
+
+class HealthCheckRequest(Message, frozen=True):
+    pass
+
+
+class ConnectionSetupRequest(Message, frozen=True):
+    client_version: str | None = None
+    ability_table: dict[str, bool] | None = None
+
+
+class Acknowledgement(Message, frozen=True):
+    """Any response to a push."""
+
+    result_code: int = 200
+
+
+class NamingRequest(Message, frozen=True, kw_only=True):
+    namespace: str | None = None
+    group_name: str | None = None
+    service_name: str | None = None
+
+    def name(self) -> NacosName:
+        return read_name(self.namespace, self.group_name, self.service_name)
+
+
+class InstanceRequest(NamingRequest, frozen=True):
+    type: Literal["registerInstance", "deregisterInstance"]
+    instance: Host
+
+    def host(self) -> Host:
+        return self.instance
+
+
+class PersistentInstanceRequest(InstanceRequest, frozen=True):
+    def host(self) -> Host:
+        return msgspec.structs.replace(self.instance, ephemeral=False)
+
+
+class BatchInstanceRequest(NamingRequest, frozen=True):
+    instances: list[Host] | None = None
+
+
+class SubscribeServiceRequest(NamingRequest, frozen=True):
+    subscribe: bool = True
+    clusters: str | None = None
+
+
+class ServiceQueryRequest(NamingRequest, frozen=True):
+    cluster: str | None = None
+    healthy_only: bool | None = None
+
+
+class ServiceListRequest(NamingRequest, frozen=True):
+    page_no: int = 1
+    page_size: int = 10
+
+
+class ConfigId(Message, frozen=True, kw_only=True):
+    tenant: str | None = None
+    group: str | None = None
+    data_id: str | None = None
+
+    def as_sent(self) -> dict[str, str]:
+        """Clients recognise a configuration only in their own spelling of the namespace."""
+        return {
+            "tenant": self.tenant or "",
+            "group": self.group or "",
+            "dataId": self.data_id or "",
+        }
+
+
+class ConfigQueryRequest(ConfigId, frozen=True):
+    pass
+
+
+class ConfigRemoveRequest(ConfigId, frozen=True):
+    pass
+
+
+class ConfigPublishRequest(ConfigId, frozen=True):
+    content: str
+    cas_md5: str | None = None
+    addition_map: dict[str, str | None] | None = None
+
+
+class KnownConfig(ConfigId, frozen=True):
+    md5: str | None = None
+
+
+class ConfigBatchListenRequest(Message, frozen=True):
+    listen: bool = True
+    config_listen_contexts: list[KnownConfig] | None = None
+
+
+_RESPONSES: Final[dict[type[Message], str]] = {
+    ServerCheckRequest: "ServerCheckResponse",
+    HealthCheckRequest: "HealthCheckResponse",
+    InstanceRequest: "InstanceResponse",
+    PersistentInstanceRequest: "InstanceResponse",
+    BatchInstanceRequest: "BatchInstanceResponse",
+    SubscribeServiceRequest: "SubscribeServiceResponse",
+    ServiceQueryRequest: "QueryServiceResponse",
+    ServiceListRequest: "ServiceListResponse",
+    ConfigQueryRequest: "ConfigQueryResponse",
+    ConfigRemoveRequest: "ConfigRemoveResponse",
+    ConfigPublishRequest: "ConfigPublishResponse",
+    ConfigBatchListenRequest: "ConfigChangeBatchListenResponse",
+}
+_TYPES: Final[dict[str, type[Message]]] = {
+    **{each.__name__: each for each in _RESPONSES},
+    "ConnectionSetupRequest": ConnectionSetupRequest,
+    "ErrorResponse": Acknowledgement,
+    "SetupAckResponse": Acknowledgement,
+    "NotifySubscriberResponse": Acknowledgement,
+    "ConfigChangeNotifyResponse": Acknowledgement,
+}
+
+
+class Header(msgspec.Struct, frozen=True, gc=False):
+    """What the metadata of a payload say."""
+
+    kind: type[Message]
+    token: str
+    """From the client's login."""
+
+    def read(self, body: bytes) -> Message:
+        try:
+            return msgspec.json.decode(body, type=self.kind)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise Invalid(f"body: {str(error)[:200]}", field="body") from None
+
+
+def split_payload(payload: bytes) -> tuple[Header, bytes]:
+    """Return the header and the JSON.  A client's payloads mostly differ in the JSON alone."""
+    start = payload.find(b'{"', 0, _METADATA_BYTES_MAX)
+    header = _header_before(payload[:start], len(payload) - start) if start > 0 else None
+    if header is not None:
+        return header, payload[start:]
+    fields = FieldValues(payload, _FIELDS_MAX)
+    body = FieldValues(fields.octets(_BODY), _FIELDS_MAX).octets(_VALUE)
+    return _read_metadata(fields.octets(_METADATA)), body
+
+
+@functools.lru_cache(4_096)
+def _header_before(head: bytes, body_size: int) -> Header | None:
+    """Read all that precedes a body of this size; None if it is laid out in another way."""
+    if not head.endswith(tags := _body_tags(body_size)):
+        return None
+    return _read_metadata(FieldValues(head.removesuffix(tags), _FIELDS_MAX).octets(_METADATA))
+
+
+def _body_tags(size: int) -> bytes:
+    return protobuf.message(_BODY, protobuf.message(_VALUE, bytes(size)))[:-size]
+
+
+def _read_metadata(metadata: bytes) -> Header:
+    if len(metadata) > _METADATA_BYTES_MAX:
+        raise Invalid(f"headers: at most {_METADATA_BYTES_MAX} bytes are taken", field="headers")
+    fields = FieldValues(metadata, _FIELDS_MAX)
+    name = fields.octets(_TYPE).decode("latin-1")
+    if name not in _TYPES:
+        raise NotServed(f"{name[:80]!r} is not served: docs/doors/nacos.md lists what Waypost has")
+    pairs = [FieldValues(each, 2) for each in fields.repeated(_HEADERS)]
+    headers = {pair.octets(_KEY).lower(): pair.octets(_VALUE) for pair in pairs}
+    return Header(_TYPES[name], headers.get(b"accesstoken", b"").decode("latin-1"))
+
+
+def payload_of(type_name: str, body: object) -> bytes:
+    metadata = protobuf.message(_METADATA, protobuf.message(_TYPE, type_name.encode()))
+    return metadata + protobuf.message(_BODY, protobuf.message(_VALUE, msgspec.json.encode(body)))
+
+
+def success(request: type[Message], **fields: object) -> bytes:
+    """The response to a request.  Like Nacos', it has no id: gRPC pairs the two."""
+    body = {"resultCode": 200, "errorCode": 0, "success": True, **fields}
+    return payload_of(_RESPONSES[request], body)
+
+
+def message_of(error: WaypostError) -> str:
+    """What an error says, with the remedy that fits Nacos' clients."""
+    if isinstance(error, Unauthenticated) or error.message.endswith(NEEDS_TOKEN):
+        return (
+            "accessToken: the login is missing, wrong or has ended: log in with the name of an "
+            "identity as the user name, and its token from 'waypost allow' as the password"
+        )
+    return error.message
+
+
+def failure(request: type[Message], error: WaypostError) -> bytes:
+    """The same for an error.  Clients take an ``ErrorResponse`` as a reason to connect anew."""
+    code = next(_ERROR_CODES[kind] for kind in type(error).__mro__ if kind in _ERROR_CODES)
+    expected = None if isinstance(error, NotSetUp) else _RESPONSES.get(request)
+    body = {"resultCode": 500, "errorCode": code, "success": False, "message": message_of(error)}
+    return payload_of(expected or "ErrorResponse", body)

@@ -1,0 +1,231 @@
+"""Registers and deregisters hosts, for gRPC and HTTP alike.
+
+An ephemeral host belongs to the session of its connection, or has a lease that its beats renew.  A
+persistent one stays until it is deregistered, and the registry checks its port, as Nacos does.
+
+A host that registers again keeps its incarnation.  So a client that has lost its node takes its
+records over without any change for consumers, and does not undo an operator's drain.
+"""
+
+import contextlib
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.commands import Command, Deregister, Register, SetHealth
+from waypost._protocol.health_checks import Check
+from waypost._server.catalog.rows import pack, unpack
+from waypost._server.catalog.services import ServiceEntry, key_of
+from waypost._server.interop.nacos.instances import (
+    BEAT_MS,
+    WHY_DISABLED,
+    Host,
+    health_of,
+    id_of,
+    instance_of,
+    is_ephemeral,
+    timeouts_ms,
+)
+from waypost._server.interop.nacos.names import NacosName, name_of
+from waypost._server.registry.auth.principals import require
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.writes.errors import unwrap
+from waypost.errors import Invalid, UnknownInstance, UnknownService
+from waypost.model import NACOS_NAME_KEY, Record, ServiceName, SessionId, validate_ttl
+
+BATCH_MAX: Final = 2_000
+_PACKED_DISABLED: Final = pack(WHY_DISABLED)
+_PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
+
+
+def owner_of(service: ServiceEntry | None) -> NacosName | None:
+    """The Nacos name of the oldest instance that has one."""
+    for row in () if service is None else service.rows.values():
+        if _PACKED_NAME_KEY in row and NACOS_NAME_KEY in (instance := unpack(row).instance).meta:
+            return name_of(instance)
+    return None
+
+
+class Registrations:
+    """The coroutines write for the caller of their task."""
+
+    def __init__(self, node: Node, registry: NodeRegistry) -> None:
+        self._node = node
+        self._registry = registry
+
+    def find(self, name: NacosName, host: Host) -> Record | None:
+        instance_id, by_name = id_of(name, host), self._node.catalog.services.by_name
+        for each in (name.plain, name.hashed):
+            if each in by_name and (row := by_name[each].rows.get(instance_id)):
+                record = unpack(row)
+                if each == name.plain or name.includes(record.instance):
+                    return record
+        return None
+
+    async def find_latest(self, name: NacosName, host: Host) -> Record | None:
+        """The same for changing it, when it may have just registered at another node."""
+        await self._node.barrier()
+        record = self.find(name, host)
+        service = record.instance.service if record else self._service_of(name) or name.plain
+        require(Deregister(service, id_of(name, host)))
+        return record
+
+    def settled_commands(self, name: NacosName, host: Host, session: SessionId) -> list[Command]:
+        """What registers an ephemeral host; empty if that takes more than one write."""
+        usual = self._node.catalog.services.by_name.get(name.plain or name.hashed)
+        if usual is not None:  # most instances are new or its own, and that shows without decoding
+            instance = instance_of(name, host, usual.name)
+            row = usual.rows.get(instance.id)
+            is_own = row and session.encode() in row and _PACKED_DISABLED not in row
+            if is_own or (row is None and self._service_of(name) == usual.name):
+                return [Register(instance, session, *health_of(host))]
+        before = self.find(name, host)
+        service = self._service_of(name) if before is None else before.instance.service
+        return _commands(name, host, service, before, session) if service else []
+
+    async def register(self, name: NacosName, host: Host, session: SessionId, sender: str) -> None:
+        """Without a session, an ephemeral host gets a lease.  ``sender`` is the client's host."""
+        before = self.find(name, host)
+        service = self._service_of(name) if before is None else before.instance.service
+        await self._put(name, host, service or name.plain, session, sender)
+        owner = name if service else owner_of(self._node.catalog.services.by_name.get(name.plain))
+        if owner not in (name, None):  # two names asked at once, and this one came second
+            await self._registry.deregister(name.plain, id_of(name, host))
+            await self._put(name, host, name.hashed, session, sender)
+
+    async def replace_all(self, name: NacosName, hosts: list[Host], session: SessionId) -> None:
+        """Let these be all that a session has in the service."""
+        if len(hosts) > BATCH_MAX or not all(host.ephemeral for host in hosts):
+            raise Invalid(
+                f"instances: a batch takes at most {BATCH_MAX}, all of them ephemeral: register "
+                "the others one by one",
+                field="instances",
+            )
+        kept = {instance_of(name, host, name.hashed).id for host in hosts}
+        if hosts and not self._service_of(name):
+            await self.register(name, hosts[0], session, "")
+        service, catalog = self._service_of(name) or name.plain, self._node.catalog
+        commands: list[Command] = []
+        for host in hosts:
+            commands += _commands(name, host, service, self.find(name, host), session)
+        opened = catalog.sessions.find(session)
+        held = [] if opened is None else [record.instance for record in catalog.held(opened)]
+        gone = [each for each in held if each.id not in kept and name_of(each) == name]
+        commands += [Deregister(each.service, each.id) for each in gone]
+        if commands:
+            await self._write(commands)
+
+    async def deregister(self, name: NacosName, host: Host) -> None:
+        """As in Nacos, it is no error if the host is not there, or is of the other kind."""
+        record = await self.find_latest(name, host)
+        if record is not None and is_ephemeral(record) == host.ephemeral:
+            await self.remove(record)
+
+    async def remove(self, record: Record) -> None:
+        with contextlib.suppress(UnknownInstance, UnknownService):
+            await self._registry.deregister(*key_of(record))
+
+    async def remove_unless_alive(self, record: Record) -> None:
+        """Remove a record that may be left from a client's former connection to another node.
+
+        Only that node knows whether the connection lives.  The record is taken from its session
+        first, so that a living connection stands by and registers it again.
+        """
+        if not self._registry.is_connected(*key_of(record)):
+            await self.remove(record)
+            return
+        take_over = Register(record.instance, "", record.health, record.why)
+        remove = Deregister(*key_of(record), record.instance.incarnation)
+        await self._registry.write([take_over, remove])
+
+    async def update(
+        self, name: NacosName, before: Record, host: Host, *, is_by_operator: bool = True
+    ) -> None:
+        """Change weight, metadata and whether it is enabled; what keeps it registered stays."""
+        held = before.instance
+        require(SetHealth(held.service, held.id, "passing"))  # also if nothing changes
+        instance = replace(instance_of(name, host, held.service), incarnation=held.incarnation)
+        health, why = self._node.catalog.declared(before)
+        commands: list[Command] = []
+        if instance != held:
+            commands.append(Register(instance, before.session, health, why))
+        if host.enabled and health == "draining" and (is_by_operator or why == WHY_DISABLED):
+            commands.append(SetHealth(held.service, held.id, "passing"))
+        elif not host.enabled and (is_by_operator or health != "draining"):
+            why = "disabled by Nacos' API" if is_by_operator else WHY_DISABLED
+            commands.append(SetHealth(held.service, held.id, "draining", why))
+        if commands:
+            await self._write(commands)
+
+    def _service_of(self, name: NacosName) -> ServiceName:
+        """Where new instances of a name belong; empty if its plain form is still free."""
+        if not name.plain:
+            return name.hashed
+        by_name = self._node.catalog.services.by_name
+        owner = owner_of(by_name.get(name.plain))
+        if owner is not None:
+            return name.plain if owner == name else name.hashed
+        records = self._node.catalog.records(name.hashed)
+        return name.hashed if any(name.includes(each.instance) for each in records) else ""
+
+    async def _put(
+        self, name: NacosName, host: Host, service: ServiceName, session: SessionId, sender: str
+    ) -> None:
+        before, registry = self.find(name, host), self._registry
+        if session:
+            await self._write(_commands(name, host, service, before, session))
+            return
+        if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
+            # Its client would send no beats for a lease, so it stays with its connection.
+            await self.update(name, before, host, is_by_operator=False)
+            return
+        checks: tuple[Check, ...] | None = None
+        _, suspect_ms, ttl_ms = timeouts_ms(host.metadata)
+        if host.ephemeral:
+            _refuse_if_persistent(before)
+            validate_ttl(suspect_ms)
+            validate_ttl(ttl_ms)
+        else:
+            host = replace(host, healthy=True)  # that is for the check to say
+            ttl_ms, checks = 0, registry.checks_from(sender, [_check_of(name, host)])
+        instance, (health, why) = instance_of(name, host, service), health_of(host)
+        await registry.register(
+            instance, ttl_ms=ttl_ms, suspect_ms=suspect_ms, health=health, why=why, checks=checks
+        )
+        if before is not None and before.why == WHY_DISABLED and host.enabled:
+            await registry.set_health(service, instance.id, health, why)
+
+    async def _write(self, commands: list[Command]) -> None:
+        for outcome in (await self._registry.write(commands)).outcomes:
+            unwrap(outcome)
+
+
+def _commands(
+    name: NacosName, host: Host, service: ServiceName, before: Record | None, session: SessionId
+) -> list[Command]:
+    instance = instance_of(name, host, service)
+    health, why = health_of(host)
+    if before is None:
+        return [Register(instance, session, health, why)]
+    _refuse_if_persistent(before)
+    if before.session != session:
+        instance = replace(instance, incarnation=before.instance.incarnation)
+    commands: list[Command] = [Register(instance, session, health, why)]
+    if before.why == WHY_DISABLED and host.enabled:
+        commands.append(SetHealth(service, instance.id, health, why))
+    return commands
+
+
+def _refuse_if_persistent(before: Record | None) -> None:
+    if before is not None and not is_ephemeral(before):
+        raise Invalid(
+            f"ephemeral: {before.instance.host}:{before.instance.port} is registered as "
+            "persistent: deregister that first, with ephemeral=false",
+            field="ephemeral",
+        )
+
+
+def _check_of(name: NacosName, host: Host) -> Check:
+    target = f"[{host.ip}]:{host.port}" if ":" in host.ip else f"{host.ip}:{host.port}"
+    return Check(id_of(name, host), "TCP port", "tcp", target, interval_ms=BEAT_MS, up_after=1)

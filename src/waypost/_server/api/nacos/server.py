@@ -1,0 +1,136 @@
+"""The server: listens for Nacos' gRPC clients, who add 1000 to the HTTP port that they know."""
+
+import asyncio
+import logging
+import socket
+from collections.abc import Coroutine
+from functools import partial
+from typing import Final
+
+from waypost._server.api.nacos.catalog_view import CatalogView
+from waypost._server.api.nacos.connected_client import NACOS, ConnectedClient
+from waypost._server.api.nacos.grpc_connection import Stages
+from waypost._server.api.nacos.registrations import Registrations
+from waypost._server.api.nacos.subscriptions import Pusher
+from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.metrics import Metric
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, TlsListener, listen
+from waypost.errors import Unavailable
+
+PORT_OFFSET: Final = 1_000
+_TICK_S: Final = 1.0
+
+log = logging.getLogger("waypost.nacos")
+
+
+class NacosServer:
+    """The gRPC ports of one node, and what their clients share."""
+
+    def __init__(self, node: Node, registry: NodeRegistry, host: str) -> None:
+        self.node = node
+        self.registry = registry
+        self.view = CatalogView(node)
+        self.registrations = Registrations(node, registry)
+        self.stages = Stages()
+        self.pusher = Pusher(node)
+        self.clients: set[ConnectedClient] = set()
+        self._host = host
+        self._listeners: list[asyncio.Server | TlsListener] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._is_ticking = False
+        node.on_new_access.append(self._obey)
+        node.files.refused[NACOS] = 0
+        registry.count_also(self._metrics)
+
+    def suits(self, http_port: int) -> bool:
+        """Whether the gRPC port that belongs to an HTTP port is free."""
+        try:
+            self._listen(http_port).close()
+        except OSError:
+            return False
+        return True
+
+    async def start(self, http_port: int) -> tuple[str, int] | None:
+        """Return the address that it listens on; None if the port is not available."""
+        listener = self._listen_or_warn(http_port)
+        if listener is None:
+            return None
+        address: tuple[str, int] = listener.getsockname()[:2]
+        loop, make = asyncio.get_running_loop(), partial(ConnectedClient, self)
+        self._listeners.append(await loop.create_server(make, sock=listener, backlog=BACKLOG))
+        return address
+
+    def start_tls(
+        self, https_port: int, certificate: DoorCertificate, handshakes: HandshakeQueue
+    ) -> None:
+        self.node.visitors.ways_to_tls[NACOS] = (
+            f"turn on TLS, give the client port {https_port}, and let it trust the certificate "
+            "that 'waypost ca' prints"
+        )
+        if listener := self._listen_or_warn(https_port):
+            context, make = partial(certificate.context, "h2"), partial(ConnectedClient, self)
+            self._listeners.append(TlsListener(listener, handshakes, context, make))
+
+    def _listen(self, http_port: int) -> socket.socket:
+        if http_port + PORT_OFFSET > 65_535:
+            raise OSError("there is no such port")
+        return listen(self._host, http_port + PORT_OFFSET)
+
+    def _listen_or_warn(self, http_port: int) -> socket.socket | None:
+        """Nobody has asked for this port, so the node does not fail for want of it."""
+        try:
+            return self._listen(http_port)
+        except OSError as error:
+            warning = (
+                f"Nacos' gRPC clients cannot connect, because port {http_port + PORT_OFFSET} is "
+                f"not available ({error}): free it, move port {http_port}, or add --without nacos"
+            )
+            log.warning("%s", warning)
+            self.node.on_status.append(lambda: [warning])
+            return None
+
+    async def stop(self) -> None:
+        while self._listeners:
+            self._listeners.pop().close()
+        self.move_clients()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def move_clients(self) -> None:
+        """Close every connection, upon which a client tries the next node that it knows."""
+        for client in list(self.clients):
+            client.send_away()
+
+    def admit(self, client: ConnectedClient) -> None:
+        if not self._listeners or not self.node.files.admit(NACOS):
+            raise Unavailable("this node takes no more connections")
+        self.clients.add(client)
+        if not self._is_ticking:
+            self._is_ticking = True
+            self.run(self._tick())
+
+    def run(self, work: Coroutine[None, None, None]) -> None:
+        """Run a task that may outlive its connection, but not the server."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _tick(self) -> None:
+        while self.clients:
+            await asyncio.sleep(_TICK_S)
+            now_ns = self.node.clock()
+            async for client in in_pieces(list(self.clients)):
+                client.tick(now_ns)
+        self._is_ticking = False
+
+    def _obey(self) -> None:
+        for client in list(self.clients):
+            client.obey()
+
+    def _metrics(self) -> list[Metric]:
+        count, help_ = len(self.clients), "Connections of Nacos' gRPC clients."
+        return [Metric("waypost_nacos_connections", "gauge", help_, [({}, count)])]

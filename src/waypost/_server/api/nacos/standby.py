@@ -1,0 +1,90 @@
+"""The registrations of a connection that another one has taken over.
+
+Several connections may register one address: workers that share a port, or the old and the new
+process of a restart.  Nacos keeps a host for each.  The catalog has one record, which belongs to
+the latest; the others stand by, and register theirs again when that record goes.
+"""
+
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from waypost._protocol.commands import Register
+from waypost._server.api.nacos.registrations import BATCH_MAX
+from waypost._server.catalog.rows import Records
+from waypost._server.catalog.services import is_orphan
+from waypost._server.interop.nacos.instances import WHY_DISABLED
+from waypost._server.interop.nacos.names import NacosName, name_of
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.reads.watches import Burst
+from waypost.model import InstanceId, Record, ServiceName
+
+
+class Standby:
+    """Watches their services, and calls ``on_change`` when ``take_due`` may have something."""
+
+    is_slow = False
+
+    def __init__(self, registry: NodeRegistry, on_change: Callable[[], None]) -> None:
+        self._registry = registry
+        self._on_change = on_change
+        self._records: dict[InstanceId, Record] = {}
+        self._stops: dict[ServiceName, Callable[[], None]] = {}
+        self._has_called = False
+
+    def add(self, record: Record) -> None:
+        if len(self._records) < BATCH_MAX:
+            self._records[record.instance.id] = record
+            self._changed()
+
+    def forget(self, instance_id: InstanceId) -> bool:
+        """Return whether it stood by."""
+        return self._records.pop(instance_id, None) is not None
+
+    def forget_service(self, name: NacosName, but: set[InstanceId]) -> None:
+        for instance_id in self._records.keys() - but:
+            if name_of(self._records[instance_id].instance) == name:
+                self.forget(instance_id)
+
+    def close(self) -> None:
+        self._records.clear()
+        self._update_watches()
+
+    def take_due(self) -> list[Register]:
+        """What registers those again that nobody holds any more."""
+        self._has_called = False
+        due: list[Register] = []
+        for instance_id, own in list(self._records.items()):
+            held = (self._registry.catalog.service(own.instance.service) or {}).get(instance_id)
+            if held is None or is_orphan(held):
+                instance = replace(own.instance, incarnation=0)
+                due.append(Register(instance, own.session, own.health, own.why))
+                self.forget(instance_id)
+            elif held.session == own.session:
+                self.forget(instance_id)
+            elif own.health == "draining" != held.health and own.why != WHY_DISABLED:
+                self._records[instance_id] = replace(own, health="passing", why="")  # undrained
+        self._update_watches()
+        return due
+
+    def _update_watches(self) -> None:
+        services = {record.instance.service for record in self._records.values()}
+        for service in self._stops.keys() - services:
+            self._stops.pop(service)()
+        for service in services - self._stops.keys():
+            self._stops[service] = self._registry.listen(service, self)
+
+    def _changed(self) -> None:
+        if not self._has_called:
+            self._has_called = True
+            self._on_change()
+
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
+        self._changed()
+
+    def send_burst(self, burst: Burst) -> None:
+        if any(change.record.instance.id in self._records for change in burst.changes):
+            self._changed()
+
+    def send_bookmark(self, revision: int) -> None:
+        pass

@@ -1,0 +1,203 @@
+"""Pushes changes of services and configurations to the clients that have subscribed.
+
+A subscription has at most one push under way.  What changes until its acknowledgement goes into the
+next one, so a slow client needs no queue.  A push that is not acknowledged is repeated, and a drain
+waits for the acknowledgements.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Hashable
+from typing import Final
+
+from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
+from waypost._server.api.nacos.catalog_view import HostList, push_ids
+from waypost._server.api.nacos.configs import key_of
+from waypost._server.api.nacos.grpc_connection import GrpcConnection
+from waypost._server.api.nacos.payloads import ConfigId, payload_of
+from waypost._server.catalog.rows import Records
+from waypost._server.registry.auth.limits import Usage
+from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.node import Node
+from waypost._server.registry.reads.watches import Burst
+from waypost.errors import Overloaded
+
+REPEAT_NS: Final = 3_000_000_000
+_GATHER_S: Final = 0.01
+"""The first change is pushed at once, and those that follow it closely are pushed together."""
+
+
+class Pusher:
+    """Sends the pushes of one node, and lets it serve others in between."""
+
+    def __init__(self, node: Node) -> None:
+        self.node = node
+        self._due: dict[PushSubscription, None] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    def schedule(self, subscription: "PushSubscription") -> None:
+        self._due[subscription] = None
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run())
+
+    async def _run(self) -> None:
+        while self._due:
+            due, self._due = self._due, {}
+            async for subscription in in_pieces(due):
+                subscription.client.send(subscription)
+            await asyncio.sleep(_GATHER_S)
+
+
+class PushSubscription(ABC):
+    """One client's interest in one service or configuration."""
+
+    def __init__(self, client: "Subscriber", caller: Caller | None) -> None:
+        self.client = client
+        self.usage: Usage | None = None if caller is None else caller.usage
+        self.is_due = False
+        self.push_id = ""
+        """Of the latest push."""
+        self.pushed_ns = 0
+
+    def changed(self) -> None:
+        self.is_due = True
+        self.client.pusher.schedule(self)
+
+    @abstractmethod
+    def begin(self) -> None: ...
+
+    @abstractmethod
+    def end(self) -> None: ...
+
+    @abstractmethod
+    def next_push(self) -> tuple[str, bytes]:
+        """Its id and its payload."""
+
+    def confirm(self) -> None:
+        """The client knows what ``next_push`` last returned."""
+        return
+
+
+class ServiceSubscription(PushSubscription):
+    """Reads the watches of the services that a Nacos name stands for."""
+
+    is_slow = False
+
+    def __init__(
+        self, client: "Subscriber", caller: Caller | None, hosts: HostList, clusters: str
+    ) -> None:
+        super().__init__(client, caller)
+        self._node = client.pusher.node.across_sites
+        self._hosts = hosts
+        self._clusters = clusters
+        self._revision = self._node.revision
+
+    def begin(self) -> None:
+        self._watchers = [
+            self._node.watches.begin(service, self, self._revision, confirms=True)
+            for service in self._hosts.services
+        ]
+        self.changed()  # a client that subscribes again after a failover ignores the response
+
+    def end(self) -> None:
+        while self._watchers:
+            self._node.watches.end(self._watchers.pop())
+
+    def next_push(self) -> tuple[str, bytes]:
+        self._revision = self._node.revision
+        return self._hosts.push(self._clusters)
+
+    def confirm(self) -> None:
+        for watcher in self._watchers:
+            self._node.watches.confirmed(watcher, self._revision)
+
+    def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
+        self.changed()
+
+    def send_burst(self, burst: Burst) -> None:  # noqa: ARG002
+        self.changed()
+
+    def send_bookmark(self, revision: int) -> None:
+        pass
+
+
+class ConfigSubscription(PushSubscription):
+    """Says only that a configuration has changed; the client then asks for it."""
+
+    def __init__(self, client: "Subscriber", caller: Caller | None, config: ConfigId) -> None:
+        super().__init__(client, caller)
+        self._key = key_of(config)
+        self._fields = config.as_sent()
+
+    def begin(self) -> None:
+        self._stop = self.client.pusher.node.key_waits.on_key(self._key, self.changed)
+
+    def end(self) -> None:
+        self._stop()
+
+    def next_push(self) -> tuple[str, bytes]:
+        push_id = next(push_ids)
+        body = {"requestId": push_id, "module": "config", **self._fields}
+        return push_id, payload_of("ConfigChangeNotifyRequest", body)
+
+
+class Subscriber:
+    """The subscriptions of one connection."""
+
+    def __init__(self, pusher: Pusher, connection: GrpcConnection) -> None:
+        self.pusher = pusher
+        self._connection = connection
+        self._subscriptions: dict[Hashable, PushSubscription] = {}
+        self._unacknowledged: dict[str, PushSubscription] = {}
+
+    def subscribe(self, key: Hashable, subscription: PushSubscription) -> None:
+        self.unsubscribe(key)
+        if len(self._subscriptions) >= WATCHES_PER_CONNECTION_MAX:
+            raise Overloaded(
+                f"subscriptions: a connection may have {WATCHES_PER_CONNECTION_MAX}: end some"
+            )
+        if subscription.usage is not None:
+            subscription.usage.take("watches", subscription.usage.limits.watches)
+        self._subscriptions[key] = subscription
+        subscription.begin()
+
+    def unsubscribe(self, key: Hashable) -> None:
+        if subscription := self._subscriptions.pop(key, None):
+            subscription.end()
+            subscription.is_due = False
+            self._unacknowledged.pop(subscription.push_id, None)
+            if subscription.usage is not None:
+                subscription.usage.give_back("watches")
+
+    def close(self) -> None:
+        for key in list(self._subscriptions):
+            self.unsubscribe(key)
+
+    def send(self, subscription: PushSubscription) -> None:
+        if not subscription.is_due or subscription.push_id in self._unacknowledged:
+            return
+        subscription.is_due = False
+        push_id, payload = subscription.next_push()
+        if push_id == subscription.push_id:  # nothing has changed that Nacos shows
+            subscription.confirm()
+            return
+        subscription.push_id, subscription.pushed_ns = push_id, self.pusher.node.clock()
+        self._unacknowledged[push_id] = subscription
+        if self._connection.is_slow():
+            subscription.pushed_ns -= REPEAT_NS
+        else:
+            self._connection.push(payload)
+
+    def acknowledged(self, push_id: str) -> None:
+        if subscription := self._unacknowledged.pop(push_id, None):
+            subscription.confirm()
+            if subscription.is_due:
+                self.pusher.schedule(subscription)
+
+    def repeat_pushes(self, now_ns: int) -> None:
+        for push_id, subscription in list(self._unacknowledged.items()):
+            if now_ns - subscription.pushed_ns >= REPEAT_NS and not self._connection.is_slow():
+                del self._unacknowledged[push_id]
+                subscription.push_id = ""
+                subscription.changed()

@@ -1,0 +1,199 @@
+"""The watches of a native connection: what each is told, as frames with its id."""
+
+from collections.abc import Iterator
+from functools import partial
+from itertools import islice
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+
+from waypost._protocol import wire
+from waypost._protocol.identities import Grants
+from waypost._server.catalog.permissions import denied, may_ask
+from waypost._server.catalog.rows import Records, Row
+from waypost._server.registry.auth.filtered_node import VisibleNode
+from waypost._server.registry.auth.limits import Usage
+from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.diagnostics.consumers import Consumer
+from waypost._server.registry.node import Node
+from waypost._server.registry.reads.watches import ALL, Burst, Watcher
+from waypost.errors import Invalid, Overloaded, Unavailable
+from waypost.model import validate_service
+
+if TYPE_CHECKING:
+    from waypost._server.api.native.connection import NativeConnection
+
+
+class NativeWatch:
+    """The reader of a watch: a watch of ``node.watches`` on one side, its frames on the other."""
+
+    __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "watcher")
+
+    def __init__(self, connection: "NativeConnection", watch_id: int) -> None:
+        self._connection = connection
+        self._id = watch_id
+        self._unsent: tuple[int, int, Iterator[Row]] | None = None
+        """The revision of a snapshot that is under way, how many rows are left, and those."""
+        self.watcher: Watcher
+        self.consumer: Consumer | None = None
+        self.grants: Grants | None = None
+        """Those that a partial watch began with."""
+
+    @property
+    def is_slow(self) -> bool:
+        return self._connection.is_slow or self._unsent is not None
+
+    def send_snapshot(self, revision: int, records: Records) -> None:
+        self._unsent = revision, len(records), records.rows()
+        self.send_next_part()
+
+    def send_next_part(self) -> None:
+        """Send one frame of the snapshot, if one is under way.  Changes wait until it is whole."""
+        if self._unsent is None:
+            return
+        revision, left, rows = self._unsent
+        part = list(map(msgspec.Raw, islice(rows, wire.RECORDS_PER_SNAPSHOT_MAX)))
+        left -= len(part)
+        self._unsent = (revision, left, rows) if left else None
+        self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, left > 0)))
+        if left:
+            self._connection.conversation.catch_up_soon()
+
+    def send_burst(self, burst: Burst) -> None:
+        """What changed; the body is the same for every connection."""
+        body = burst.encoded.get("native")
+        if body is None:
+            body = wire.encode((burst.revision, list(map(wire.without_empty_end, burst.changes))))
+            burst.encoded["native"] = body
+        self._connection.send(wire.CHANGES, self._id, body)
+
+    def send_bookmark(self, revision: int) -> None:
+        self._connection.send(wire.BOOKMARK, self._id, wire.encode(revision))
+
+    def send_weights(self, body: bytes) -> None:
+        if not self.is_slow:
+            self._connection.send(wire.WEIGHTS, self._id, body)
+
+
+class NativeWatches:
+    """All watches of one connection, by their ids."""
+
+    __slots__ = ("_connection", "_node", "_open", "_usage", "_was_limited")
+
+    def __init__(self, connection: "NativeConnection", node: Node) -> None:
+        self._connection = connection
+        self._node = node
+        self._open: dict[int, NativeWatch] = {}
+        self._usage: Usage | None = None
+        self._was_limited = False
+
+    @property
+    def have_confirmed(self) -> bool:
+        """Whether all have confirmed what they were told."""
+        return all(each.watcher.seen >= each.watcher.sent for each in self._open.values())
+
+    def reconsider(self, caller: Caller) -> None:
+        """Raise ``Denied`` unless the caller may still watch all of them."""
+        if self._open and self._node.sites is not None and self._was_limited != caller.is_limited:
+            raise Unavailable("the mode of this registry has changed: connect again")
+        for native in self._open.values():
+            if native.grants is None:
+                require_reading(self._node, caller, "watch", native.watcher.service)
+            elif native.grants != caller.identity.grants or not caller.is_limited:
+                raise Unavailable("the grants of this client have changed: connect again")
+            native.watcher.sees_by = caller.may_operate(native.watcher.service)
+
+    def begin(self, watch_id: int, watch: wire.Watch, caller: Caller | None) -> None:
+        """Open one, and bring it up to date."""
+        service = watch.service if watch.service == ALL else validate_service(watch.service)
+        limited = caller if caller is not None and caller.is_limited else None
+        self._was_limited = limited is not None
+        is_partial = watch.partial and service == ALL
+        if not is_partial:
+            require_reading(self._node, caller, "watch", service)
+        self._node.admit("watch")
+        if watch_id in self._open:
+            raise Invalid(f"id: a watch {watch_id} is open already: take another", field="id")
+        if len(self._open) >= wire.WATCHES_PER_CONNECTION_MAX:
+            raise Overloaded(
+                f"{wire.WATCHES_PER_CONNECTION_MAX} watches are open on this connection: watch all "
+                "services at once, or open another connection"
+            )
+        usage = self._usage = None if caller is None else caller.usage
+        if usage is not None:
+            usage.take("watches", usage.limits.watches)
+        native = NativeWatch(self._connection, watch_id)
+        self._open[watch_id] = native
+        node, sites = self._node.across_sites, self._node.sites
+        if limited is not None and (is_partial or sites is not None):
+            node = cast("Node", VisibleNode(node, limited))
+            native.grants = limited.identity.grants if is_partial else None
+        options: dict[str, Any] = {"holds_other_sites": watch.holds_other_sites} if sites else {}
+        native.watcher = node.watches.begin(
+            service,
+            native,
+            0 if watch.holds_other_sites and sites is None else watch.since,
+            confirms=True,
+            sees_by=caller is not None and caller.may_operate(service),
+            may_be_ahead=bool(self._node.native_addresses),
+            **options,
+        )
+        # Whoever may watch 'orders.b' for the sake of 'orders' must not see the load of 'b/orders'.
+        if watch.weights and (limited is None or may_ask(limited.identity, wire.WATCH, service)):
+            self._node.load_rounds.listen(service, native.send_weights)
+        if watch.consumer and service:
+            said = caller.identity.name if caller and caller.has_token else watch.consumer[:128]
+            ask = partial(self._connection.send, wire.WHICH, watch_id, b"")
+            native.consumer = Consumer(lambda: self._own_service() or said, ask)
+            self._node.consumers.add(service, native.consumer)
+
+    def _own_service(self) -> str:
+        """The first one that this client has registered."""
+        session_id = self._connection.conversation.session
+        session = self._node.catalog.sessions.find(session_id) if session_id else None
+        return session.held[0] if session is not None and session.held else ""
+
+    def told_choice(self, watch_id: int, body: bytes) -> None:
+        native = self._open.get(watch_id)
+        if native is not None and native.consumer is not None:
+            native.consumer.told(body)
+
+    def end(self, watch_id: int) -> None:
+        """Close one; one that is not open is closed already."""
+        native = self._open.pop(watch_id, None)
+        if native is not None:
+            self._node.across_sites.watches.end(native.watcher)
+            if native.consumer is not None:
+                self._node.consumers.remove(native.watcher.service, native.consumer)
+            self._node.load_rounds.forget(native.watcher.service, native.send_weights)
+            if self._usage is not None:
+                self._usage.give_back("watches")
+
+    def seen(self, watch_id: int, revision: int) -> None:
+        """The client has taken in what it was told up to there."""
+        native = self._open.get(watch_id)
+        if native is not None:
+            self._node.watches.confirmed(native.watcher, min(revision, native.watcher.sent))
+
+    def catch_up(self) -> None:
+        """Tell each what it missed, as long as the client reads."""
+        for native in list(self._open.values()):
+            if self._connection.is_slow:
+                break
+            native.send_next_part()
+            if not native.is_slow:
+                self._node.watches.catch_up(native.watcher)
+
+    def end_all(self) -> None:
+        for watch_id in list(self._open):
+            self.end(watch_id)
+
+
+def require_reading(node: Node, caller: Caller | None, what: str, name: str) -> None:
+    """Raise ``Denied`` unless the caller may resolve the service that a name stands for."""
+    if caller is not None and caller.is_limited:
+        catalog = node.across_sites.catalog
+        if not any(
+            may_ask(caller.identity, wire.RESOLVE, each) for each in catalog.granted_as(name)
+        ):
+            raise denied(caller.identity, f"{what} {name!r}" if name else what)

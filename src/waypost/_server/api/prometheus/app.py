@@ -1,0 +1,68 @@
+"""The door: ``GET /prometheus/sd``, every instance or those that are asked for, as ``http_sd``.
+
+Prometheus asks again and again, and keeps the last list when an answer is not a 200: so an error is
+told as one, and an empty list only when there is nothing.  Whatever is registered is listed, the
+ill ones too, because it is those whose metrics somebody will want; ``health`` asks for less.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+from starlette.requests import Request
+
+from waypost._protocol.queries import select
+from waypost._protocol.wire import Resolve
+from waypost._server.api.http_server.app import Handler, HttpDoor, LongAnswer
+from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.requests import Parameters
+from waypost._server.api.http_server.router import Route, Router, with_heads
+from waypost._server.api.prometheus.targets import group_of
+from waypost._server.registry.chunking import json_array
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost.model import HEALTHS, HealthFilter, Query, validate_service
+
+PATH: Final = "/prometheus/sd"
+PARAMETERS: Final = ("service", "tag", "zone", "version", "meta.*", "health", "site")
+HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("any", "resolvable", *HEALTHS)
+
+_encode = msgspec.json.Encoder().encode
+
+
+class PrometheusDoor(HttpDoor[Route[Handler]]):
+    """What is mounted under ``/prometheus``."""
+
+    def __init__(self, registry: NodeRegistry) -> None:
+        super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), registry)
+
+    def seen_by(self, registry: NodeRegistry) -> "PrometheusDoor":
+        """Nothing is kept."""
+        return PrometheusDoor(registry)
+
+    def unknown_route(self, path: str) -> UnknownRoute:
+        """Say what is served."""
+        return UnknownRoute(f"nothing is served at {path[:200]!r}: Prometheus' http_sd asks {PATH}")
+
+    async def _list(self, request: Request) -> LongAnswer:
+        asked = Parameters(request.scope["query_string"], PARAMETERS)
+        query = Query(
+            health=asked.choice("health", HEALTH_FILTERS, "any"),
+            tags=tuple(asked.all("tag")),
+            zone=asked.one("zone"),
+            version=asked.one("version"),
+            meta=asked.pairs("meta."),
+        )
+        services = map(validate_service, asked.all("service"))
+        names = list(dict.fromkeys(services))
+        # Nothing spills over here, or two sites would scrape the same instance.
+        registry = self.registry.at_site(asked.one("site"))
+        await registry.make_fresh(Resolve(""))
+        names = names or [each.service for each in (await registry.list_from()).services]
+        return LongAnswer(await json_array(_groups(registry, names, query)), b"application/json")
+
+
+def _groups(registry: NodeRegistry, services: list[str], query: Query) -> Iterator[bytes]:
+    for service in services:
+        for record in select(registry.catalog.records(service), query):
+            yield _encode(group_of(record))
+        yield b""

@@ -1,0 +1,163 @@
+"""The door: JSON over HTTP, for programs in any language.
+
+What is asked most, a service without further conditions, is answered from bytes that are kept until
+it changes, and at once: no task is made for it.  Every answer that is not a success is a problem
+document.
+"""
+
+import copy
+import time
+from typing import Final
+
+import msgspec
+from starlette.requests import Request
+from starlette.types import Scope
+
+from waypost._protocol.json_views import instance_view
+from waypost._protocol.queries import select
+from waypost._server.api.http_server.app import Answer, AtOnce, Headers, HttpDoor, WholeAnswer
+from waypost._server.api.http_server.cache import Cache
+from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.http_server.requests import Parameters, read_body
+from waypost._server.api.http_server.router import Router, with_heads
+from waypost._server.api.rest.bodies import decode
+from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.errors import error_answer
+from waypost._server.api.rest.handlers import etag, has_current, service_answer
+from waypost._server.api.rest.metrics import HttpMetrics
+from waypost._server.api.rest.openapi import Operation, document
+from waypost._server.api.rest.routes import OPERATIONS, SERVICES_PATH
+from waypost._server.api.rest.streams import EventStreams
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost.errors import Invalid, WaypostError
+from waypost.model import PLAIN_QUERY
+
+_OF_SERVICES: Final = SERVICES_PATH + "/"
+_RESOLVE: Final = _OF_SERVICES + "{service}"
+_SERVICE: Final = "[^/]++(?:/[^/]++)?"
+"""A name, or a namespace, a slash and a name."""
+_SPARE: Final = 64
+"""So many services may have gone before all that is kept is made anew."""
+_LINEARIZABLE: Final = b"consistency=linearizable"
+
+
+class _EncodedService(msgspec.Struct, frozen=True, gc=False):
+    """The parts of an answer that change only with its service."""
+
+    name: str
+    instances: bytes
+    tag: str
+    headers: Headers
+
+
+class JsonDoor(HttpDoor[Operation]):
+    """The JSON API of one node."""
+
+    def __init__(self, registry: NodeRegistry) -> None:
+        streams = [operation for operation in OPERATIONS if operation.is_stream]
+        others = [operation for operation in OPERATIONS if not operation.is_stream]
+        router = Router([*with_heads(others), *streams], {"service": _SERVICE})
+        super().__init__(router, registry)
+        self.metrics = HttpMetrics()
+        self.streams = EventStreams()
+        self._encoded = Cache[_EncodedService](lambda: len(registry.catalog.services) + _SPARE)
+        self.openapi = document(OPERATIONS)
+        """The document of this very door."""
+
+    def seen_by(self, registry: NodeRegistry) -> "JsonDoor":
+        """Share all that is kept: it is kept by service, and tells nothing of checks."""
+        seen = copy.copy(self)
+        seen.registry = registry
+        return seen
+
+    def at_once(self, scope: Scope) -> AtOnce:
+        """Answer a service without further conditions; if linearizably, then after a barrier."""
+        path, query = scope["path"], scope["query_string"]
+        is_plain = scope["method"] == "GET" and query in (b"", _LINEARIZABLE)
+        if not is_plain or not path.startswith(_OF_SERVICES):
+            return None
+        started = time.perf_counter()
+        name, sites = path[len(_OF_SERVICES) :], self.registry.sites
+        if sites is not None and not sites.find(name).is_plain:
+            return None
+        service = self._encoded_service(name)
+        if service is None:
+            return None
+        if query:
+            if "awaited" not in scope:
+                return self.registry.barrier()
+            if scope["awaited"].exception() is not None:
+                return None
+            started = scope["awaited_since"]
+        answer = self._whole(service, scope)
+        self._observe(_RESOLVE, "GET", answer, started)
+        return answer
+
+    async def respond(self, request: Request) -> Answer:
+        """Answer a request, and count it."""
+        started = request.scope.get("awaited_since") or time.perf_counter()
+        answer = await super().respond(request)
+        route, method = "(unknown)", "(other)"
+        found = self.router.find(request.scope["path"])
+        if found is not None:
+            route = found[0].path
+            method = request.method if request.method in found[0].methods else method
+        self._observe(route, method, answer, started)
+        return answer
+
+    def _observe(self, route: str, method: str, answer: Answer, started: float) -> None:
+        seconds = time.perf_counter() - started
+        self.metrics.observe(route, method, answer.status_code, seconds)
+
+    def _whole(self, service: _EncodedService, scope: Scope) -> WholeAnswer:
+        if has_current(scope["headers"], service.tag):
+            return WholeAnswer(304, service.headers, b"")
+        registry = self.registry
+        body = service_answer(
+            service.name, registry.revision, registry.age_ms, registry.source, service.instances
+        )
+        return WholeAnswer(200, service.headers, body)
+
+    def _encoded_service(self, service: str) -> _EncodedService | None:
+        """The instances of a service that may be used, as JSON; None if it is not known."""
+        catalog = self.registry.catalog
+        revision = catalog.service_revision(service)
+        if revision is None:
+            return None
+        kept = self._encoded.get(service, revision)
+        if kept is None:
+            records = select((catalog.service(service) or {}).values(), PLAIN_QUERY)
+            instances = msgspec.json.encode([instance_view(record) for record in records])
+            tag = etag(instances)
+            headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]
+            kept = _EncodedService(self.registry.shown_service(service), instances, tag, headers)
+            self._encoded.put(service, revision, kept)
+        return kept
+
+    async def call(self, route: Operation, request: Request, parameters: dict[str, str]) -> Answer:
+        """Call the handler of an operation with what the request says, all of it checked."""
+        known = [parameter.name for parameter in route.parameters]
+        query = Parameters(request.scope["query_string"], known)
+        call = Call(self, request, parameters, query)
+        body = None
+        if route.body is not None:
+            content = await read_body(request)
+            if content:
+                body = decode(content, route.body)
+            elif route.is_body_optional:
+                body = route.body()
+            else:
+                raise Invalid("body: is required: send a JSON object", field="body")
+        return await route.handler(call, body)
+
+    def unknown_route(self, path: str) -> WaypostError:
+        """Say where all paths are listed."""
+        return UnknownRoute(f"nothing is served at {path[:200]!r}: /openapi.json lists what is")
+
+    def error_answer(self, error: Exception) -> Answer:
+        """Tell an error as a problem document."""
+        return error_answer(error)
+
+    def close(self) -> None:
+        """Let every event stream end."""
+        self.streams.closing.set()

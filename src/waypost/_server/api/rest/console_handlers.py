@@ -1,0 +1,225 @@
+"""What the console asks for: its own files, and what only people and their scripts need."""
+
+import asyncio
+from collections import deque
+from datetime import UTC, datetime
+from functools import cache
+from importlib import resources
+from itertools import islice
+from typing import Annotated, Any, Final
+
+import msgspec
+from starlette.responses import Response
+
+from waypost._protocol.commands import DropKey, PutKey
+from waypost._protocol.identities import grants_text
+from waypost._protocol.json_views import InstanceView, instance_view
+from waypost._protocol.queries import select
+from waypost._protocol.timestamps import read_moment
+from waypost._protocol.wire import AUDIT, AccessAsk, Inspect
+from waypost._server.api.http_server.errors import UnknownRoute
+from waypost._server.api.rest.bodies import Done
+from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.handlers import conditions_of, json_answer
+from waypost._server.registry.auth.principals import require_request
+from waypost._server.registry.diagnostics.history import NOW_MS
+from waypost.errors import Rejected
+from waypost.model import WEIGHT_MAX, Query, Revision, validate_service
+
+LISTED_MAX: Final = 200
+VALUE_BYTES_SHOWN: Final = 16_384
+_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
+_HEADERS: Final = {
+    "content-security-policy": "default-src 'none'; connect-src 'self'; img-src data:; "
+    "script-src 'self'; style-src 'self'; frame-ancestors 'none'; base-uri 'none'",
+    "x-content-type-options": "nosniff",
+    "cache-control": "no-cache",
+}
+
+
+class PastInstances(msgspec.Struct, frozen=True):
+    """The instances of a service at some moment."""
+
+    instances: list[InstanceView]
+    uncertain: list[str]
+
+
+class WeightBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A weight; null for an unknown one."""
+
+    weight: Annotated[float, msgspec.Meta(ge=0, le=WEIGHT_MAX)] | None
+
+
+class KeyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A key and its new value; null deletes it."""
+
+    key: Annotated[str, msgspec.Meta(min_length=1)]
+    value: str | None
+    revision: Annotated[int, msgspec.Meta(ge=0, lt=10**18)]
+    """That which the key has now; 0 if it is new."""
+
+
+class KeyView(msgspec.Struct, frozen=True):
+    """A key, and who has locked it."""
+
+    key: str
+    value: str | None
+    """None if it is long, or no text."""
+    bytes: int
+    revision: Revision
+    locked_by: str
+
+
+class KeysAnswer(msgspec.Struct, frozen=True):
+    """The first keys under a prefix."""
+
+    keys: list[KeyView]
+    has_more: bool
+
+
+class IdentitySummary(msgspec.Struct, frozen=True):
+    """An identity.  Its tokens themselves are not known to the registry."""
+
+    name: str
+    may: str
+    tokens: int
+    ends_in_ms: int
+    instances: int
+
+
+class IdentitiesAnswer(msgspec.Struct, frozen=True):
+    """Who may do what."""
+
+    identities: list[IdentitySummary]
+
+
+class AuditAnswer(msgspec.Struct, frozen=True):
+    """The last lines of this node's audit trail, the newest first."""
+
+    lines: list[dict[str, Any]]
+
+
+@cache
+def _files() -> dict[str, bytes]:
+    return {
+        each.name: each.read_bytes()
+        for each in resources.files("waypost._server.api.rest").joinpath("console").iterdir()
+    }
+
+
+async def page(call: Call, body: None) -> Response:  # noqa: ARG001
+    name = call.file or "index.html"
+    if name not in _files():
+        raise UnknownRoute(f"the console has no file {name[:80]!r}: load its page again")
+    return Response(_files()[name], headers=_HEADERS, media_type=_TYPES[name.rpartition(".")[2]])
+
+
+async def console_file(call: Call, body: None) -> Response:  # noqa: ARG001
+    return await page(call, None)
+
+
+async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
+    query, registry = conditions_of(call, "any"), call.registry
+    limit, name = call.query.number("limit", 50), call.query.one("name")
+    return json_answer(
+        await registry.insight.overview(
+            registry.status(), limit, name, None if query == Query("any") else query
+        )
+    )
+
+
+async def history(call: Call, body: None) -> Response:  # noqa: ARG001
+    query, service = call.query, call.query.one("service")
+    ask = Inspect(
+        "history",
+        service and validate_service(service),
+        query.one("id"),
+        _moment(call, "since", 0),
+        query.number("before"),
+        query.number("limit", 20),
+    )
+    return json_answer(await call.registry.insight.history(ask))
+
+
+async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
+    at_ms, query = _moment(call, "at", NOW_MS), conditions_of(call, "resolvable")
+    past = await call.registry.insight.service_at(call.service, at_ms)
+    return json_answer(
+        PastInstances([*map(instance_view, select(past.records, query))], past.uncertain)
+    )
+
+
+def _moment(call: Call, name: str, default_ms: int) -> int:
+    text = call.query.one(name)
+    return read_moment(name, text, datetime.now(UTC)) if text else default_ms
+
+
+async def agreement(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_answer(await call.registry.insight.agreement())
+
+
+async def graph(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_answer(await call.registry.insight.graph())
+
+
+async def calls(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_answer(await call.registry.insight.calls(call.service))
+
+
+async def set_weight(call: Call, body: WeightBody) -> Response:
+    return json_answer(Done(await call.registry.set_weight(call.service, call.id, body.weight)))
+
+
+async def list_keys(call: Call, body: None) -> Response:  # noqa: ARG001
+    catalog, prefix = call.registry.catalog, call.query.one("prefix")
+    call.registry.note_read(prefix)
+    views: list[KeyView] = []
+    for pair in islice(catalog.keys.under(prefix), LISTED_MAX + 1):
+        text = pair.value[:VALUE_BYTES_SHOWN].decode(errors="replace")
+        value = text if text.encode() == pair.value else None
+        views.append(KeyView(pair.key, value, len(pair.value), pair.revision, pair.holder))
+    return json_answer(KeysAnswer(views[:LISTED_MAX], len(views) > LISTED_MAX))
+
+
+async def change_key(call: Call, body: KeyBody) -> Response:
+    keys = call.registry.keys
+    if body.value is None:
+        revision, is_done = await keys.drop(DropKey(body.key, cas=body.revision))
+    else:
+        before = call.registry.catalog.keys.find(body.key)
+        flags = 0 if before is None else before.flags
+        revision, is_done = await keys.put(
+            PutKey(body.key, body.value.encode(), flags, body.revision)
+        )
+    if not is_done:
+        raise Rejected(f"revision: {body.key!r} has changed meanwhile: read it again")
+    return json_answer(Done(revision))
+
+
+async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
+    state = await call.registry.identities.ask(AccessAsk("list"))
+    return json_answer(
+        IdentitiesAnswer(
+            [
+                IdentitySummary(
+                    each.name,
+                    grants_text(each.grants),
+                    each.tokens,
+                    each.ends_in_ms,
+                    each.instances,
+                )
+                for each in state.identities
+            ]
+        )
+    )
+
+
+async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
+    require_request(AUDIT, "read the audit trail")
+    if not call.registry.status().data_dir:
+        return json_answer(AuditAnswer([]))
+    lines = (
+        line for piece in call.registry.identities.audit(86_400_000) for line in piece.splitlines()
+    )
+    last = await asyncio.to_thread(deque[bytes], lines, LISTED_MAX)
+    return json_answer(AuditAnswer([msgspec.json.decode(line) for line in reversed(last)]))

@@ -1,0 +1,390 @@
+"""What each operation does.
+
+A handler translates and decides nothing: it reads what the request says, calls one verb of the
+registry, and tells the outcome.  Errors are raised, and become problem documents in ``door``.
+"""
+
+import asyncio
+from collections.abc import Coroutine, Iterable
+from typing import Any, Final
+
+import msgspec
+from starlette.responses import Response
+
+from waypost._protocol.json_views import instance_view
+from waypost._protocol.wire import Consistency, Resolve
+from waypost._server.api.http_server.requests import read_number
+from waypost._server.api.rest.backup import BackupStream
+from waypost._server.api.rest.bodies import (
+    Alive,
+    Batch,
+    BatchItem,
+    BatchReport,
+    BatchResult,
+    CheckBody,
+    CheckReport,
+    ChecksAnswer,
+    DeregisterItem,
+    Done,
+    DrainOrder,
+    DrainReport,
+    HealthReport,
+    Ready,
+    Registered,
+    RegisterItem,
+    Registration,
+    RenewItem,
+    ServicesAnswer,
+    ServiceView,
+    SetHealthItem,
+    check_incarnation,
+    check_view,
+)
+from waypost._server.api.rest.call import Call
+from waypost._server.api.rest.errors import NotReady, problem_of
+from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition, family
+from waypost._server.api.rest.streams import EventStream
+from waypost._server.registry.operations.incarnations import validate_incarnation
+from waypost._server.transport.dialer import NotDialled
+from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError
+from waypost.model import HEALTHS, HealthFilter, Query, Revision, Source, validate_service
+
+DIAL_BACK_S: Final = 0.25
+
+_encode = msgspec.json.Encoder().encode
+HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("resolvable", "any", *HEALTHS)
+CONSISTENCIES: Final[tuple[Consistency, ...]] = ("default", "linearizable")
+
+
+# Writes
+
+
+async def register(call: Call, body: Registration) -> Response:
+    """Register an instance, or refresh it."""
+    instance = body.instance(call.name, call.id)
+    is_new = not _is_known(call)
+    done = await call.registry.register(
+        instance,
+        ttl_ms=body.ttl_ms,
+        health=body.health,
+        why=body.why,
+        checks=call.checks_of(body, instance),
+    )
+    warnings = await _dial_back(call)
+    answer = Registered(done.revision, done.incarnation, body.ttl, warnings)
+    return json_answer(answer, 201 if is_new else 200)
+
+
+async def renew(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Keep an instance's lease."""
+    return json_answer(Done(await call.registry.renew(call.service, call.id, incarnation_of(call))))
+
+
+async def set_health(call: Call, body: HealthReport) -> Response:
+    """Say how an instance is."""
+    body.check()
+    revision = await call.registry.set_health(
+        call.service, call.id, body.health, body.why, body.incarnation
+    )
+    return json_answer(Done(revision))
+
+
+async def drain(call: Call, body: DrainOrder) -> Response:
+    """Take an instance out of new picks, and wait until every watcher has seen it go."""
+    check_incarnation(body.incarnation)
+    drained = await call.registry.drain(call.service, call.id, body.deadline_ms, body.incarnation)
+    return json_answer(DrainReport(drained.revision, drained.watchers, drained.unseen))
+
+
+async def undrain(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Let a drained instance be chosen again."""
+    return json_answer(
+        Done(await call.registry.undrain(call.service, call.id, incarnation_of(call)))
+    )
+
+
+async def deregister(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Remove an instance."""
+    return json_answer(
+        Done(await call.registry.deregister(call.service, call.id, incarnation_of(call)))
+    )
+
+
+async def batch(call: Call, body: Batch) -> Response:
+    """Do many changes at once.
+
+    All are offered before the event loop turns, so they share one log entry.
+    """
+    body.check()
+    results = await asyncio.gather(*(_result(_perform(call, item)) for item in body.items))
+    revision = max((r.revision for r in results if isinstance(r.revision, int)), default=0)
+    return json_answer(BatchReport(revision or call.registry.revision, list(results)))
+
+
+async def _perform(call: Call, item: BatchItem) -> BatchResult:
+    registry, service = call.registry, validate_service(item.service)
+    match item:
+        case RegisterItem():
+            instance = item.instance(item.service, item.id)
+            done = await registry.register(
+                instance,
+                ttl_ms=item.ttl_ms,
+                health=item.health,
+                why=item.why,
+                checks=call.checks_of(item, instance),
+            )
+            return BatchResult(200, done.revision, done.incarnation)
+        case RenewItem():
+            revision = await registry.renew(service, item.id, item.incarnation)
+        case DeregisterItem():
+            revision = await registry.deregister(service, item.id, item.incarnation)
+        case SetHealthItem():
+            revision = await registry.set_health(
+                service, item.id, item.health, item.why, item.incarnation
+            )
+    return BatchResult(200, revision)
+
+
+async def _result(work: Coroutine[Any, Any, BatchResult]) -> BatchResult:
+    try:
+        return await work
+    except WaypostError as error:
+        problem = problem_of(error)
+        return BatchResult(problem.status, error=problem)
+
+
+def incarnation_of(call: Call) -> int:
+    """Which life of an instance the parameters name; 0 for whichever it is."""
+    incarnation = call.query.number("incarnation")
+    check_incarnation(incarnation)
+    return incarnation
+
+
+def _is_known(call: Call) -> bool:
+    try:
+        call.registry.record(call.service, call.id)
+    except (UnknownService, UnknownInstance):
+        return False
+    return True
+
+
+async def _dial_back(call: Call) -> tuple[str, ...]:
+    """Warn of an address that cannot be reached from here; never takes long, never fails."""
+    try:
+        async with asyncio.timeout(DIAL_BACK_S):
+            verified = await call.registry.verify(call.service, call.id, call.sender)
+    except TimeoutError:
+        return (f"the advertised address did not answer within {DIAL_BACK_S * 1000:g} ms",)
+    except NotDialled:
+        return ()
+    except WaypostError as error:  # it was removed meanwhile
+        return (error.message,)
+    return () if verified.reachable else (verified.why,)
+
+
+# Reads
+
+
+async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Every service, in numbers."""
+    listed = await call.registry.at_site(call.query.one("site")).list_from()
+    views = [
+        ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
+        for s in listed.services
+    ]
+    return json_answer(ServicesAnswer(listed.revision, listed.age_ms, listed.source, views))
+
+
+async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
+    """The instances of a service that meet every condition given."""
+    query = call.query
+    conditions = conditions_of(call, "resolvable")
+    site = query.one("site")
+    registry = call.registry.at_site(site) if site else call.registry.across_sites()
+    resolved = await (registry.resolve if site else call.registry.resolve_across_sites)(
+        Resolve(
+            call.service,
+            conditions,
+            query.choice("consistency", CONSISTENCIES, "default"),
+            query.duration_ms("max_stale", -1),
+        )
+    )
+    if not resolved.known:
+        raise UnknownService(
+            f"no instance of {call.service!r} is registered: check the name, or register one"
+        )
+    instances = _encode([instance_view(record) for record in resolved.records])
+    headers = {"etag": etag(instances)}
+    if has_current(call.request.headers.raw, headers["etag"]):
+        return Response(status_code=304, headers=headers)
+    shown = registry.shown_service(call.service)
+    return Response(
+        service_answer(shown, resolved.revision, resolved.age_ms, resolved.source, instances),
+        headers=headers,
+        media_type="application/json",
+    )
+
+
+def service_answer(
+    service: str, revision: Revision, age_ms: int, source: Source, instances: bytes
+) -> bytes:
+    """Write a ``ServiceAnswer`` around instances that are encoded already."""
+    return b'{"service":%b,"revision":%d,"age_ms":%d,"source":"%b","instances":%b}' % (
+        _encode(service),
+        revision,
+        age_ms,
+        source.encode(),
+        instances,
+    )
+
+
+def etag(instances: bytes) -> str:
+    """A tag of a service's instances, encoded; it moves with them and not with the revision.
+
+    It differs from process to process, which only costs a client of two nodes an answer in full.
+    """
+    return f'W/"{hash(instances) & 0xFFFF_FFFF_FFFF_FFFF:016x}"'
+
+
+def has_current(headers: Iterable[tuple[bytes, bytes]], tag: str) -> bool:
+    """Whether a request says, by ``If-None-Match``, that its client has what this tag stands for.
+
+    It may list several tags, weak or strong (RFC 9110, section 13.1.2), and scripts leave the
+    quotes out.  The digits alone tell: no other tag contains them but what a proxy made of this
+    one, such as ``"DIGITS-gzip"``.
+    """
+    for name, value in headers:
+        if name == b"if-none-match" and (tag[3:-1].encode() in value or value.strip() == b"*"):
+            return True
+    return False
+
+
+async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
+    """Follow services: a snapshot, or what was missed, and then every change, in order."""
+    services = frozenset(map(validate_service, call.query.all("service")))
+    resumed = call.request.headers.get("last-event-id")
+    since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
+    streams = call.door.streams
+    streams.admit()
+    # Of several services: one watch of all, filtered.  A watch for each would have revisions of its
+    # own, and no single id from which all of them could resume.
+    alone = next(iter(services)) if len(services) == 1 else ""
+    items = call.registry.across_sites().watch(alone, since, services)
+    return EventStream(streams, items, await anext(items), frozenset() if alone else services)
+
+
+# The node
+
+
+async def status(call: Call, body: None) -> Response:  # noqa: ARG001
+    """How this node is."""
+    return json_answer(call.registry.status())
+
+
+async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
+    """Everything that the registry holds, as a file to restore from."""
+    backups = call.registry.backups
+    backups.admit()
+    consistency: Consistency = call.query.choice("consistency", CONSISTENCIES, "default")
+    revision, pieces = await call.registry.backup(consistency)
+    return BackupStream(backups, revision, pieces)
+
+
+async def healthz(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Whether the process answers."""
+    return json_answer(Alive())
+
+
+async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Whether the node takes writes: it has a leader, a disk that works, and has caught up."""
+    is_ready, why = call.registry.is_ready()
+    if not is_ready:
+        raise NotReady(f"not ready: {why}")
+    return json_answer(Ready())
+
+
+async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
+    """What the node counts, for Prometheus."""
+    streams = family(
+        "waypost_http_streams", "gauge", "Event streams open.", [({}, call.door.streams.open)]
+    )
+    own = (*call.door.metrics.lines(), *streams)
+    of_services = await call.registry.service_metrics()
+    return Response(
+        await exposition([*call.registry.metrics(), *of_services], own),
+        headers={"content-type": CONTENT_TYPE},
+    )
+
+
+async def openapi(call: Call, body: None) -> Response:  # noqa: ARG001
+    """The description of this API."""
+    return Response(call.door.openapi, media_type="application/json")
+
+
+def conditions_of(call: Call, health: HealthFilter) -> Query:
+    """What instances must meet; ``health`` is the default."""
+    query = call.query
+    return Query(
+        health=query.choice("health", HEALTH_FILTERS, health),
+        tags=tuple(query.all("tag")),
+        zone=query.one("zone"),
+        version=query.one("version"),
+        meta=query.pairs("meta."),
+    )
+
+
+def json_answer(answer: msgspec.Struct, status: int = 200) -> Response:
+    return Response(_encode(answer), status, media_type="application/json")
+
+
+# Health checks
+
+
+async def put_check(call: Call, body: CheckBody) -> Response:
+    """Give an instance a check, or replace one; repeating it changes nothing."""
+    _validate_incarnation(call)
+    (check,) = call.registry.checks_from(call.sender, (body.check(call.check),))
+    known = call.registry.checks(call.service, call.id)
+    status = "" if any(state.check.id == check.id for state in known) else body.status
+    return json_answer(
+        Done(await call.registry.put_check(call.service, call.id, check, status=status))
+    )
+
+
+async def drop_check(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Take a check away."""
+    _validate_incarnation(call)
+    return json_answer(Done(await call.registry.drop_check(call.service, call.id, call.check)))
+
+
+async def report_check(call: Call, body: CheckReport) -> Response:
+    """Say what a check found."""
+    _validate_incarnation(call)
+    revision = await call.registry.report_check(
+        call.service, call.id, call.check, body.status, body.output
+    )
+    return json_answer(Done(revision))
+
+
+async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Tell the checks of an instance."""
+    call.registry.record(call.service, call.id)
+    states = call.registry.checks(call.service, call.id)
+    answer = ChecksAnswer(revision=call.registry.revision, checks=list(map(check_view, states)))
+    return json_answer(answer)
+
+
+async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
+    """Tell one check, and what was found last."""
+    call.registry.record(call.service, call.id)
+    for state in call.registry.checks(call.service, call.id):
+        if state.check.id == call.check:
+            return json_answer(check_view(state))
+    raise UnknownCheck(
+        f"{call.service}/{call.id} has no check {call.check!r}: it is gone, or was never put there"
+    )
+
+
+def _validate_incarnation(call: Call) -> None:
+    """Refuse an older copy of the instance, if it says which one it is."""
+    validate_incarnation(call.registry.catalog, call.service, call.id, incarnation_of(call))

@@ -1,0 +1,285 @@
+"""The server: listens for xDS, gRPC's aggregated discovery service, on the node's event loop.
+
+``grpc.aio`` moves bytes in threads of its own, outside of Python, and hands what came to the loop
+through a socket; so it lives beside uvloop, and holds nobody up longer than one message takes.
+"""
+
+import asyncio
+import contextlib
+import errno
+from collections.abc import Callable, Generator
+from functools import partial
+from typing import Final, cast
+from urllib.parse import unquote
+
+import grpc
+import grpc.aio
+
+from waypost._protocol.identities import Mode
+from waypost._protocol.ip import is_loopback
+from waypost._protocol.wire import Resolve
+from waypost._server.api.http_server.requests import sender_of
+from waypost._server.api.http_server.tokens import sent_token
+from waypost._server.api.xds.delta import DeltaStream
+from waypost._server.api.xds.messages import decode_delta, decode_sotw, encode_delta, encode_sotw
+from waypost._server.api.xds.sotw import SotwStream
+from waypost._server.api.xds.stream import Source
+from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
+from waypost._server.api.xds.tls_front import INNER_HOST, TlsFront
+from waypost._server.pki.client_certificates import ClientCertificates
+from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.registry.auth.limits import share_of
+from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
+from waypost.errors import Denied, Invalid, Overloaded, Unauthenticated, Unavailable, WaypostError
+
+SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
+_OPTIONS: Final = (
+    ("grpc.so_reuseport", 0),  # a port that is taken is an error
+    ("grpc.keepalive_time_ms", 20_000),
+    ("grpc.keepalive_timeout_ms", 10_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
+    ("grpc.http2.max_ping_strikes", 0),
+    ("grpc.server_handshake_timeout_ms", 10_000),
+)
+_FILES_SHARE: Final = 16
+"""Connections may take this fraction of the files that the process may open."""
+_STOP_S: Final = 0.2
+
+_Context = grpc.aio.ServicerContext[bytes, bytes]
+
+
+class XdsServer:
+    """The xDS door of one node."""
+
+    def __init__(self, node: Node, registry: NodeRegistry, host: str) -> None:
+        self._node = node
+        self._registry = registry
+        self._host = host
+        self.streams = XdsStreams(node)
+        self.mode: Mode = "open"
+        self._servers: list[grpc.aio.Server] = []
+        self._front: TlsFront | None = None
+        self._listener: TlsListener | None = None
+        self._certificates = ClientCertificates(node.keys)
+        registry.count_also(self.streams.metrics)
+
+    async def start(self, port: int) -> tuple[str, int]:
+        """Listen; returns the host and the port that it got (a port of 0 asks for any).
+
+        Raises ``OSError`` if the address is taken or is not one of this machine.
+        """
+        return self._host, await self._serve(self._host, port, is_behind_front=False)
+
+    async def start_tls(
+        self,
+        port: int,
+        certificate: DoorCertificate,
+        clients: ClientCertificates,
+        handshakes: HandshakeQueue,
+    ) -> tuple[str, int]:
+        """Listen for TLS, on a port of its own; otherwise like ``start``."""
+        inner_port = await self._serve(INNER_HOST, 0, is_behind_front=True)
+        context = partial(certificate.context, "h2", clients.ask_for)
+        self._front, self._certificates = (
+            TlsFront(self._node.visitors, inner_port, context),
+            clients,
+        )
+        self._node.keys.on_change.append(self._front.verify_again)
+        self._listener = TlsListener(
+            listen(self._host, port), handshakes, context, self._front.make_protocol
+        )
+        self._node.visitors.ways_to_tls["xds"] = (
+            f"use port {self._listener.address[1]}, as 'waypost xds-bootstrap --tls DIR' does"
+        )
+        return self._host, self._listener.address[1]
+
+    async def _serve(self, host: str, port: int, *, is_behind_front: bool) -> int:
+        async def sotw(_: object, context: _Context) -> None:
+            await _Conversation(self, context, SotwStream).run(is_behind_front)
+
+        async def delta(_: object, context: _Context) -> None:
+            await _Conversation(self, context, DeltaStream).run(is_behind_front)
+
+        connections_max = self._node.files.max // _FILES_SHARE
+        options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
+        server = grpc.aio.server(options=options)
+        methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
+            "StreamAggregatedResources": grpc.stream_stream_rpc_method_handler(sotw),
+            "DeltaAggregatedResources": grpc.stream_stream_rpc_method_handler(delta),
+        }
+        server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, methods),))
+        self._servers.append(server)
+        try:
+            port = server.add_insecure_port(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+        except RuntimeError as error:
+            raise OSError(errno.EADDRINUSE, f"xDS cannot listen on port {port}") from error
+        await server.start()
+        return port
+
+    async def stop(self) -> None:
+        """Take no more streams, and end those that are open: their clients go elsewhere."""
+        if self._listener is not None:
+            self._listener.close()
+        await asyncio.gather(*(server.stop(_STOP_S) for server in self._servers))
+        if self._front is not None:
+            await self._front.close()
+
+    def obey(self, mode: Mode) -> None:
+        """The mode or an identity has changed: end the streams that may no longer see the same."""
+        self.mode = mode
+        self.streams.wake_all()
+
+    @contextlib.contextmanager
+    def admitted(self, context: _Context, is_behind_front: bool) -> Generator[Caller | None]:
+        """Tell whose a stream is, and count it while it lasts; raises the error that refuses it."""
+        sent = context.invocation_metadata() or ()
+        metadata = {name: value for name, value in sent if isinstance(value, str)}
+        with contextlib.ExitStack() as at_end:
+            if not is_behind_front:
+                host = unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
+                is_near = is_loopback(host) or host == self._host
+                visitor, shown = self._node.visitors.enter("xds", host, is_exposed=not is_near), b""
+                at_end.callback(visitor.leave)
+            elif self._front is not None and context.peer() in self._front.clients:
+                visitor, shown = self._front.clients[context.peer()]
+            else:
+                raise Denied("this port is internal: use the one for xDS by TLS")
+            visitor.is_relayed = not sender_of(visitor.address, metadata)
+            proofs = self._certificates.proofs_of(shown) if shown else []
+            try:
+                caller = visitor.identify(sent_token(metadata), proofs)
+            except WaypostError as error:
+                visitor.note_refusal(error)
+                raise
+            with share_of(None if caller is None else caller.usage, "xDS streams", STREAMS_MAX):
+                yield None if self.mode == "open" else caller
+
+    def seen_by(self, caller: Caller | None) -> Source:
+        """The resources that somebody may see."""
+        if caller is None:
+            return self.streams.cache
+        seen = self._registry.seen_by(caller).across_sites()
+        if caller.identity.grants.admin or seen.catalog.shows(""):
+            return self.streams.cache  # nothing is told of checks here
+        return self.streams.cache.seen_in(lambda: seen.catalog)
+
+    @property
+    def version(self) -> str:
+        """The version of what is sent now."""
+        return f"{self._node.cluster}.{self._node.revision}"
+
+    async def make_fresh(self, version: str) -> None:
+        """Wait until this node knows what the client has heard from another, or raise."""
+        cluster, _, revision = version.rpartition(".")
+        # A node without others is never behind; if it knows less, it started anew.
+        if cluster == self._node.cluster and revision.isdecimal() and self._node.native_addresses:
+            await self._registry.make_fresh(Resolve("", min_revision=int(revision)))
+
+    async def make_certain(self) -> None:
+        """Wait until this node knows what any other has told, or raise."""
+        await self._registry.make_fresh(Resolve("", consistency="linearizable"))
+
+
+class _Conversation:
+    """One stream and its two directions."""
+
+    def __init__(
+        self,
+        server: XdsServer,
+        context: _Context,
+        make: Callable[[Source], SotwStream | DeltaStream],
+    ) -> None:
+        self._server = server
+        self._context = context
+        self._make = make
+        self.stream: SotwStream | DeltaStream
+        self._caller: Caller | None = None
+        self._client = ""
+        self._due = asyncio.Event()
+
+    def wake(self) -> None:
+        """There may be something to send."""
+        self._due.set()
+
+    async def run(self, is_behind_front: bool) -> None:
+        """Talk until the client leaves or the server stops."""
+        status: tuple[grpc.StatusCode, str] | None = None
+        streams = self._server.streams
+        try:
+            with self._server.admitted(self._context, is_behind_front) as self._caller:
+                self.stream = self._make(self._server.seen_by(self._caller))
+                streams.begin(self)
+                async with asyncio.TaskGroup() as group:
+                    writing = group.create_task(self._write())
+                    await self._read()
+                    writing.cancel()
+        except* WaypostError as errors:
+            status = _status_of(errors.exceptions[0])
+        finally:
+            streams.end(self)
+        if status is not None:
+            await self._context.abort(*status)
+
+    async def _read(self) -> None:
+        while True:
+            data = cast("object", await self._context.read())
+            if not isinstance(data, bytes):
+                return  # the client has nothing more to say
+            await self._receive(data)
+            self._due.set()
+
+    async def _receive(self, data: bytes) -> None:
+        stream = self.stream
+        if isinstance(stream, SotwStream):
+            request, client = decode_sotw(data)
+            if request.version:
+                await self._server.make_fresh(request.version)
+            refusal = stream.receive(request)
+        else:
+            delta, client = decode_delta(data)
+            if delta.initial:  # what it has may be newer than what this node would tell it
+                await self._server.make_certain()
+            refusal = stream.receive(delta)
+        self._client = self._client or client
+        if refusal is not None:
+            self._server.streams.refusal(refusal, self._client)
+
+    async def _write(self) -> None:
+        encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta
+        while True:
+            self._check_caller()
+            self._due.clear()
+            while (response := self.stream.take()) is not None:
+                self._server.streams.responses += 1
+                await self._context.write(encode(response, self._server.version))
+            await self._due.wait()
+
+    def _check_caller(self) -> None:
+        """Raise an error if the client may no longer see what it was told, or not only that."""
+        caller = self._caller
+        if caller is None:
+            if self._server.mode == "enforced":
+                raise Unavailable("this registry asks for a token now: connect again, with one")
+            return
+        before = caller.identity.grants
+        caller.refresh()
+        if caller.identity.grants != before:
+            raise Unavailable("what this client may see has changed: connect again")
+
+
+def _status_of(error: BaseException) -> tuple[grpc.StatusCode, str]:
+    match error:
+        case Overloaded():
+            return grpc.StatusCode.RESOURCE_EXHAUSTED, str(error)
+        case Unauthenticated():
+            return grpc.StatusCode.UNAUTHENTICATED, str(error)
+        case Denied():
+            return grpc.StatusCode.PERMISSION_DENIED, str(error)
+        case Invalid():
+            return grpc.StatusCode.INVALID_ARGUMENT, str(error)
+        case _:
+            return grpc.StatusCode.UNAVAILABLE, str(error)

@@ -1,0 +1,82 @@
+"""TLS for xDS: this node ends it, and passes the bytes on to gRPC over loopback.
+
+A gRPC server in Python either demands a certificate of every client, or asks none for one.  But
+gRPC's own clients can show only a certificate, and Envoy sends a token.  So TLS is not left to it.
+
+gRPC knows a connection by the port that it comes from.  That port is bound here for as long as it
+stands for a client, so no other program on this machine can pass for that client.
+"""
+
+import asyncio
+import contextlib
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Final, NamedTuple, cast
+
+from waypost._server.registry.auth.connections import Visitor, Visitors
+from waypost._server.transport.relay import relay
+from waypost.errors import Overloaded
+
+INNER_HOST: Final = "127.0.0.1"
+
+
+class TlsClient(NamedTuple):
+    visitor: Visitor
+    certificate: bytes
+    """Empty if it has shown none."""
+
+
+class TlsFront:
+    """The connections by TLS to one xDS server."""
+
+    def __init__(
+        self, visitors: Visitors, inner_port: int, context: Callable[[], ssl.SSLContext]
+    ) -> None:
+        self._context = context
+        self.clients: dict[str, TlsClient] = {}
+        """By what gRPC calls their peer."""
+        self._visitors = visitors
+        self._inner_port = inner_port
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def make_protocol(self) -> asyncio.Protocol:
+        return asyncio.StreamReaderProtocol(asyncio.StreamReader(), self._connected)
+
+    def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.create_task(self._serve(reader, writer))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: writer.transport.abort())
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if writer.is_closing():
+            return
+        tls = writer.get_extra_info("ssl_object")
+        certificate = tls.getpeercert(binary_form=True)
+        if certificate and tls.context is not self._context():
+            return  # the secret may have changed during the handshake
+        with contextlib.suppress(OSError, Overloaded), contextlib.ExitStack() as at_end:
+            visitor = self._visitors.enter_by("xds", writer.transport)
+            at_end.callback(visitor.leave)
+            visitor.count_as_stranger()
+            inner = at_end.enter_context(socket.socket())
+            inner.setblocking(False)
+            inner.bind((INNER_HOST, 0))
+            peer = f"ipv4:{INNER_HOST}:{inner.getsockname()[1]}"
+            self.clients[peer] = TlsClient(visitor, certificate or b"")
+            at_end.callback(self.clients.pop, peer)
+            await asyncio.get_running_loop().sock_connect(inner, (INNER_HOST, self._inner_port))
+            await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
+
+    def verify_again(self) -> None:
+        """The secret has changed: clients with a certificate must show it anew."""
+        for peer, (visitor, certificate) in list(self.clients.items()):
+            if certificate:
+                self.clients[peer] = TlsClient(visitor, b"")
+                cast("asyncio.Transport", visitor.transport).abort()
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -1,0 +1,414 @@
+"""Checks: what they found, and what the providers themselves declare.
+
+A record's health is the worst of both, so what was declared is kept here, for exactly those
+instances that a check counts for: one of their own, or one of their node.  An instance without
+checks is in no table, and a registry without checks pays a truth test.
+
+Where a command on a check changes how an instance is, its record is put anew and its watchers are
+told.  A check that only says something else is no change of the instance: it moves the revision of
+the checks, and no watcher of instances hears of it.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._protocol.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
+from waypost._protocol.health_checks import (
+    CHECKS_PER_OWNER_MAX,
+    Check,
+    CheckKey,
+    CheckState,
+    NodeName,
+    cut_output,
+    worst,
+)
+from waypost._server.catalog.lock_sessions import end_without_checks
+from waypost._server.catalog.overlay import overlay
+from waypost._server.catalog.services import key_of, unknown_service
+from waypost.errors import Invalid, UnknownCheck, UnknownInstance
+from waypost.model import Health, Instance, InstanceKey, Record, Revision, ServiceName
+
+if TYPE_CHECKING:
+    from waypost._server.catalog.state import Catalog
+
+CHECKS_MAX: Final = 200_000
+WHY_CONNECTION_LOST: Final = "connection lost"
+
+States = tuple[CheckState, ...]
+"""All checks of one owner, by id."""
+
+
+class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
+    """An instance that checks count for."""
+
+    declared: Health
+    why: str
+    checks: States
+    """Its own; those of its node stand there."""
+    node: NodeName = ""
+    """The node that it is on; the table fills it in."""
+
+
+class CheckTable:
+    """All checks, by owner.
+
+    Values are immutable, and a table is never changed by a reader: a shallow copy is a snapshot.
+
+    Invariants: ``instances`` has exactly the instances with a check of their own or of their node;
+    an owner in ``nodes`` has one check at least; ``revisions`` names only services that have an
+    instance; ``count`` is that of all checks.
+    """
+
+    __slots__ = (
+        "_owners",
+        "_reported",
+        "_reported_at",
+        "changed",
+        "count",
+        "instances",
+        "nodes",
+        "revision",
+        "revisions",
+    )
+
+    def __init__(self) -> None:
+        self.instances: dict[InstanceKey, CheckedInstance] = {}
+        self.nodes: dict[NodeName, States] = {}
+        self.revision: Revision = 0
+        """Of the latest change of any check, one that is gone included."""
+        self.revisions: dict[ServiceName, Revision] = {}
+        """Of the latest change of a check, or of a node, that counts for the service."""
+        self.count = 0
+        self.changed: dict[InstanceKey | NodeName, None] | None = None
+        """Whose checks have changed, once somebody asks for that by putting a dict here."""
+        self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
+        """The instances on a node that have a check with an id.  An index, and no state."""
+        self._reported: dict[CheckKey, bool] = {}
+        self._reported_at: Revision = 0
+
+    def reported_at(self, revision: Revision) -> dict[CheckKey, bool]:
+        """Of which checks the entry of that revision, the latest one, spoke; no part of the state.
+
+        True stands for one that was there, and was given again.
+        """
+        if self._reported_at != revision:
+            self._reported, self._reported_at = {}, revision
+        return self._reported
+
+    def own(self, key: InstanceKey) -> States:
+        """Tell the checks of an instance itself."""
+        held = self.instances.get(key)
+        return () if held is None else held.checks
+
+    def of_node(self, node: NodeName) -> States:
+        """Tell the checks that count for all instances on a node."""
+        return self.nodes.get(node, ())
+
+    def find(self, key: InstanceKey, node: NodeName, check_id: str) -> CheckState | None:
+        """Look a check up, of a node if one is named, or else of an instance."""
+        return _find(self.nodes.get(node, ()) if node else self.own(key), check_id)
+
+    def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
+        """The instances on a node that have a check with this id: one, as a rule."""
+        return self._owners.get((node, check_id), {})
+
+    def overlaid(self) -> "CheckTable":
+        copy = CheckTable()
+        copy.instances, copy.nodes = overlay(self.instances), overlay(self.nodes)
+        copy.revisions, copy._owners = overlay(self.revisions), overlay(self._owners, overlay)
+        copy.revision, copy.count = self.revision, self.count
+        return copy
+
+    def declare(
+        self, key: InstanceKey, node: NodeName, health: Health, why: str
+    ) -> tuple[Health, str]:
+        """Take what an instance on a node declares; tell how it is with all its checks."""
+        if key not in self.instances and node not in self.nodes:
+            return health, why
+        return self.put(key, node, CheckedInstance(health, why, self.own(key)))
+
+    def put(self, key: InstanceKey, node: NodeName, checked: CheckedInstance) -> tuple[Health, str]:
+        """Take what an instance declares, and its own checks; tell how it is with all of them."""
+        of_node = self.nodes.get(node, ()) if node else ()
+        if not checked.checks and not of_node:
+            self.store(key, None)
+            return checked.declared, checked.why
+        self.store(key, replace(checked, node=node))
+        return worst(checked.declared, checked.why, (*checked.checks, *of_node))
+
+    def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
+        """Replace what is kept of an instance, or forget it."""
+        if self.changed is not None and self.own(key) != (checked.checks if checked else ()):
+            self.changed[key] = None
+        before = self.instances.get(key)
+        if before is not None:
+            self.count -= len(before.checks)
+            for place in _places(before):
+                del self._owners[place][key]
+                if not self._owners[place]:
+                    del self._owners[place]
+        if checked is not None:
+            self.instances[key] = checked
+            self.count += len(checked.checks)
+            for place in _places(checked):
+                self._owners.setdefault(place, {})[key] = True
+        elif before is not None:
+            del self.instances[key]
+
+    def put_of_node(self, node: NodeName, states: States) -> None:
+        """Give a node these checks; then call ``declare`` for each instance on it."""
+        if self.changed is not None:
+            self.changed[node] = None
+        self.count += len(states) - len(self.of_node(node))
+        if states:
+            self.nodes[node] = states
+        else:
+            self.nodes.pop(node, None)
+
+
+def _places(checked: CheckedInstance) -> list[tuple[NodeName, str]]:
+    return [(checked.node, state.check.id) for state in checked.checks] if checked.node else []
+
+
+# What the commands do
+
+
+def put_check(catalog: "Catalog", command: PutCheck) -> Outcome:
+    record = _owner(catalog, command)
+    if isinstance(record, Refused):
+        return record
+    checks = catalog.checks
+    states = _states(catalog, command.node, record)
+    before = _find(states, command.check.id)
+    if before is None and (len(states) >= CHECKS_PER_OWNER_MAX or checks.count >= CHECKS_MAX):
+        return Refused(
+            Invalid.code,
+            f"check: {_shown(command)} has {len(states)} checks, at most {CHECKS_PER_OWNER_MAX}, "
+            f"and the registry {checks.count}, at most {CHECKS_MAX}: drop some first",
+        )
+    if command.status:
+        status, output = command.status, cut_output(command.output)
+    elif before is not None:
+        status, output = before.status, before.output
+    else:
+        status, output = "critical", cut_output(command.output)
+    state = CheckState(
+        command.service if record is None else record.instance.service,
+        "" if record is None else record.instance.id,
+        command.node,
+        command.check if before is None or before.check != command.check else before.check,
+        status,
+        output,
+        before.since_ms if before is not None and before.status == status else catalog.now_ms,
+        catalog.revision if before is None else before.revision,
+    )
+    if state != before:
+        _set_state(catalog, command.node, record, states, state)
+    if before is not None:
+        checks.reported_at(catalog.revision)[_key(command, command.check.id)] = True
+    return 0
+
+
+def drop_check(catalog: "Catalog", command: DropCheck) -> Outcome:
+    record = _owner(catalog, command)
+    if isinstance(record, Refused):
+        return record
+    states = _states(catalog, command.node, record)
+    if _find(states, command.check_id) is None:
+        return _unknown_check(command)
+    left = tuple(state for state in states if state.check.id != command.check_id)
+    _set_states(catalog, command.node, record, left)
+    return 0
+
+
+def report_check(catalog: "Catalog", command: ReportCheck) -> Outcome:
+    record = _owner(catalog, command)
+    if isinstance(record, Refused):
+        return record
+    states = _states(catalog, command.node, record)
+    before = _find(states, command.check_id)
+    if before is None:
+        return _unknown_check(command)
+    catalog.checks.reported_at(catalog.revision)[_key(command, command.check_id)] = False
+    output = cut_output(command.output)
+    if before.status != command.status:
+        state = replace(before, status=command.status, output=output, since_ms=catalog.now_ms)
+    elif before.output != output:
+        state = replace(before, output=output)
+    else:
+        return 0
+    _set_state(catalog, command.node, record, states, state)
+    return 0
+
+
+# What commands on instances and nodes do to checks
+
+
+def known_states(catalog: "Catalog", key: InstanceKey, checks: Sequence[Check]) -> States:
+    """Make these the checks of an instance: what was found stands if they look at the same."""
+    known = {state.check.id: state for state in catalog.checks.own(key)}
+    now: dict[str, CheckState] = {}
+    for check in checks:
+        state = known.get(check.id)
+        if state is not None:
+            catalog.checks.reported_at(catalog.revision)[*key, "", check.id] = True
+        if state is None or (state.check.kind, state.check.target) != (check.kind, check.target):
+            state = CheckState(*key, "", check, "critical", "", catalog.now_ms, catalog.revision)
+        elif state.check != check:
+            state = replace(state, check=check, revision=catalog.revision)
+        now[check.id] = state
+    return tuple(now[check_id] for check_id in sorted(now))
+
+
+def set_checked(catalog: "Catalog", record: Record, checked: CheckedInstance) -> None:
+    """Take what an instance declares, and its own checks."""
+    instance, key = record.instance, key_of(record)
+    if checked.checks != catalog.checks.own(key):
+        _changed(catalog, instance.service)
+    _show(catalog, record, *catalog.checks.put(key, instance.node, checked))
+    end_without_checks(catalog, instance.node)
+
+
+def set_node_checks(catalog: "Catalog", node: NodeName, states: States) -> None:
+    """Give a node these checks, which count for all instances on it."""
+    checks = catalog.checks
+    checks.put_of_node(node, states)
+    checks.revision = catalog.revision
+    node_changed(catalog, node)
+    for key in catalog.nodes.on(node):
+        record = catalog.services.record(key)
+        checked = checks.instances.get(key) or _declared(record)
+        _show(catalog, record, *checks.put(key, node, checked))
+    end_without_checks(catalog, node)
+
+
+def node_changed(catalog: "Catalog", node: NodeName) -> None:
+    """The entry or a check of a node changed, and so what is told of the services on it."""
+    for name in sorted({service for service, _ in catalog.nodes.each_on(node)}):
+        catalog.checks.revisions[name] = catalog.revision
+        catalog.applied.rechecked[name] = None
+    catalog.applied.rechecked[""] = None
+
+
+def instance_moved(catalog: "Catalog", instance: Instance, left: NodeName) -> None:
+    """An instance is on another node than before, with its checks; empty names stand for none."""
+    catalog.nodes.moved((instance.service, instance.id), left, instance.node)
+    if left:
+        end_without_checks(catalog, left)
+
+
+def instance_gone(catalog: "Catalog", instance: Instance) -> None:
+    """An instance went, and its checks with it."""
+    checks, key = catalog.checks, (instance.service, instance.id)
+    if instance.node:
+        catalog.nodes.moved(key, instance.node, "")
+    had_checks = bool(checks.own(key))
+    checks.store(key, None)
+    if had_checks:
+        _changed(catalog, instance.service)
+        end_without_checks(catalog, instance.node)
+    if instance.service not in catalog.services.by_name:
+        checks.revisions.pop(instance.service, None)
+
+
+# What all of these are made of
+
+
+def _owner(
+    catalog: "Catalog", command: PutCheck | DropCheck | ReportCheck
+) -> Record | Refused | None:
+    """Find the instance whose check it is; None stands for a node."""
+    if bool(command.service) == bool(command.node):
+        return Refused(
+            Invalid.code,
+            "check: it belongs to an instance (service and id) or to a node: name one of the two",
+        )
+    if command.node:
+        return None
+    service = catalog.services.by_name.get(command.service)
+    if service is None:
+        return unknown_service(command.service)
+    record = service.get(command.id)
+    if record is None:
+        return Refused(
+            UnknownInstance.code,
+            f"id: {command.service!r} has no instance {command.id!r}: register it first, then its "
+            "checks",
+        )
+    return record
+
+
+def _states(catalog: "Catalog", node: NodeName, record: Record | None) -> States:
+    checks = catalog.checks
+    return checks.of_node(node) if record is None else checks.own(key_of(record))
+
+
+def _set_state(
+    catalog: "Catalog", node: NodeName, record: Record | None, states: States, state: CheckState
+) -> None:
+    """Put a check among others of its owner, in place of the one with its id."""
+    now = {each.check.id: each for each in states}
+    now[state.check.id] = replace(state, revision=catalog.revision)
+    _set_states(catalog, node, record, tuple(now[check_id] for check_id in sorted(now)))
+
+
+def _set_states(catalog: "Catalog", node: NodeName, record: Record | None, states: States) -> None:
+    if record is None:
+        set_node_checks(catalog, node, states)
+        return
+    checked = catalog.checks.instances.get(key_of(record)) or _declared(record)
+    set_checked(catalog, record, replace(checked, checks=states))
+
+
+def _show(catalog: "Catalog", record: Record, health: Health, why: str) -> None:
+    """Put a record anew if its checks changed what it shows."""
+    if record.suspect and not why:  # then why it is suspect is what there is to say
+        why = record.why if health == record.health else WHY_CONNECTION_LOST
+    if health == record.health and why == record.why:
+        return
+    shown = replace(
+        record,
+        health=health,
+        since_ms=record.since_ms if health == record.health else catalog.now_ms,
+        why=why,
+        revision=catalog.revision,
+    )
+    service = catalog.services.by_name[record.instance.service]
+    catalog.services.put(service, record, shown)
+
+
+def _changed(catalog: "Catalog", name: ServiceName) -> None:
+    """A check of an instance of that service changed."""
+    catalog.checks.revision = catalog.checks.revisions[name] = catalog.revision
+    catalog.applied.rechecked[name] = None
+
+
+def _find(states: States, check_id: str) -> CheckState | None:
+    return next((state for state in states if state.check.id == check_id), None)
+
+
+def _declared(record: Record) -> CheckedInstance:
+    """What an instance declares that had no checks so far: what it shows."""
+    why = "" if record.why == WHY_CONNECTION_LOST else record.why
+    return CheckedInstance(record.health, why, ())
+
+
+def _key(command: PutCheck | ReportCheck, check_id: str) -> CheckKey:
+    return command.service, command.id, command.node, check_id
+
+
+def _shown(command: PutCheck | DropCheck | ReportCheck) -> str:
+    if command.node:
+        return f"node {command.node!r}"
+    return f"instance {command.id!r} of {command.service!r}"
+
+
+def _unknown_check(command: DropCheck | ReportCheck) -> Refused:
+    return Refused(
+        UnknownCheck.code,
+        f"check: {_shown(command)} has no check {command.check_id!r}: it is gone, or was never "
+        "put there",
+    )

@@ -1,0 +1,192 @@
+"""What operations do to keys: tried on a draft, which is kept only if all of them go through.
+
+Each operation sees what those before it did; the keys themselves change at ``commit`` alone, by the
+same steps in the same order.  A command on one key is a draft with one operation.
+"""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final, Literal, assert_never
+
+import msgspec
+
+from waypost._protocol.commands import CheckKey, DropKey, KeyOperation, Outcome, PutKey, ReadKey
+from waypost._server.catalog.keys import Pair
+from waypost._server.catalog.lock_sessions import unknown_lock_session
+
+if TYPE_CHECKING:
+    from waypost._server.catalog.state import Catalog
+
+READ_BYTES_MAX: Final = 1 << 20
+"""That one transaction reads of keys."""
+
+MissKind = Literal[
+    "stale",
+    "held",
+    "delayed",
+    "not-held",
+    "unknown-holder",
+    "missing",
+    "exists",
+    "revision",
+    "holder",
+    "too-large",
+    "no-node",
+    "no-service",
+    "full",
+]
+
+
+class Miss(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Why an operation did not go through."""
+
+    kind: MissKind
+    found: str = ""
+    """The revision or the holder that there is instead; or what is full, and what to do."""
+
+
+class Draft:
+    """The keys of a catalog as they would be."""
+
+    def __init__(self, catalog: "Catalog") -> None:
+        self._catalog = catalog
+        self._changed: dict[str, Pair | None] = {}
+        self._steps: list[Pair | DropKey] = []
+        self._room = READ_BYTES_MAX
+
+    def operate(self, operation: KeyOperation) -> list[Pair] | Miss:
+        """Do an operation; tell what it read, or, without its value, what it set or checked."""
+        match operation:
+            case PutKey():
+                put = self.put(operation)
+                found = put if isinstance(put, Miss) else [_without_value(put)]
+            case DropKey():
+                found = self._drop(operation)
+            case ReadKey():
+                found = self._read(operation)
+            case CheckKey():
+                found = _checked(self._find(operation.key), operation)
+            case _:
+                assert_never(operation)
+        if not isinstance(found, Miss):
+            self._room -= sum(len(pair.value) + len(pair.key) for pair in found)
+        return found
+
+    def commit(self) -> None:
+        """Do it all to the keys."""
+        keys, revision = self._catalog.keys, self._catalog.revision
+        for step in self._steps:
+            if isinstance(step, Pair):
+                keys.put(step)
+            elif step.is_prefix:
+                keys.drop_under(step.key, revision)
+            else:
+                keys.drop(step.key, revision)
+        if self._changed:
+            self._catalog.applied.touch().keys.update(dict.fromkeys(self._changed))
+
+    def _find(self, key: str) -> Pair | None:
+        return self._changed[key] if key in self._changed else self._catalog.keys.find(key)
+
+    def _under(self, prefix: str) -> Iterator[Pair]:
+        """Go through the pairs whose keys begin with ``prefix``, by key."""
+        changed, known = self._changed, self._catalog.keys.under(prefix)
+        if not changed:
+            yield from known
+            return
+        found = {pair.key: pair for pair in known if pair.key not in changed}
+        new = changed.values()
+        found.update((pair.key, pair) for pair in new if pair and pair.key.startswith(prefix))
+        for key in sorted(found):
+            yield found[key]
+
+    def put(self, command: PutKey) -> Pair | Miss:
+        key, lock_sessions = command.key, self._catalog.lock_sessions
+        before = self._find(key)
+        if command.cas >= 0 and command.cas != (0 if before is None else before.revision):
+            return Miss("stale")
+        holder = "" if before is None else before.holder
+        lock_index = 0 if before is None else before.lock_index
+        if command.acquire and command.acquire != holder:
+            if lock_sessions.find(command.acquire) is None:
+                return Miss("unknown-holder", command.acquire)
+            if holder:
+                return Miss("held", holder)
+            if lock_sessions.is_held_back(key, self._catalog.now_ms):
+                return Miss("delayed")
+            holder, lock_index = command.acquire, lock_index + 1
+        if command.release:
+            if holder != command.release:
+                return Miss("not-held", holder)
+            holder = ""
+        revision = self._catalog.revision
+        created, known = (
+            (revision, revision) if before is None else (before.created, before.revision)
+        )
+        pair = Pair(key, command.value, command.flags, lock_index, holder, created, known)
+        if pair != before:
+            pair = msgspec.structs.replace(pair, revision=revision)
+            self._changed[key] = pair
+            self._steps.append(pair)
+        return pair
+
+    def _drop(self, command: DropKey) -> list[Pair] | Miss:
+        if command.is_prefix:
+            gone = [pair.key for pair in self._under(command.key)]
+        else:
+            before = self._find(command.key)
+            if before is not None and command.cas >= 0 and command.cas != before.revision:
+                return Miss("stale")
+            gone = [] if before is None else [command.key]
+        if gone:
+            self._changed.update(dict.fromkeys(gone))
+            self._steps.append(command)
+        return []
+
+    def _read(self, operation: ReadKey) -> list[Pair] | Miss:
+        found: list[Pair] = []
+        room = self._room
+        if operation.is_prefix:
+            for pair in self._under(operation.key):
+                found.append(pair)
+                room -= len(pair.value) + len(pair.key)
+                if room < 0:
+                    return Miss("too-large")
+            return found
+        pair_or_none = self._find(operation.key)
+        if pair_or_none is None:
+            empty = Pair(operation.key, b"", 0, 0, "", 0, 0)
+            return [empty] if operation.may_miss else Miss("missing")
+        return [pair_or_none] if len(pair_or_none.value) <= room else Miss("too-large")
+
+
+def put_key(catalog: "Catalog", command: PutKey) -> Outcome:
+    draft = Draft(catalog)
+    done = draft.put(command)
+    if isinstance(done, Miss):
+        return unknown_lock_session(command.acquire) if done.kind == "unknown-holder" else 0
+    draft.commit()
+    return 1
+
+
+def drop_key(catalog: "Catalog", command: DropKey) -> Outcome:
+    draft = Draft(catalog)
+    if isinstance(draft.operate(command), Miss):
+        return 0
+    draft.commit()
+    return 1
+
+
+def _checked(found: Pair | None, operation: CheckKey) -> list[Pair] | Miss:
+    if operation.revision < 0 and operation.holder is None:
+        return [] if found is None else Miss("exists")
+    if found is None:
+        return Miss("missing")
+    if operation.revision >= 0 and found.revision != operation.revision:
+        return Miss("revision", str(found.revision))
+    if operation.holder is not None and found.holder != operation.holder:
+        return Miss("holder", found.holder)
+    return [_without_value(found)]
+
+
+def _without_value(pair: Pair) -> Pair:
+    return msgspec.structs.replace(pair, value=b"")

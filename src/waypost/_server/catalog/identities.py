@@ -1,0 +1,254 @@
+"""The identities that there are, what proves them, and whether their grants are enforced.
+
+Whoever may do something is decided at a door, before the write is in the log.  So each write says
+for whom it is, and as of which generation of that identity: here it is refused if the identity has
+changed or is gone by now.  What is revoked first in the log is therefore never obeyed later.
+
+Invariants: no two identities have the same proof; ``by_proof`` lists exactly the proofs that there
+are; an enforced registry without operators keeps an admin whose token does not end.
+"""
+
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from waypost._protocol.commands import (
+    IDENTITY_CHANGED,
+    ActFor,
+    AddProof,
+    CloseLockSession,
+    Command,
+    Detach,
+    EndProofs,
+    Expire,
+    Outcome,
+    PutIdentity,
+    ReapCheck,
+    Refused,
+    ReportCheck,
+    RevokeIdentity,
+    SetAccess,
+    Suspect,
+    Sweep,
+)
+from waypost._protocol.identities import (
+    IDENTITIES_MAX,
+    OPERATOR,
+    PROOFS_MAX,
+    WITHOUT_TOKEN,
+    Identity,
+    Proof,
+)
+from waypost._server.catalog.instances import remove
+from waypost._server.catalog.leases import detach
+from waypost._server.catalog.lock_sessions import close_lock_session
+from waypost._server.catalog.ownership import LOCK_SESSION
+from waypost._server.catalog.permissions import session_of
+from waypost.errors import Denied, Invalid, Rejected
+from waypost.model import Revision
+
+if TYPE_CHECKING:
+    from waypost._server.catalog.state import Catalog
+
+_OF_NODES: Final = frozenset((Suspect, Expire, Sweep, ReapCheck, ReportCheck, EndProofs))
+"""Commands that nodes give of their own accord, and so for nobody."""
+_OF_ADMINS: Final = frozenset((PutIdentity, AddProof, RevokeIdentity, SetAccess))
+
+
+class IdentityTable:
+    """All identities, by their names and by their proofs."""
+
+    __slots__ = ("by_name", "by_proof", "has_admin", "is_enforced", "next_end_ms", "revision")
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, Identity] = {}
+        self.by_proof: dict[bytes, str] = {}
+        self.is_enforced = False
+        self.revision: Revision = 0
+        """Of the latest change; 0 if there never was an identity."""
+        self.has_admin = False
+        """Whether an admin has a token that does not end."""
+        self.next_end_ms = 0
+        """Cluster time at which the next proof ends; 0 if none does."""
+
+    def put(self, identity: Identity) -> None:
+        """Add an identity, or replace the one of its name."""
+        self.drop(identity.name)
+        self.by_name[identity.name] = identity
+        for proof in identity.proofs:
+            self.by_proof[proof.sha256] = identity.name
+
+    def drop(self, name: str) -> None:
+        before = self.by_name.pop(name, None)
+        for proof in () if before is None else before.proofs:
+            del self.by_proof[proof.sha256]
+
+    def recount(self) -> None:
+        """Find out again what follows from the identities."""
+        self.has_admin = any(map(_is_lasting_admin, self.by_name.values()))
+        ends = (proof.until_ms for each in self.by_name.values() for proof in each.proofs)
+        self.next_end_ms = min(filter(None, ends), default=0)
+
+    def change_of(self, acts_for: ActFor) -> Refused | None:
+        """Refuse a write if the identity that it is for has changed since; None if it has not."""
+        name = acts_for.name
+        if name == OPERATOR:  # the node that wrote this knows its own operator
+            return None
+        identity = self.by_name.get(name)
+        if identity is not None and identity.generation == acts_for.generation:
+            return None
+        return Refused(
+            IDENTITY_CHANGED, f"{name!r} was revoked or changed while this was under way"
+        )
+
+    def refusal(self, part: list[Command], *, is_mixed: bool) -> Refused | None:
+        """Say why a write that is for nobody may not take effect; None if it may."""
+        kinds = set(map(type, part))
+        if self.is_enforced:
+            is_allowed = kinds <= _OF_NODES
+        else:
+            is_allowed = not ((self.has_admin or is_mixed) and kinds & _OF_ADMINS)
+        if is_allowed:
+            return None
+        return Refused(Denied.code, "the registry is secured, and this says not for whom it is")
+
+
+def act_for(_: "Catalog", command: ActFor) -> Outcome:
+    return Refused(Invalid.code, f"only the first command says for whom a write is: {command}")
+
+
+def put_identity(catalog: "Catalog", command: PutIdentity) -> Outcome:
+    table, name = catalog.identities, command.name
+    before = table.by_name.get(name)
+    proofs = () if before is None else before.proofs
+    is_known = not command.sha256 or any(each.sha256 == command.sha256 for each in proofs)
+    if before is not None and before.grants == command.grants and is_known:
+        return 0
+    if before is not None and not command.replaces:
+        what = "another token" if before.grants == command.grants else "other grants"
+        return Refused(
+            Rejected.code,
+            f"{name!r} exists with {what}: say --replace to change it, and name all that it may do",
+        )
+    if before is None and len(table.by_name) >= IDENTITIES_MAX:
+        return Refused(Invalid.code, f"there are {IDENTITIES_MAX} identities: revoke some")
+    if before is None and not command.sha256 and name not in WITHOUT_TOKEN:
+        return Refused(Invalid.code, f"{name!r} is new, and needs a token")
+    if not is_known:
+        if refused := _taken(catalog, command.sha256):
+            return refused
+        until_ms = catalog.now_ms + command.lives_ms if command.lives_ms else 0
+        proofs = (Proof(command.sha256, until_ms),)
+    identity = Identity(name, command.grants, catalog.next_serial(), proofs)
+    if refused := _no_admin_left(table, name, identity):
+        return refused
+    table.put(identity)
+    _changed(catalog)
+    return 1
+
+
+def add_proof(catalog: "Catalog", command: AddProof) -> Outcome:
+    table = catalog.identities
+    before = table.by_name.get(command.name)
+    if before is None or command.name in WITHOUT_TOKEN:
+        return _unknown(command.name)
+    if before.proofs and before.proofs[-1].sha256 == command.sha256:
+        return 0
+    if refused := _taken(catalog, command.sha256):
+        return refused
+    end_ms = catalog.now_ms + command.others_live_ms
+    older = [
+        replace(each, until_ms=min(each.until_ms or end_ms, end_ms))
+        for each in before.proofs
+        if command.others_live_ms
+    ]
+    proofs = (*older[-(PROOFS_MAX - 1) :], Proof(command.sha256))
+    table.put(replace(before, generation=catalog.next_serial(), proofs=proofs))
+    _changed(catalog)
+    return 0
+
+
+def revoke_identity(catalog: "Catalog", command: RevokeIdentity) -> Outcome:
+    table, name = catalog.identities, command.name
+    if name not in table.by_name:
+        return _unknown(name)
+    if not command.has_operators and (refused := _no_admin_left(table, name, None)):
+        return refused
+    table.drop(name)
+    _changed(catalog)
+    before = catalog.services.instance_count
+    for kind, thing_id in catalog.owners.release_all(name):
+        if kind == LOCK_SESSION:
+            close_lock_session(catalog, CloseLockSession(thing_id))
+        elif service := catalog.services.by_name.get(kind):
+            remove(catalog, service, service[thing_id], "its identity was revoked")
+    beginning = session_of(name, "")
+    for session_id in sorted(s.id for s in catalog.sessions if s.id.startswith(beginning)):
+        detach(catalog, Detach(session_id))
+    return before - catalog.services.instance_count
+
+
+def end_proofs(catalog: "Catalog", _: EndProofs) -> Outcome:
+    table, count = catalog.identities, 0
+    for identity in list(table.by_name.values()):
+        left = tuple(p for p in identity.proofs if not 0 < p.until_ms <= catalog.now_ms)
+        if len(left) < len(identity.proofs):
+            count += len(identity.proofs) - len(left)
+            table.put(replace(identity, generation=catalog.next_serial(), proofs=left))
+            _changed(catalog)
+    return count
+
+
+def set_access(catalog: "Catalog", command: SetAccess) -> Outcome:
+    table = catalog.identities
+    if command.is_first:
+        if table.revision:
+            return 0
+    elif command.is_enforced and catalog.trust.is_reopened:
+        return Refused(Rejected.code, "the registry was opened meanwhile: ask again")
+    elif command.is_enforced and not (table.has_admin or command.has_operators):
+        return Refused(
+            Rejected.code,
+            "nobody could change anything any more: make an admin first, with 'waypost allow NAME "
+            "--admin', and use his token",
+        )
+    if table.is_enforced != command.is_enforced:
+        table.is_enforced = command.is_enforced
+        _changed(catalog)
+    return 0
+
+
+def _changed(catalog: "Catalog") -> None:
+    catalog.identities.revision = catalog.revision
+    catalog.identities.recount()
+    catalog.applied.has_new_access = True
+
+
+def _taken(catalog: "Catalog", sha256: bytes) -> Refused | None:
+    owner = catalog.identities.by_proof.get(sha256)
+    if owner is None:
+        return None
+    return Refused(Rejected.code, f"token: it is {owner!r}'s: give each identity its own")
+
+
+def _no_admin_left(table: IdentityTable, name: str, after: Identity | None) -> Refused | None:
+    """Refuse what would take the last admin from an enforced registry."""
+    left = [each for each in table.by_name.values() if each.name != name]
+    if after is not None:
+        left.append(after)
+    if not (table.is_enforced and table.has_admin) or any(map(_is_lasting_admin, left)):
+        return None
+    return Refused(
+        Rejected.code, f"{name!r} is the only admin, and nobody could make another: do that first"
+    )
+
+
+def _is_lasting_admin(identity: Identity) -> bool:
+    return identity.grants.admin and any(not proof.until_ms for proof in identity.proofs)
+
+
+def _unknown(name: str) -> Refused:
+    return Refused(
+        Rejected.code,
+        f"there is no identity {name!r}: 'waypost allow --list' shows those there are",
+    )

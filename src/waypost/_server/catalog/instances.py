@@ -1,0 +1,267 @@
+"""Instances: how one is registered, refreshed, taken over by another process, and removed.
+
+Two numbers are given out, the incarnation of an instance and the attachment of a session.  Both are
+``max(serial + 1, index)``: the entry's index as a rule, one more for each further one of the same
+entry, and never one that was given before.  ``serial`` is the highest so far, a claimed one
+included: after a disaster, clients may know incarnations that the registry has lost.
+
+A registration with checks is a command of its own: those without pay nothing for it, and there is
+no moment at which the instance stands there without them.
+"""
+
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from waypost._protocol.commands import (
+    Deregister,
+    Outcome,
+    ReapCheck,
+    Refused,
+    Register,
+    RegisterChecked,
+    SetHealth,
+)
+from waypost._protocol.health_checks import CHECKS_PER_OWNER_MAX, worst
+from waypost._server.catalog.checks import (
+    CHECKS_MAX,
+    CheckedInstance,
+    instance_gone,
+    instance_moved,
+    known_states,
+    set_checked,
+)
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.services import ServiceEntry, is_orphan, unknown_service
+from waypost._server.catalog.sessions import Session
+from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
+from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record, SessionId
+
+if TYPE_CHECKING:
+    from waypost._server.catalog.state import Catalog
+
+INCARNATION_MAX = 2**53 - 1
+"""That a client may claim: what JSON readers in every language tell apart (RFC 8259, 6)."""
+WHY_DEREGISTERED = "deregistered"
+
+
+def register(catalog: "Catalog", command: Register) -> Outcome:
+    given = command.instance
+    service = catalog.services.by_name.get(given.service)
+    if service is None:
+        service = ServiceEntry(given.service)
+    row = service.rows.get(given.id)
+    if row is not None:
+        return _register_again(catalog, command, service, unpack(row))
+    session: Session | None = None
+    if command.session:
+        session = catalog.sessions.find(command.session)
+        if session is None:
+            return unknown_session(command.session)
+    if len(service.rows) >= INSTANCES_PER_SERVICE_MAX:
+        return Refused(
+            Invalid.code,
+            f"service: {given.service!r} has {INSTANCES_PER_SERVICE_MAX} instances, and may have "
+            "no more: split it into several services",
+        )
+    life = given.incarnation
+    if life == 0:
+        life = catalog.next_serial()
+    elif not 0 < life <= catalog.serial:
+        if not 0 < life <= INCARNATION_MAX:
+            return _impossible(life)
+        catalog.serial = life
+    given = replace(given, service=service.name, incarnation=life)
+    health, why = command.health, command.why
+    if given.node:
+        instance_moved(catalog, given, "")
+        key = service.name, given.id
+        health, why = catalog.checks.declare(key, given.node, health, why)
+    record = Record(given, health, catalog.now_ms, why, False, command.session, catalog.revision)
+    catalog.services.put(service, None, record)
+    if session is not None:
+        catalog.sessions.hold(session, service.name, given.id, catalog.services)
+    return life
+
+
+def _register_again(
+    catalog: "Catalog", command: Register, service: ServiceEntry, before: Record
+) -> Outcome:
+    given, held = command.instance, before.instance
+    session_id, session = command.session, None
+    is_same_session = session_id == before.session
+    if session_id and not is_same_session:  # or it is open, because a record has it
+        session = catalog.sessions.find(session_id)
+        if session is None:
+            return unknown_session(session_id)
+    life = given.incarnation
+    if life == 0:
+        is_same = is_same_session and not (before.suspect and is_orphan(before))
+        life = held.incarnation if is_same else catalog.next_serial()
+    elif life < held.incarnation:
+        return superseded(given.id, life, held.incarnation)
+    elif life > catalog.serial:
+        if life > INCARNATION_MAX:
+            return _impossible(life)
+        catalog.serial = life
+    given = replace(given, incarnation=life)
+    if len(held.meta) > 1 and given.meta == held.meta:  # the same pairs keep their order
+        given = replace(given, meta=held.meta)
+    is_unchanged = given == held
+    if is_unchanged:
+        given = held
+    health, why, since_ms = command.health, command.why, catalog.now_ms
+    if before.health == "draining" and life == held.incarnation:
+        # A provider that comes back does not undo the drain that an operator asked for.
+        health, why = "draining", before.why
+    if given.node or held.node or catalog.checks.instances:
+        if given.node != held.node:
+            instance_moved(catalog, given, held.node)
+        health, why = catalog.checks.declare((held.service, held.id), given.node, health, why)
+    if health == before.health:
+        since_ms = before.since_ms
+        if is_unchanged and is_same_session and why == before.why and not before.suspect:
+            return life
+    if not is_same_session and before.session:
+        catalog.applied.superseded.append((before, life))
+    record = Record(given, health, since_ms, why, False, session_id, catalog.revision)
+    catalog.services.put(service, before, record)
+    if session is not None:
+        catalog.sessions.hold(session, service.name, held.id, catalog.services)
+    return life
+
+
+def register_checked(catalog: "Catalog", command: RegisterChecked) -> Outcome:
+    given, checks = command.register, catalog.checks
+    instance = given.instance
+    key = instance.service, instance.id
+    count = checks.count - len(checks.own(key)) + len(command.checks)
+    if len(command.checks) > CHECKS_PER_OWNER_MAX or count > CHECKS_MAX:
+        return Refused(
+            Invalid.code,
+            f"checks: {len(command.checks)} for {instance.id!r}, at most {CHECKS_PER_OWNER_MAX}, "
+            f"and {count} with all others, at most {CHECKS_MAX}: give fewer, or drop some first",
+        )
+    states = known_states(catalog, key, command.checks)
+    of_node = checks.of_node(instance.node)
+    health, why = worst(given.health, given.why, (*states, *of_node))
+    life = register(catalog, replace(given, health=health, why=why))
+    if isinstance(life, Refused):
+        return life
+    record = catalog.services.record(key)
+    if record.health == "draining":
+        declared = CheckedInstance("draining", record.why, states)
+    else:
+        declared = CheckedInstance(given.health, given.why, states)
+    set_checked(catalog, record, declared)
+    return life
+
+
+def set_health(catalog: "Catalog", command: SetHealth) -> Outcome:
+    found = _find(catalog, command)
+    if isinstance(found, Refused):
+        return found
+    service, before = found
+    health, why, since_ms = command.health, command.why, catalog.now_ms
+    instance = before.instance
+    if catalog.checks.instances:
+        key = instance.service, instance.id
+        health, why = catalog.checks.declare(key, instance.node, health, why)
+    if health == before.health:
+        if why == before.why:
+            return 0
+        since_ms = before.since_ms
+    record = Record(
+        instance, health, since_ms, why, before.suspect, before.session, catalog.revision
+    )
+    catalog.services.put(service, before, record)
+    return 0
+
+
+def deregister(catalog: "Catalog", command: Deregister) -> Outcome:
+    found = _find(catalog, command)
+    if isinstance(found, Refused):
+        return found
+    remove(catalog, *found, WHY_DEREGISTERED)
+    return 0
+
+
+def reap_check(catalog: "Catalog", command: ReapCheck) -> Outcome:
+    """Deregister an instance whose check stayed critical."""
+    key = command.service, command.id
+    state = catalog.checks.find(key, "", command.check_id)
+    if state is None or (state.status, state.since_ms) != ("critical", command.since_ms):
+        return 0
+    service = catalog.services.by_name[command.service]
+    why = f"check {state.check.id!r} stayed critical"
+    remove(catalog, service, service[command.id], why)
+    return 1
+
+
+def remove(catalog: "Catalog", service: ServiceEntry, record: Record, why: str) -> None:
+    """Take an instance out, and its checks with it."""
+    last = Record(
+        record.instance,
+        record.health,
+        record.since_ms,
+        why,
+        record.suspect,
+        record.session,
+        catalog.revision,
+    )
+    catalog.services.remove(service, last)
+    if catalog.owners.owned:
+        catalog.owners.release((service.name, record.instance.id))
+    if record.instance.node or catalog.checks.revisions:
+        instance_gone(catalog, record.instance)
+
+
+def unknown_session(session_id: SessionId) -> Refused:
+    """Refuse what names a session that is not there."""
+    return Refused(
+        UnknownSession.code,
+        f"session: {session_id!r} is not open, it ended or never was: open one, then register",
+    )
+
+
+def superseded(instance_id: InstanceId, asked: int, held: int) -> Refused:
+    """Refuse an earlier life what is said of a later one."""
+    return Refused(
+        Superseded.code,
+        f"incarnation: {instance_id!r} is held by {held}, newer than {asked}: stand down, or "
+        "register without an incarnation to take it over",
+    )
+
+
+def _impossible(incarnation: int) -> Refused:
+    return Refused(
+        Invalid.code,
+        f"incarnation: {incarnation} is outside 1 to {INCARNATION_MAX}: leave it out to get a new "
+        "one",
+    )
+
+
+def _find(
+    catalog: "Catalog", command: SetHealth | Deregister
+) -> tuple[ServiceEntry, Record] | Refused:
+    """Find an instance, in that life of it if one is named."""
+    name, instance_id, incarnation = command.service, command.id, command.incarnation
+    service = catalog.services.by_name.get(name)
+    if service is None:
+        return unknown_service(name)
+    record = service.get(instance_id)
+    if record is None:
+        return Refused(
+            UnknownInstance.code,
+            f"id: {name!r} has no instance {instance_id!r}: it is gone, or was never registered",
+        )
+    held = record.instance.incarnation
+    if not incarnation or incarnation == held:
+        return service, record
+    if incarnation < held:
+        return superseded(instance_id, incarnation, held)
+    return Refused(
+        UnknownInstance.code,
+        f"incarnation: {instance_id!r} is at {held}, and not yet at {incarnation}: name the one "
+        "that its registration gave, or none",
+    )

@@ -1,0 +1,139 @@
+"""How sessions begin and end, and what becomes of the instances that they keep registered.
+
+A record leaves the catalog in one of three ways: deregistered, with its session, or evicted.  Only
+eviction is held back by the guard (``eviction``), because only eviction is a guess.
+"""
+
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from waypost._protocol.commands import Attach, Detach, Expire, Outcome, Refused, Suspect, Sweep
+from waypost._server.catalog.checks import WHY_CONNECTION_LOST
+from waypost._server.catalog.instances import remove, unknown_session
+from waypost._server.catalog.lock_sessions import session_ended
+from waypost._server.catalog.sessions import HELD_ROOM_MIN, Session
+from waypost.errors import Invalid
+from waypost.model import Attachment, Record, ServiceName, SessionId
+
+if TYPE_CHECKING:
+    from waypost._server.catalog.state import Catalog
+
+WHY_SESSION_ENDED = "session ended"
+WHY_LEASE_EXPIRED = "lease expired"
+WHY_SWEPT = "lease expired; eviction was rate-limited"
+
+
+def attach(catalog: "Catalog", command: Attach) -> Outcome:
+    if not command.session:
+        return Refused(
+            Invalid.code,
+            "session: empty, which stands for permanent instances: give it an id",
+        )
+    before = catalog.sessions.find(command.session)
+    session = Session(
+        command.session if before is None else before.id,
+        catalog.sessions.shared(command.node),
+        Attachment(catalog.next_serial()),
+        catalog.sessions.shared(command.ttl_ms),
+        catalog.sessions.shared(command.grace_ms),
+        [] if before is None else before.held,
+        HELD_ROOM_MIN if before is None else before.held_room,
+    )
+    catalog.sessions.put(session)
+    catalog.applied.reattached.append(session.id)
+    if before is not None:
+        for record in catalog.held(session):
+            if record.suspect:
+                why = "" if record.why == WHY_CONNECTION_LOST else record.why
+                _doubt(catalog, record, False, why, session.id)
+    return session.attachment
+
+
+def detach(catalog: "Catalog", command: Detach) -> Outcome:
+    session = catalog.sessions.find(command.session)
+    if session is None:
+        return unknown_session(command.session)
+    for record in catalog.held(session):
+        service = catalog.services.by_name[record.instance.service]
+        remove(catalog, service, record, WHY_SESSION_ENDED)
+    _close(catalog, session)
+    return 0
+
+
+def suspect(catalog: "Catalog", command: Suspect) -> Outcome:
+    """Yield how many became suspect."""
+    session = _attached(catalog, command)
+    if session is None:
+        return 0
+    trusted = [record for record in catalog.held(session) if not record.suspect]
+    for record in trusted:
+        _doubt(catalog, record, True, record.why or WHY_CONNECTION_LOST, session.id)
+    return len(trusted)
+
+
+def expire(catalog: "Catalog", command: Expire) -> Outcome:
+    """Yield how many were evicted; the others of the session became orphans."""
+    session = _attached(catalog, command)
+    if session is None:
+        return 0
+    by_service: dict[ServiceName, list[Record]] = {}
+    for record in catalog.held(session):
+        by_service.setdefault(record.instance.service, []).append(record)
+    reason = command.why or WHY_LEASE_EXPIRED
+    evicted = 0
+    for name, records in by_service.items():
+        service = catalog.services.by_name[name]
+        # Those that wait already go first, at the next Sweep.
+        granted = 0
+        if not service.orphans:
+            granted = catalog.services.draw(service, len(records), catalog.now_ms)
+        for record in records[:granted]:
+            remove(catalog, service, record, reason)
+        for record in records[granted:]:
+            says_more = record.why and record.why != WHY_CONNECTION_LOST
+            _doubt(catalog, record, True, record.why if says_more else reason, "")
+        evicted += granted
+    _close(catalog, session)
+    return evicted
+
+
+def sweep(catalog: "Catalog", _: Sweep) -> Outcome:
+    """Yield how many were evicted."""
+    services = catalog.services
+    evicted = 0
+    for name in sorted(services.orphaned):
+        service = services.orphaned[name]
+        granted = services.draw(service, len(service.orphans), catalog.now_ms)
+        for instance_id in list(islice(service.orphans, granted)):
+            remove(catalog, service, service[instance_id], WHY_SWEPT)
+        evicted += granted
+    return evicted
+
+
+def _attached(catalog: "Catalog", command: Suspect | Expire) -> Session | None:
+    """Find the session, unless it has attached anew since."""
+    session = catalog.sessions.find(command.session)
+    is_current = session is not None and session.attachment == command.attachment
+    return session if is_current else None
+
+
+def _doubt(
+    catalog: "Catalog",
+    record: Record,
+    is_suspect: bool,
+    why: str,
+    session_id: SessionId,
+) -> None:
+    doubted = replace(
+        record, suspect=is_suspect, why=why, session=session_id, revision=catalog.revision
+    )
+    service = catalog.services.by_name[record.instance.service]
+    catalog.services.put(service, record, doubted)
+
+
+def _close(catalog: "Catalog", session: Session) -> None:
+    catalog.sessions.remove(session)
+    catalog.applied.reattached.append(session.id)
+    session_ended(catalog, session.id)

@@ -1,0 +1,243 @@
+"""What belongs to which identity: it counts against that identity's quota, and ends with it.
+
+An instance, a key or a session belongs to the identity that wrote it last.  Admins have no quota
+and take nothing over: they own only what they create.  A command that makes nothing larger is never
+refused, so an identity at its limit can still renew, change and remove what it has.
+
+Invariant: between two entries, ``owned`` names only what exists, and ``totals`` are its sums.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from waypost._protocol.commands import (
+    ActFor,
+    Attach,
+    Command,
+    DropCheck,
+    OpenLockSession,
+    Outcome,
+    PutCheck,
+    PutKey,
+    Refused,
+    Register,
+    RegisterChecked,
+    Transact,
+)
+from waypost._protocol.health_checks import Check
+from waypost._protocol.identities import OPERATOR, Quota, covers
+from waypost.errors import Rejected
+from waypost.model import Instance
+
+if TYPE_CHECKING:
+    from waypost._server.catalog.state import Catalog
+
+Thing = tuple[str, str]
+"""A service and the id of an instance, or one of the next three kinds and an id."""
+KEY: Final = "\0key"
+SESSION: Final = "\0session"
+LOCK_SESSION: Final = "\0lock session"
+_ROW_BYTES: Final = 512
+"""What the tables take for anything, however small it is."""
+_LOCK_SESSION_BYTES: Final = 8 << 10
+"""More than one takes, so that no identity can open all that a registry may have."""
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Share(msgspec.Struct, array_like=True, gc=False):
+    """What one thing takes of a quota, or all things of one identity."""
+
+    owner: str
+    instances: int = 0
+    checks: int = 0
+    bytes: int = 0
+
+    def add(self, other: "Share", sign: int = 1) -> None:
+        self.instances += sign * other.instances
+        self.checks += sign * other.checks
+        self.bytes += sign * other.bytes
+
+
+class OwnerTable:
+    """The owner of everything that was written with a token."""
+
+    __slots__ = ("_things", "owned", "totals")
+
+    def __init__(self) -> None:
+        self.owned: dict[Thing, Share] = {}
+        """These shares are replaced and never changed, because a snapshot may be reading them."""
+        self.totals: dict[str, Share] = {}
+        self._things: dict[str, dict[Thing, None]] = {}
+        """What each identity owns, in the order of ``owned``."""
+
+    def total_of(self, name: str) -> Share:
+        return self.totals.get(name) or Share(name)
+
+    def put(self, thing: Thing, share: Share) -> None:
+        self.release(thing)
+        total = self.totals[share.owner] = self.total_of(share.owner)
+        total.add(share)
+        share.owner = total.owner  # one string for all of them
+        self.owned[thing] = share
+        self._things.setdefault(share.owner, {})[thing] = None
+
+    def release(self, thing: Thing) -> None:
+        share = self.owned.pop(thing, None)
+        if share is not None:
+            self.totals[share.owner].add(share, -1)
+            del self._things[share.owner][thing]
+
+    def release_all(self, name: str) -> list[Thing]:
+        """Forget what an identity owns, and return it."""
+        things = list(self._things.pop(name, ()))
+        for thing in things:
+            del self.owned[thing]
+        self.totals.pop(name, None)
+        return things
+
+    def excess(self, claims: dict[Thing, Share], quota: Quota) -> Refused | None:
+        """Refuse these shares of one identity if they would take it beyond a quota."""
+        more = Share(next(iter(claims.values())).owner)
+        for thing, share in claims.items():
+            more.add(share)
+            before = self.owned.get(thing)
+            if before is not None and before.owner == share.owner:
+                more.add(before, -1)
+        total = self.total_of(more.owner)
+        for what, has, wants, limit in (
+            ("instances", total.instances, more.instances, quota.instances),
+            ("checks", total.checks, more.checks, quota.checks),
+            ("bytes", total.bytes, more.bytes, quota.bytes),
+        ):
+            if wants > 0 and has + wants > limit:
+                return Refused(
+                    Rejected.code,
+                    f"{what}: {more.owner!r} has {has} and asks for {wants} more, but the limit is "
+                    f"{limit}: remove some, or start the nodes with --limit {what}=N",
+                )
+        return None
+
+
+def changes_no_share(owners: OwnerTable, name: str, commands: list[Command]) -> bool:
+    """Whether all of these register again what an identity owns, at the same size; most do."""
+    for command in commands:
+        if type(command) is not Register:
+            return False
+        instance = command.instance
+        share = owners.owned.get((instance.service, instance.id))
+        if share != Share(name, 1, 0, _ROW_BYTES + len(_encode(instance))):
+            return False
+    return True
+
+
+def run_as_owner(
+    catalog: "Catalog",
+    acts_for: ActFor,
+    command: Command,
+    run: Callable[["Catalog", Any], Outcome],
+) -> Outcome:
+    """Run a command unless it exceeds the quota, and record who owns what it has written."""
+    owners = catalog.owners
+    if changes_no_share(owners, acts_for.name, [command]):
+        return run(catalog, command)
+    claims = _claims(catalog, acts_for.name, command)
+    if acts_for.quota is None:
+        claims = _without_takeovers(catalog, claims)
+    elif claims and (refused := owners.excess(claims, acts_for.quota)):
+        return refused
+    before = [_find(catalog, thing) for thing in claims]
+    outcome = run(catalog, command)
+    if not isinstance(outcome, Refused):
+        for (thing, share), was in zip(claims.items(), before, strict=True):
+            # A key stays as it is if a condition does not hold, which is no refusal.
+            if thing[0] != KEY or _find(catalog, thing) is not was:
+                owners.put(thing, share)
+    return outcome
+
+
+def release_what_ended(catalog: "Catalog") -> None:
+    """Forget the keys and sessions that an entry has removed."""
+    applied = catalog.applied
+    things = [(SESSION, session) for session in applied.reattached]
+    if applied.touched is not None:
+        things += [(KEY, key) for key in applied.touched.keys]
+    for thing in things:
+        if _find(catalog, thing) is None:
+            catalog.owners.release(thing)
+
+
+def _claims(catalog: "Catalog", name: str, command: Command) -> dict[Thing, Share]:
+    """The shares of what a command writes, as they are if it succeeds."""
+    match command:
+        case Register(instance):
+            checks = [state.check for state in catalog.checks.own((instance.service, instance.id))]
+            return _claim_of_instance(name, instance, checks)
+        case RegisterChecked(Register(instance)):
+            return _claim_of_instance(name, instance, command.checks)
+        case PutCheck() | DropCheck():
+            return _claim_of_check(catalog, name, command)
+        case PutKey() | Transact():
+            puts = command.operations if isinstance(command, Transact) else [command]
+            return {
+                (KEY, put.key): Share(name, bytes=_ROW_BYTES + len(put.key) + len(put.value))
+                for put in puts
+                if isinstance(put, PutKey)
+            }
+        case Attach():
+            return {(SESSION, command.session): Share(name, bytes=_ROW_BYTES)}
+        case OpenLockSession():
+            size = _LOCK_SESSION_BYTES + len(_encode(command))
+            return {(LOCK_SESSION, command.id): Share(name, bytes=size)}
+        case _:
+            return {}
+
+
+def _claim_of_instance(
+    name: str, instance: Instance, checks: Sequence[Check]
+) -> dict[Thing, Share]:
+    size = _ROW_BYTES + sum(len(_encode(each)) for each in (instance, *checks))
+    return {(instance.service, instance.id): Share(name, 1, len(checks), size)}
+
+
+def _claim_of_check(
+    catalog: "Catalog", name: str, command: PutCheck | DropCheck
+) -> dict[Thing, Share]:
+    """A check counts for the owner of its instance.  Operating a service makes no owner."""
+    key = command.service, command.id
+    record = (catalog.service(command.service) or {}).get(command.id)
+    share, writer = catalog.owners.owned.get(key), catalog.identities.by_name.get(name)
+    may_own = writer is not None and covers(writer.grants.register, command.service)
+    if record is None or (share is None and not may_own):
+        return {}
+    checks = {state.check.id: state.check for state in catalog.checks.own(key)}
+    if isinstance(command, PutCheck):
+        checks[command.check.id] = command.check
+    else:
+        checks.pop(command.check_id, None)
+    owner = name if share is None else share.owner
+    return _claim_of_instance(owner, record.instance, list(checks.values()))
+
+
+def _without_takeovers(catalog: "Catalog", claims: dict[Thing, Share]) -> dict[Thing, Share]:
+    """An admin who mends an instance must not take it along when he is revoked."""
+    kept: dict[Thing, Share] = {}
+    for thing, share in claims.items():
+        before = catalog.owners.owned.get(thing)
+        if before is not None:
+            kept[thing] = msgspec.structs.replace(share, owner=before.owner)
+        elif share.owner != OPERATOR and _find(catalog, thing) is None:
+            kept[thing] = share
+    return kept
+
+
+def _find(catalog: "Catalog", thing: Thing) -> object:
+    kind, name = thing
+    if kind == KEY:
+        return catalog.keys.find(name)
+    if kind == SESSION:
+        return catalog.sessions.find(name)
+    if kind == LOCK_SESSION:
+        return catalog.lock_sessions.find(name)
+    return (catalog.service(kind) or {}).get(name)

@@ -1,0 +1,286 @@
+"""Decides who may do what: one rule for each command and for each request of a native client.
+
+What has no rule is an admin's alone.  A rule looks at the grants and at the command, and at nothing
+else, so it says the same on every node.  Where a command does not tell which services or keys it
+touches, the grant must be for all of them.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from hashlib import sha256
+from typing import Any, Final
+
+from waypost._protocol import wire
+from waypost._protocol.agents.descriptions import read_description, text_of
+from waypost._protocol.commands import (
+    Attach,
+    CheckKey,
+    CloseLockSession,
+    Command,
+    Deregister,
+    Detach,
+    DropCheck,
+    DropKey,
+    DropNode,
+    FireEvent,
+    OnCheck,
+    OnNode,
+    OnService,
+    OpenLockSession,
+    Operation,
+    PutCheck,
+    PutKey,
+    PutNode,
+    ReadKey,
+    Register,
+    RegisterChecked,
+    ReportCheck,
+    SetHealth,
+    Transact,
+)
+from waypost._protocol.identities import WITHOUT_TOKEN, Grants, Identity, covers, covers_all
+from waypost.errors import Denied, Invalid
+from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, validate_service
+
+NEEDS_TOKEN: Final = "this needs a token: give one in $WAYPOST, as 'wpt_...@host:port'"
+_OWNED_SESSION: Final = "by:"
+_LEASE: Final = "lease:"
+_LOCK_SESSION: Final = "holder:"
+_SEAL_DIGITS: Final = 12
+_ALIASES: Final = ("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY)
+"""Metadata with further names, with commas between them, under which an instance is found."""
+
+
+def session_of(identity: str, session: str) -> str:
+    """The id in the catalog of a session that an identity calls ``session``.
+
+    What others call their sessions never leads there, so it is of no use to know an id.
+    """
+    return f"{_OWNED_SESSION}{identity}:{session}"
+
+
+def lock_session_id_of(identity: str, random: bytes) -> str:
+    """Make 10 random bytes an id for a lock session of an identity: a UUID, as clients expect.
+
+    Its end follows from the identity, so that everybody may know the id, and only one may use it.
+    """
+    assert len(random) == 10
+    digits = random.hex()
+    variant = "89ab"[int(digits[16], 16) % 4]
+    head = f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:]}-"
+    return head + _seal(identity, head)
+
+
+def _seal(identity: str, head: str) -> str:
+    return sha256(f"lock session of {identity}: {head}".encode()).hexdigest()[:_SEAL_DIGITS]
+
+
+def may(identity: Identity, command: Command | Operation) -> bool:
+    """Whether an identity may give this command."""
+    if identity.grants.admin:
+        return True
+    rule = COMMAND_RULES.get(type(command))
+    return rule is not None and rule(identity, command)
+
+
+def subject_of(command: Command) -> tuple[str, str] | None:
+    """All that ``may`` looks at in a usual registration, so that its answer can be kept."""
+    if type(command) is Register:
+        instance = command.instance
+        if instance.meta.keys().isdisjoint(_ALIASES) and "mcp-0" not in instance.meta:
+            return instance.service, command.session
+    return None
+
+
+def may_ask(identity: Identity, kind: int, service: ServiceName = "") -> bool:
+    """Whether an identity may send this kind of native request, about this service if any."""
+    if identity.grants.admin:
+        return True
+    rule = REQUEST_RULES.get(kind)
+    return rule is not None and rule(identity.grants, service)
+
+
+def denied(identity: Identity, what: str) -> Denied:
+    """The error for something that an identity may not do."""
+    if identity.name in WITHOUT_TOKEN:
+        return Denied(f"{what}: {NEEDS_TOKEN}")
+    return Denied(
+        f"{what}: {identity.name!r} may not do this: an admin can allow it, with 'waypost allow "
+        f"{identity.name} --replace' and all that it may do"
+    )
+
+
+def what_it_does(command: Command | Operation) -> str:
+    """Say what a command does to which services or keys, for people."""
+    if isinstance(command, RegisterChecked):
+        command = command.register
+    names = [getattr(command, "service", ""), getattr(command, "key", "")]
+    if isinstance(command, Register):
+        names = [command.instance.service, *_aliases(command.instance)]
+    shown = " and ".join(repr(name[:200]) for name in dict.fromkeys(names) if name)
+    return f"{type(command).__name__} {shown}".rstrip()
+
+
+# Services
+
+
+def _may_change(grants: Grants, service: ServiceName) -> bool:
+    return covers(grants.register, service) or covers(grants.operate, service)
+
+
+def _may_see(grants: Grants, service: ServiceName) -> bool:
+    """Whether it may see a service; the empty name stands for all of them."""
+    return covers(grants.resolve, service) or _may_change(grants, service)
+
+
+def _may_register(identity: Identity, command: Register) -> bool:
+    patterns, instance = identity.grants.register, command.instance
+    return (
+        covers(patterns, instance.service)
+        and (not instance.meta or all(covers(patterns, alias) for alias in _aliases(instance)))
+        and (not command.session or _may_use_session(identity, command.session))
+    )
+
+
+def _aliases(instance: Instance) -> list[str]:
+    if not instance.meta:
+        return []
+    texts = [instance.meta.get(key, "") for key in _ALIASES]
+    names = [name.strip().lower() for text in texts for name in text.split(",")]
+    if text := text_of(instance, "mcp"):  # whoever has a server's name gets its calls
+        with suppress(Invalid):  # the door ignores it, too
+            name = read_description("mcp", text).name.lower()
+            # The service team-a/clock may call itself com.example.team-a/clock.
+            if not ("/" in instance.service and name.split(".", 2)[2:] == [instance.service]):
+                names.append(validate_service(name.partition("/")[2]))
+    return list(filter(None, names))
+
+
+def _may_use_session(identity: Identity, session: str) -> bool:
+    """Whether a session is its own, or keeps nothing alive but what it may register."""
+    if session.startswith(_LEASE):
+        return covers(identity.grants.register, _leased(session))
+    if session.startswith(_LOCK_SESSION):
+        return _may_use_lock_session(identity, session.removeprefix(_LOCK_SESSION))
+    is_own = session.startswith(session_of(identity.name, ""))
+    return is_own and (identity.name not in WITHOUT_TOKEN or bool(identity.grants.register))
+
+
+def _leased(session: str) -> ServiceName:
+    """The service of the one instance that a lease keeps registered; empty for other sessions."""
+    is_lease = session.startswith(_LEASE)
+    return session.removeprefix(_LEASE).rpartition("/")[0] if is_lease else ""
+
+
+def _may_end_session(identity: Identity, command: Detach) -> bool:
+    """Whoever may remove an instance ends its lease, too."""
+    service = _leased(command.session)
+    if service:
+        return _may_change(identity.grants, service)
+    return _may_use_session(identity, command.session)
+
+
+def _may_set_check(identity: Identity, command: PutCheck | DropCheck | ReportCheck) -> bool:
+    if not command.service:  # it is a node's, and so of all services on it
+        return covers_all(identity.grants.operate, "")
+    return _may_change(identity.grants, command.service)
+
+
+def _may_operate_all(identity: Identity, _: object) -> bool:
+    return covers_all(identity.grants.operate, "")
+
+
+def _may_do_on_node(identity: Identity, operation: OnNode | OnService | OnCheck) -> bool:
+    """It names a node, and not the services that are on it.
+
+    Checks have addresses and output, in which there may be passwords.
+    """
+    grants = identity.grants
+    is_open = operation.verb == "get" and not isinstance(operation, OnCheck)
+    return covers_all(grants.resolve if is_open else grants.operate, "")
+
+
+# Keys
+
+
+def _may_use_lock_session(identity: Identity, lock_session_id: str) -> bool:
+    """Whether it is its own; who may lock all keys may use that of anybody."""
+    keys = identity.grants.keys
+    if not keys or covers_all(keys, ""):
+        return bool(keys)
+    head, seal = lock_session_id[:-_SEAL_DIGITS], lock_session_id[-_SEAL_DIGITS:]
+    return seal == _seal(identity.name, head)
+
+
+def _may_put_key(identity: Identity, command: PutKey) -> bool:
+    return covers(identity.grants.keys, command.key) and all(
+        _may_use_lock_session(identity, each) for each in (command.acquire, command.release) if each
+    )
+
+
+def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
+    patterns = (*identity.grants.keys, *identity.grants.keys_read)
+    is_prefix = isinstance(operation, ReadKey) and operation.is_prefix
+    return (covers_all if is_prefix else covers)(patterns, operation.key)
+
+
+def _may_drop_key(identity: Identity, command: DropKey) -> bool:
+    return (covers_all if command.is_prefix else covers)(identity.grants.keys, command.key)
+
+
+COMMAND_RULES: Final[dict[type[Command | Operation], Callable[[Identity, Any], bool]]] = {
+    Register: _may_register,
+    RegisterChecked: lambda who, command: _may_register(who, command.register),
+    Deregister: lambda who, command: _may_change(who.grants, command.service),
+    SetHealth: lambda who, command: _may_change(who.grants, command.service),
+    Attach: lambda who, command: _may_use_session(who, command.session),
+    Detach: _may_end_session,
+    PutCheck: _may_set_check,
+    DropCheck: _may_set_check,
+    ReportCheck: _may_set_check,
+    PutNode: _may_operate_all,
+    DropNode: _may_operate_all,
+    FireEvent: _may_operate_all,
+    PutKey: _may_put_key,
+    DropKey: _may_drop_key,
+    ReadKey: _may_read_key,
+    CheckKey: _may_read_key,
+    OpenLockSession: lambda who, command: _may_use_lock_session(who, command.id),
+    CloseLockSession: lambda who, command: _may_use_lock_session(who, command.id),
+    Transact: lambda who, command: all(may(who, each) for each in command.operations),
+    OnNode: _may_do_on_node,
+    OnService: _may_do_on_node,
+    OnCheck: _may_do_on_node,
+}
+
+
+def _always(_: Grants, __: ServiceName) -> bool:
+    return True
+
+
+REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
+    # The commands in these have rules of their own.
+    wire.WRITE: _always,
+    wire.ATTACH: _always,
+    wire.DETACH: _always,
+    # These are about the connection and what is open on it.
+    wire.HELLO: _always,
+    wire.UNWATCH: _always,
+    wire.SEEN: _always,
+    wire.CHOICE: _always,
+    wire.PING: _always,
+    wire.PONG: _always,
+    wire.STATUS: _always,
+    wire.CERTIFICATE: _always,
+    # These leave out what the identity may not see.
+    wire.LIST: _always,
+    wire.INSPECT: _always,
+    wire.RESOLVE: _may_see,
+    wire.WATCH: _may_see,
+    # Checks have addresses and output, in which there may be passwords.
+    wire.CHECKS: _may_change,
+    wire.DRAIN: _may_change,
+    wire.VERIFY: _may_change,
+    wire.LOAD: _may_change,
+}
+"""CLUSTER, BACKUP, ACCESS, AUDIT and SIGHTINGS are for admins."""

@@ -1,0 +1,189 @@
+"""Services: the records of their instances, and those that wait for eviction."""
+
+from collections.abc import Iterator, Mapping, ValuesView
+from typing import Any
+
+from waypost._protocol.commands import Refused
+from waypost._server.catalog.capture import Capture
+from waypost._server.catalog.eviction import Bucket, draw
+from waypost._server.catalog.history import Author, EntryChanges
+from waypost._server.catalog.overlay import overlay
+from waypost._server.catalog.rows import Row, pack, unpack
+from waypost.errors import UnknownService
+from waypost.model import ChangeKind, InstanceId, InstanceKey, Record, Revision, ServiceName
+
+
+class ServiceEntry(Mapping[InstanceId, Record]):
+    """What the catalog holds under one name.  It decodes a record each time that one is read.
+
+    Invariants: ``orphans`` are exactly the records for which ``is_orphan`` holds, the one that has
+    waited longest first; ``rows`` is never empty between two entries of the log.  Both orders are
+    part of the state: a snapshot keeps them.
+    """
+
+    __slots__ = ("bucket", "name", "orphans", "revision", "rows")
+
+    def __init__(self, name: ServiceName) -> None:
+        self.name = name
+        self.rows: dict[InstanceId, Row] = {}
+        self.revision: Revision = 0
+        """Of the latest change of any of its instances, one that is gone included."""
+        self.orphans: dict[InstanceId, bool] = {}
+        self.bucket: Bucket | None = None
+        """How many instances it may still lose to eviction."""
+
+    def __getitem__(self, instance_id: InstanceId) -> Record:
+        return unpack(self.rows[instance_id])
+
+    def __contains__(self, instance_id: object) -> bool:
+        return instance_id in self.rows
+
+    def __iter__(self) -> Iterator[InstanceId]:
+        return iter(self.rows)
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def get(self, key: InstanceId, default: Any = None) -> Record | Any:
+        row = self.rows.get(key)
+        return default if row is None else unpack(row)
+
+    def values(self) -> ValuesView[Record]:
+        """Decode all records once, however often the caller goes through them."""
+        return dict(enumerate(map(unpack, self.rows.values()))).values()
+
+    def copy(self) -> "ServiceEntry":
+        """Copy it: its rows and its bucket are immutable."""
+        copy = ServiceEntry(self.name)
+        copy.rows, copy.revision = self.rows.copy(), self.revision
+        copy.orphans, copy.bucket = self.orphans.copy(), self.bucket
+        return copy
+
+    def overlaid(self) -> "ServiceEntry":
+        copy = ServiceEntry(self.name)
+        copy.rows, copy.orphans = overlay(self.rows), overlay(self.orphans)
+        return copy
+
+
+class ServiceTable:
+    """All services that have an instance.
+
+    Invariants: ``instance_count`` and ``orphan_count`` count the instances and orphans of all
+    services; ``orphaned`` has exactly the services with orphans.
+    """
+
+    __slots__ = (
+        "author",
+        "by_name",
+        "captures",
+        "changed",
+        "changes",
+        "instance_count",
+        "orphan_count",
+        "orphaned",
+    )
+
+    def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
+        self.by_name = by_name = {} if by_name is None else by_name
+        self.orphaned = {name: each for name, each in by_name.items() if each.orphans}
+        self.orphan_count = sum(len(each.orphans) for each in self.orphaned.values())
+        self.instance_count = sum(map(len, by_name.values()))
+        self.captures: list[Capture[ServiceName, ServiceEntry]] = []
+        self.changes = EntryChanges().changes
+        """What the entry of the log that is being applied has changed so far."""
+        self.changed: dict[ServiceName, None] = {}
+        """The services of these changes."""
+        self.author = Author()
+        """Whose write is being applied."""
+
+    def overlaid(self) -> "ServiceTable":
+        copy = ServiceTable()
+        copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)
+        copy.orphaned = overlay(self.orphaned)
+        return copy
+
+    def __len__(self) -> int:
+        return len(self.by_name)
+
+    def record(self, key: InstanceKey) -> Record:
+        """Look up an instance that is there."""
+        return unpack(self.by_name[key[0]].rows[key[1]])
+
+    def put(self, service: ServiceEntry, before: Record | None, record: Record) -> None:
+        """Add a record to a service, which may be new, or replace the one ``before``."""
+        if service.revision != record.revision:
+            self._begin_change(service, record.revision)
+        instance_id = record.instance.id
+        kind: ChangeKind = "changed"
+        if before is None:
+            kind = "up"
+            if not service.rows:
+                self.by_name[service.name] = service
+            self.instance_count += 1
+        elif before.suspect or record.suspect:
+            was_orphan = is_orphan(before)
+            if was_orphan != is_orphan(record):
+                (self._drop_orphan if was_orphan else self._add_orphan)(service, instance_id)
+        service.rows[instance_id] = row = pack(record)
+        self.changes.append((service.name, kind, self.author, row))
+
+    def remove(self, service: ServiceEntry, last: Record) -> None:
+        """Remove an instance; ``last`` is its record with the reason why it went."""
+        self._begin_change(service, last.revision)
+        del service.rows[last.instance.id]
+        if is_orphan(last):
+            self._drop_orphan(service, last.instance.id)
+        self.instance_count -= 1
+        if not service.rows:
+            del self.by_name[service.name]
+        self.changes.append((service.name, "down", self.author, pack(last)))
+
+    def draw(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
+        """Tell how many of the ``wanted`` evictions may happen now, and take them into account."""
+        self.keep(service)
+        granted, service.bucket = draw(service.bucket, len(service.rows), wanted, now_ms)
+        return granted
+
+    def _begin_change(self, service: ServiceEntry, revision: Revision) -> None:
+        """Do what is due before an entry changes a service for the first time."""
+        if self.captures:
+            self.keep(service)
+        service.revision = revision
+        self.changed[service.name] = None
+
+    def keep(self, service: ServiceEntry) -> None:
+        """A service is about to change: let whoever reads a capture have it as it was."""
+        for capture in self.captures:
+            capture.keep(service.name)
+
+    def _add_orphan(self, service: ServiceEntry, instance_id: InstanceId) -> None:
+        service.orphans[instance_id] = True
+        self.orphaned[service.name] = service
+        self.orphan_count += 1
+
+    def _drop_orphan(self, service: ServiceEntry, instance_id: InstanceId) -> None:
+        del service.orphans[instance_id]
+        if not service.orphans:
+            del self.orphaned[service.name]
+        self.orphan_count -= 1
+
+
+def is_orphan(record: Record) -> bool:
+    """Whether its session is over and only the eviction guard keeps it.
+
+    Only a session makes a suspect, so one without a session has lost it.
+    """
+    return record.suspect and not record.session
+
+
+def key_of(record: Record) -> InstanceKey:
+    """Which instance it is, over all of its incarnations."""
+    return record.instance.service, record.instance.id
+
+
+def unknown_service(name: ServiceName) -> Refused:
+    """Refuse what names a service without instances."""
+    return Refused(
+        UnknownService.code,
+        f"service: {name!r} has no instance: register one first, or check the name",
+    )

@@ -1,0 +1,667 @@
+"""The whole catalog as bytes, and back.
+
+Format, version 7.  A stream of frames, each ``length (u32 big-endian), checksum (u32 big-endian),
+payload``.  The checksum is the CRC-32 of the payload continued from that of the frame before, so
+that a frame that is missing, repeated or moved is noticed as surely as one that is damaged.  A
+payload is a positional MessagePack array that begins with its kind:
+
+    0 Head      [0, "waypost catalog", 7, revision, now_ms, serial, services, instances, sessions,
+                 clients, has keyspace, check rows, checks revision, nodes revision]
+    1 Sessions  [1, [[id, node, attachment, ttl_ms, grace_ms], ...]]
+    2 Records   [2, service, revision, bucket or nil, [orphan id, ...], [record, ...]]
+    3 Windows   [3, [[client, [seq, index, outcome or nil, ...]], ...]]
+    4 Bulk      [4, [[client, seq, [outcome, ...]], ...]]
+    5 Checked   [5, [[service, id, declared health, why, [check, ...]], ...]]
+    6 Checks    [6, [[node, [check, ...]], ...]]
+    7 Nodes     [7, [node, ...]]
+    8 Revisions [8, [[service, revision of its checks], ...]]
+    16 Keyspace [16, revision, forgotten, of lock sessions, events fired, pairs, rows, [event, ...]]
+    17 Pairs    [17, [pair, ...]]
+    18 Rows     [18, [lock session, ...], [[key held back, until], ...], [[grave, revision], ...]]
+    19 Access   [19, revision, whether grants are enforced, identities, trust, things owned]
+    20 Who      [20, [identity, ...]]
+    21 Owned    [21, [[thing, share], ...]]
+    22 Block    [22, block of the history]
+    23 Latest   [23, floor of the history, its time, [changes of an entry, ...]]
+
+Access, Who and Owned follow the Head, and the history comes last: its Blocks, and one Latest.
+
+A snapshot without the history is version 6, or version 4 for a registry that was never secured,
+which has no Access either.  Version 5 had neither trust nor owners.  All of them are still read.
+
+One Head, then the keyspace (only if anybody ever used it), its rows, all lock sessions first, and
+its pairs by key, then the sessions, then the last writes of clients, then the services, then checks
+and nodes; a service with many instances takes several frames in a row, the first of which lists its
+orphans.  The stream ends when the counts of the Head are reached.  Sessions, clients, services,
+instances, orphans and checks come in the order in which the catalog has them: that order is part of
+the state, and a catalog that was read back goes on to give the same bytes as one that was never
+written.
+
+What a session holds is not in it, since each record names its session.
+"""
+
+from collections.abc import Iterable, Iterator
+from hashlib import blake2b
+from itertools import chain, islice
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+import msgspec
+
+from waypost._protocol.commands import Outcome, Refused
+from waypost._protocol.health_checks import NodeEntry, NodeName
+from waypost._protocol.identities import Identity
+from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._server.catalog.capture import Capture
+from waypost._server.catalog.checks import CheckedInstance, States
+from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
+from waypost._server.catalog.events import UserEvent
+from waypost._server.catalog.eviction import Bucket
+from waypost._server.catalog.history import CHANGES_MAX, Block, EntryChanges, History
+from waypost._server.catalog.keys import Pair
+from waypost._server.catalog.lock_sessions import LockSession
+from waypost._server.catalog.ownership import Share, Thing
+from waypost._server.catalog.rows import pack
+from waypost._server.catalog.services import ServiceEntry, ServiceTable
+from waypost._server.catalog.sessions import HELD_ROOM_MIN, Session
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.trust import Trust
+from waypost.errors import CorruptData
+from waypost.model import (
+    Attachment,
+    Health,
+    InstanceId,
+    InstanceKey,
+    Record,
+    Revision,
+    ServiceName,
+    SessionId,
+)
+
+MAGIC: Final = "waypost catalog"
+VERSION: Final = 4
+VERSION_WITH_IDENTITIES: Final = 6
+VERSION_WITH_HISTORY: Final = 7
+CHUNK_BYTES: Final = 128 * 1024
+"""A chunk is handed out as soon as it has this many: two milliseconds of work at most."""
+_ROWS_PER_FRAME: Final = 256
+_CHECKED_PER_FRAME: Final = 64
+"""With 64 checks of 12 KiB in each, still below what a frame may take."""
+_OUTCOMES_PER_FRAME: Final = 4_096
+_VALUE_BYTES_PER_FRAME: Final = 64 * 1024
+FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
+"""Above what 256 records at all their limits can take; more is damage."""
+_HEADER_BYTES: Final = 8
+_Row = TypeVar("_Row")
+
+
+class _SnapshotHead(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
+    magic: str
+    version: int
+    revision: Revision
+    now_ms: int
+    serial: int
+    services: int
+    instances: int
+    sessions: int
+    clients: int
+    has_keyspace: bool
+    check_rows: int
+    checks_revision: Revision
+    nodes_revision: Revision
+
+
+class _SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    id: SessionId
+    node: str
+    attachment: Attachment
+    ttl_ms: int
+    grace_ms: int
+
+
+class _Sessions(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
+    sessions: list[_SessionRow]
+
+
+class _Records(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+    service: ServiceName
+    revision: Revision
+    bucket: Bucket | None
+    orphans: list[InstanceId]
+    records: list[Record]
+
+
+class _Windows(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+    windows: list[tuple[str, list[int | Refused | bytes | None]]]
+
+
+class _Bulk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
+    writes: list[tuple[str, int, list[Outcome]]]
+
+
+class _Checked(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
+    rows: list[tuple[ServiceName, InstanceId, Health, str, States]]
+
+
+class _NodeChecks(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
+    rows: list[tuple[NodeName, States]]
+
+
+class _Nodes(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
+    rows: list[NodeEntry]
+
+
+class _CheckRevisions(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
+    rows: list[tuple[ServiceName, Revision]]
+
+
+class _Keyspace(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
+    """What there is once of keys, lock sessions and events, and how many there are of the rest."""
+
+    revision: Revision
+    forgotten: Revision
+    lock_sessions_revision: Revision
+    events_fired: int
+    pairs: int
+    rows: int
+    events: list[UserEvent]
+
+
+class _Pairs(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
+    pairs: list[Pair]
+
+
+class _KeyspaceRows(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
+    lock_sessions: list[LockSession]
+    delays: list[tuple[str, int]]
+    graves: list[tuple[str, Revision]]
+
+
+class _Access(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
+    revision: Revision
+    is_enforced: bool
+    identities: int
+    trust: Trust = Trust()
+    owned: int = 0
+
+
+class _Owned(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
+    rows: list[tuple[Thing, Share]]
+
+
+class _Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
+    identities: list[Identity]
+
+
+class _HistoryBlock(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
+    block: Block
+
+
+class _LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
+    floor: Revision
+    floor_ms: int
+    entries: list[EntryChanges]
+
+
+_CheckFrame = _Checked | _NodeChecks | _Nodes | _CheckRevisions
+_KeyspaceFrame = _Keyspace | _Pairs | _KeyspaceRows
+_AccessFrame = _Access | _Identities | _Owned
+_Payload = (
+    _SnapshotHead
+    | _Sessions
+    | _Records
+    | _Windows
+    | _Bulk
+    | _CheckFrame
+    | _KeyspaceFrame
+    | _AccessFrame
+    | _HistoryBlock
+    | _LatestChanges
+)
+_encoder = msgspec.msgpack.Encoder()
+_decoder = msgspec.msgpack.Decoder(_Payload)
+
+
+def dump(
+    catalog: Catalog, *, chunk_bytes: int = CHUNK_BYTES, with_history: bool = True
+) -> Iterator[bytes]:
+    """Write the catalog as it is at this call, in chunks, while it may go on changing.
+
+    A reader that stops early should close the iterator, or drop it.
+    """
+    chunks = _dump(catalog, chunk_bytes, with_history)
+    # Up to its first yield, which is where the capture begins and from where ``finally`` holds.
+    next(chunks)
+    return chunks
+
+
+def digest(catalog: Catalog) -> bytes:
+    """Tell 16 bytes that two catalogs share if, and only if, they are in the same state.
+
+    The history does not count: it begins later at a node that started from an older snapshot.
+    """
+    state = blake2b(digest_size=16)
+    for chunk in dump(catalog, with_history=False):
+        state.update(chunk)
+    return state.digest()
+
+
+def load(chunks: Iterable[bytes], *, changes_max: int = CHANGES_MAX) -> Catalog:
+    """Read back what ``dump`` wrote, however the bytes were cut since.
+
+    Raise ``CorruptData`` if they are not all there, or are not what was written.
+    """
+    loader = _Loader(changes_max)
+    for payload in _payloads(chunks):
+        loader.take(payload)
+    return loader.finish()
+
+
+def _dump(catalog: Catalog, chunk_bytes: int, with_history: bool) -> Iterator[bytes]:
+    captured = catalog.capture()
+    try:
+        payloads = _captured(catalog, *captured, with_history)
+        yield b""
+        frames: list[bytes] = []
+        size = 0
+        checksum = 0
+        for payload in payloads:
+            data = _encoder.encode(payload)
+            checksum = crc32(data, checksum)
+            frames += (len(data).to_bytes(4, "big"), checksum.to_bytes(4, "big"), data)
+            size += len(data) + _HEADER_BYTES
+            if size >= chunk_bytes:
+                yield b"".join(frames)
+                frames.clear()
+                size = 0
+        if frames:
+            yield b"".join(frames)
+    finally:
+        catalog.release(*captured)
+
+
+def _captured(
+    catalog: Catalog,
+    services: Capture[ServiceName, ServiceEntry],
+    sessions: Capture[int, list[Session]],
+    with_history: bool,
+) -> Iterable[_Payload]:
+    """Hold on to the rest of the catalog as it is now, and go through its frames later."""
+    checks, nodes, keys, origins = catalog.checks, catalog.nodes, catalog.keys, catalog.origins
+    lock_sessions, events = catalog.lock_sessions, catalog.events
+    has_keyspace = bool(keys.revision or lock_sessions.revision or events.count)
+    has_access = with_history or catalog.identities.revision or catalog.trust != Trust()
+    version = VERSION_WITH_IDENTITIES if has_access else VERSION
+    checked, of_nodes = checks.instances.copy(), checks.nodes.copy()
+    entries, revisions = nodes.entries.copy(), checks.revisions.copy()
+    head = _SnapshotHead(
+        MAGIC,
+        VERSION_WITH_HISTORY if with_history else version,
+        catalog.revision,
+        catalog.now_ms,
+        catalog.serial,
+        len(catalog.services),
+        catalog.services.instance_count,
+        len(catalog.sessions),
+        len(origins),
+        has_keyspace,
+        len(checked) + len(of_nodes) + len(entries) + len(revisions),
+        checks.revision,
+        nodes.revision,
+    )
+    return chain(
+        [head],
+        _access_frames(catalog) if has_access else (),
+        _keyspace_frames(catalog) if has_keyspace else (),
+        _session_frames(sessions),
+        _origin_frames(origins.windows(), origins.bulk()),
+        _service_frames(services),
+        _check_frames(checked, of_nodes, entries, revisions),
+        _history_frames(catalog.history) if with_history else (),
+    )
+
+
+def _history_frames(history: History) -> Iterable[_Payload]:
+    latest = _LatestChanges(history.floor, history.floor_ms, history.latest.copy())
+    return [*map(_HistoryBlock, history.blocks), latest]
+
+
+def _access_frames(catalog: Catalog) -> Iterable[_Payload]:
+    table = catalog.identities
+    identities = list(table.by_name.values())
+    owned = catalog.owners.owned.copy()
+    head = _Access(table.revision, table.is_enforced, len(identities), catalog.trust, len(owned))
+    return chain(
+        [head], map(_Identities, _batches(identities)), map(_Owned, _batches(owned.items()))
+    )
+
+
+def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
+    keys, events = catalog.keys, catalog.events
+    lock_sessions = catalog.lock_sessions.all()
+    delays, graves = catalog.lock_sessions.delays(catalog.now_ms), keys.graves()
+    head = _Keyspace(
+        keys.revision,
+        keys.forgotten,
+        catalog.lock_sessions.revision,
+        events.count,
+        len(keys),
+        len(lock_sessions) + len(delays) + len(graves),
+        list(events.latest),
+    )
+    return chain(
+        [head],
+        (_KeyspaceRows(rows, [], []) for rows in _batches(lock_sessions)),
+        (_KeyspaceRows([], rows, []) for rows in _batches(delays)),
+        (_KeyspaceRows([], [], rows) for rows in _batches(graves)),
+        _pair_frames(keys.pieces()),
+    )
+
+
+def _pair_frames(pieces: list[list[Pair]]) -> Iterator[_Payload]:
+    """Cut them where the values are long enough, too, so that no frame is slow to write."""
+    pairs: list[Pair] = []
+    size = 0
+    for pair in chain.from_iterable(pieces):
+        pairs.append(pair)
+        size += len(pair.value)
+        if size >= _VALUE_BYTES_PER_FRAME or len(pairs) == _ROWS_PER_FRAME:
+            yield _Pairs(pairs)
+            pairs, size = [], 0
+    if pairs:
+        yield _Pairs(pairs)
+
+
+def _session_frames(shards: Iterable[list[Session]]) -> Iterator[_Payload]:
+    for shard in shards:
+        for sessions in _batches(shard):
+            yield _Sessions(
+                [
+                    _SessionRow(each.id, each.node, each.attachment, each.ttl_ms, each.grace_ms)
+                    for each in sessions
+                ]
+            )
+
+
+def _origin_frames(
+    windows: Iterable[tuple[str, Window]], bulk: Iterable[tuple[tuple[str, int], PackedOutcomes]]
+) -> Iterator[_Payload]:
+    for some in _batches(windows):
+        yield _Windows([(client, list(window)) for client, window in some])
+    rows: list[Any] = []
+    outcomes = 0
+    for (client, seq), (count, packed) in bulk:
+        rows.append((client, seq, msgspec.Raw(packed)))
+        outcomes += count
+        if outcomes >= _OUTCOMES_PER_FRAME or len(rows) == _ROWS_PER_FRAME:
+            yield _Bulk(rows)
+            rows, outcomes = [], 0
+    if rows:
+        yield _Bulk(rows)
+
+
+def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[_Payload]:
+    for service in services:
+        orphans = list(service.orphans)
+        for rows in _batches(service.rows.values()):
+            records: list[Any] = list(map(msgspec.Raw, rows))
+            yield _Records(service.name, service.revision, service.bucket, orphans, records)
+            orphans = []
+
+
+def _check_frames(
+    instances: dict[InstanceKey, CheckedInstance],
+    node_checks: dict[NodeName, States],
+    nodes: dict[NodeName, NodeEntry],
+    revisions: dict[ServiceName, Revision],
+) -> Iterator[_Payload]:
+    for checked in _batches(instances.items(), _CHECKED_PER_FRAME):
+        yield _Checked([(*key, each.declared, each.why, each.checks) for key, each in checked])
+    for of_nodes in _batches(node_checks.items(), _CHECKED_PER_FRAME):
+        yield _NodeChecks(of_nodes)
+    for entries in _batches(nodes.values(), _CHECKED_PER_FRAME):
+        yield _Nodes(entries)
+    for rows in _batches(revisions.items(), _CHECKED_PER_FRAME):
+        yield _CheckRevisions(rows)
+
+
+def _batches(rows: Iterable[_Row], count: int = _ROWS_PER_FRAME) -> Iterator[list[_Row]]:
+    left = iter(rows)
+    while batch := list(islice(left, count)):
+        yield batch
+
+
+def _payloads(chunks: Iterable[bytes]) -> Iterator[_Payload]:
+    checksum = 0
+    number = 0
+    rest = b""
+    for chunk in chunks:
+        data = memoryview(rest + chunk if rest else chunk)
+        start = 0
+        while len(data) - start >= _HEADER_BYTES:
+            size = int.from_bytes(data[start : start + 4], "big")
+            if size > FRAME_BYTES_MAX:
+                raise _damaged(f"frame {number} claims {size} bytes, at most {FRAME_BYTES_MAX}")
+            end = start + _HEADER_BYTES + size
+            if end > len(data):
+                break
+            payload = data[start + _HEADER_BYTES : end]
+            checksum = crc32(payload, checksum)
+            if checksum != int.from_bytes(data[start + 4 : start + 8], "big"):
+                raise _damaged(f"the checksum of frame {number} does not match")
+            try:
+                yield _decoder.decode(payload)
+            except msgspec.DecodeError as error:
+                raise _damaged(f"frame {number} cannot be read: {error}") from error
+            start = end
+            number += 1
+        rest = bytes(data[start:])
+    if rest:
+        raise _damaged(f"it ends within frame {number}")
+
+
+class _Loader:
+    """Puts a catalog together, frame by frame."""
+
+    def __init__(self, changes_max: int) -> None:
+        self._catalog = Catalog(History(changes_max=changes_max))
+        self._has_history = False
+        self._services: dict[ServiceName, ServiceEntry] = {}
+        self._head: _SnapshotHead | None = None
+        self._keyspace: _Keyspace | None = None
+        self._keyspace_rows = 0
+        self._access: _Access | None = None
+        self._check_rows = 0
+        self._orphans = 0
+
+    def take(self, payload: _Payload) -> None:
+        """Add what one frame holds."""
+        catalog = self._catalog
+        if self._head is None and not isinstance(payload, _SnapshotHead):
+            raise _damaged("its head is missing")
+        match payload:
+            case _SnapshotHead():
+                self._take_head(payload)
+            case _Sessions():
+                self._take_sessions(payload)
+            case _Records():
+                self._take_records(payload)
+            case _Windows():
+                self._take_windows(payload)
+            case _Bulk():
+                for client, seq, outcomes in payload.writes:
+                    catalog.origins.restore_bulk(client, seq, outcomes)
+            case _Keyspace() | _Pairs() | _KeyspaceRows():
+                self._take_keyspace(payload)
+            case _Access():
+                self._access = payload
+            case _Identities():
+                for identity in payload.identities:
+                    catalog.identities.put(identity)
+            case _Owned():
+                for thing, share in payload.rows:
+                    catalog.owners.put(thing, share)
+            case _HistoryBlock():
+                catalog.history.add_block(payload.block)
+            case _LatestChanges():
+                catalog.history.begin_after(payload.floor, payload.floor_ms)
+                for entry in payload.entries:
+                    catalog.history.add(entry, entry.services())
+                self._has_history = True
+            case _:
+                self._take_checks(payload)
+                self._check_rows += len(payload.rows)
+
+    def finish(self) -> Catalog:
+        """Check that all is there, and hand it over."""
+        head, catalog = self._head, self._catalog
+        if head is None:
+            raise _damaged("it is empty")
+        catalog.services = services = ServiceTable(self._services)
+        found = (
+            len(self._services),
+            services.instance_count,
+            len(catalog.sessions),
+            len(catalog.origins),
+        )
+        claimed = (head.services, head.instances, head.sessions, head.clients)
+        if found != claimed:
+            raise _damaged(
+                f"services, instances, sessions and clients are {found}, and its head says "
+                f"{claimed}"
+            )
+        if self._check_rows != head.check_rows:
+            raise _damaged(
+                f"checks and nodes have {self._check_rows} rows, and its head says "
+                f"{head.check_rows}"
+            )
+        if self._orphans != services.orphan_count:
+            raise _damaged("the orphans are not those of its records")
+        self._check_keyspace(claimed=head.has_keyspace)
+        self._check_access(claimed=head.version > VERSION)
+        if head.version < VERSION_WITH_HISTORY:
+            catalog.history.begin_after(head.revision, head.now_ms)
+        elif not self._has_history:
+            raise _damaged("the end of its history is missing")
+        return catalog
+
+    def _take_head(self, head: _SnapshotHead) -> None:
+        if self._head is not None:
+            raise _damaged("a second one begins in it")
+        if head.magic != MAGIC or not VERSION <= head.version <= VERSION_WITH_HISTORY:
+            raise CorruptData(
+                f"snapshot: it says {head.magic!r}, version {head.version}, and this release reads "
+                f"{MAGIC!r}, version {VERSION_WITH_HISTORY}: use the release that wrote it"
+            )
+        self._head, catalog = head, self._catalog
+        catalog.revision, catalog.now_ms, catalog.serial = head.revision, head.now_ms, head.serial
+        catalog.checks.revision, catalog.nodes.revision = head.checks_revision, head.nodes_revision
+
+    def _take_sessions(self, payload: _Sessions) -> None:
+        sessions = self._catalog.sessions
+        shared = sessions.shared
+        for row in payload.sessions:
+            node, ttl_ms, grace_ms = shared(row.node), shared(row.ttl_ms), shared(row.grace_ms)
+            sessions.put(Session(row.id, node, row.attachment, ttl_ms, grace_ms, [], HELD_ROOM_MIN))
+
+    def _take_windows(self, payload: _Windows) -> None:
+        for client, fields in payload.windows:
+            if not fields or len(fields) % FIELDS or len(fields) > FIELDS * WRITES_PER_CLIENT:
+                raise _damaged(f"client {client!r} has {len(fields)} fields of its writes")
+            self._catalog.origins.restore_window(client, fields)
+
+    def _take_records(self, payload: _Records) -> None:
+        service = self._services.get(payload.service)
+        if service is None:
+            service = self._services[payload.service] = ServiceEntry(payload.service)
+            service.revision = payload.revision
+            service.bucket = payload.bucket
+            service.orphans = dict.fromkeys(payload.orphans, True)
+        name, find = service.name, self._catalog.sessions.find
+        for record in payload.records:
+            session_id, instance_id = record.session, record.instance.id
+            if session_id:
+                session = find(session_id)
+                if session is None:
+                    raise _damaged(f"session {session_id!r} of an instance of {name!r} is missing")
+                session.held.extend((name, instance_id))
+            elif record.suspect:
+                if instance_id not in service.orphans:
+                    raise _damaged(f"{instance_id!r} of {name!r} is an orphan, and not listed")
+                self._orphans += 1
+            service.rows[instance_id] = pack(record)
+            if record.instance.node:
+                self._catalog.nodes.moved((name, instance_id), "", record.instance.node)
+
+    def _take_checks(self, payload: _CheckFrame) -> None:
+        checks, nodes = self._catalog.checks, self._catalog.nodes
+        match payload:
+            case _Checked():
+                for service, instance_id, declared, why, states in payload.rows:
+                    if instance_id not in self._services.get(service, ()):
+                        raise _damaged(f"{instance_id!r} of {service!r} has checks, and is missing")
+                    node = self._services[service][instance_id].instance.node
+                    checked = CheckedInstance(declared, why, states, node)
+                    checks.store((service, instance_id), checked)
+            case _NodeChecks():
+                for node, states in payload.rows:
+                    checks.put_of_node(node, states)
+            case _Nodes():
+                for entry in payload.rows:
+                    nodes.entries[entry.name] = entry
+                    nodes.note_name(entry.name)
+            case _CheckRevisions():
+                checks.revisions.update(payload.rows)
+
+    def _take_keyspace(self, payload: _KeyspaceFrame) -> None:
+        keys, lock_sessions = self._catalog.keys, self._catalog.lock_sessions
+        if isinstance(payload, _Keyspace):
+            if self._keyspace is not None:
+                raise _damaged("a second keyspace begins in it")
+            self._keyspace, events = payload, self._catalog.events
+            keys.revision, keys.forgotten = payload.revision, payload.forgotten
+            lock_sessions.revision = payload.lock_sessions_revision
+            events.count = payload.events_fired
+            events.latest.extend(payload.events)
+        elif self._keyspace is None:
+            raise _damaged("keys or their rows come before their keyspace")
+        elif isinstance(payload, _KeyspaceRows):
+            for lock_session in payload.lock_sessions:
+                lock_sessions.put(lock_session)
+            lock_sessions.restore_delays(payload.delays)
+            keys.restore_graves(payload.graves)
+            self._keyspace_rows += (
+                len(payload.lock_sessions) + len(payload.delays) + len(payload.graves)
+            )
+        else:
+            for pair in payload.pairs:
+                if pair.holder and lock_sessions.find(pair.holder) is None:
+                    raise _damaged(f"holder {pair.holder!r} of key {pair.key!r} is missing")
+                keys.restore_pair(pair)
+
+    def _check_keyspace(self, *, claimed: bool) -> None:
+        keyspace = self._keyspace
+        if claimed != (keyspace is not None):
+            raise _damaged("its head and its keyspace contradict each other")
+        found = len(self._catalog.keys), self._keyspace_rows
+        if keyspace is not None and found != (keyspace.pairs, keyspace.rows):
+            raise _damaged(
+                f"its keys and their rows are {found}, and it says "
+                f"{(keyspace.pairs, keyspace.rows)}"
+            )
+
+    def _check_access(self, *, claimed: bool) -> None:
+        table, access = self._catalog.identities, self._access
+        found = -1 if access is None else access.identities
+        if claimed != (access is not None) or found not in (-1, len(table.by_name)):
+            raise _damaged("not all of its identities are there")
+        if access is not None:
+            if access.owned != len(self._catalog.owners.owned):
+                raise _damaged("not all of its owners are there")
+            self._catalog.trust = access.trust
+            table.revision, table.is_enforced = access.revision, access.is_enforced
+            table.recount()
+
+
+def _damaged(what: str) -> CorruptData:
+    return CorruptData(f"snapshot: {what}: load an older one, or copy one from another node")

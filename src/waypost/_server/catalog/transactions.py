@@ -1,0 +1,261 @@
+"""Transactions: operations on keys, nodes, services and checks, all of them or none.
+
+Keys are drafted (``draft``).  The others are rehearsed: the same commands run on an ``overlay`` of
+the catalog, so that each operation sees what those before it did, and nothing has to be undone.
+Only if all went through is the draft kept, and only then do the commands run on the catalog itself,
+where they come to the same.
+
+So a lock session that ends with a check or a node of the transaction ends after its last operation.
+
+An instance is looked for on the node that it names; one that names none is on no node here.
+"""
+
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from waypost._protocol.commands import (
+    CheckKey,
+    Deregister,
+    DropCheck,
+    DropNode,
+    OnCheck,
+    OnNode,
+    OnService,
+    Operation,
+    Outcome,
+    PutCheck,
+    PutNode,
+    ReadKey,
+    Refused,
+    Register,
+    Transact,
+)
+from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._server.catalog.checks import drop_check, put_check
+from waypost._server.catalog.draft import Draft, Miss
+from waypost._server.catalog.instances import deregister, register
+from waypost._server.catalog.keys import Pair
+from waypost._server.catalog.nodes import drop_node, put_node
+from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record
+
+if TYPE_CHECKING:
+    from waypost._server.catalog.state import Catalog
+
+OPERATIONS_MAX: Final = 128
+"""Of one transaction."""
+IMPLIED_REVISION: Final = 1
+"""Of a node that is there without an entry."""
+CatalogOperation = OnNode | OnService | OnCheck
+
+
+class TransactionEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A node, an instance, or a check with the instance that it belongs to, if to one."""
+
+    pairs_before: int
+    """How many pairs come before it."""
+    entry: NodeEntry | None = None
+    record: Record | None = None
+    check: CheckState | None = None
+
+
+class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What came of a transaction: nothing was done if anything missed."""
+
+    pairs: list[Pair]
+    """What was read, and, without their values, what was set or checked, in order."""
+    missed: list[tuple[int, Miss]]
+    """Which operations did not go through."""
+    found: list[TransactionEntry] = []
+    """What was read or set beside keys, in order."""
+
+
+_encoder = msgspec.msgpack.Encoder()
+_transacted_decoder = msgspec.msgpack.Decoder(Transacted)
+
+
+def decode_transacted(outcome: bytes) -> Transacted:
+    """Read what ``Transact`` yielded."""
+    return _transacted_decoder.decode(outcome)
+
+
+def is_read(operation: Operation) -> bool:
+    """Whether it changes nothing."""
+    if isinstance(operation, CatalogOperation):
+        return operation.verb == "get"
+    return isinstance(operation, ReadKey | CheckKey)
+
+
+def transact(catalog: "Catalog", command: Transact) -> Outcome:
+    if len(command.operations) <= OPERATIONS_MAX and all(
+        _cannot_miss(catalog, each) for each in command.operations
+    ):
+        return _encoder.encode(_attempt(catalog, command.operations, catalog)[1])
+    operations = command.operations[:OPERATIONS_MAX]
+    draft, done = _attempt(catalog, operations)
+    if len(command.operations) > OPERATIONS_MAX:
+        done = Transacted([], [*done.missed, (OPERATIONS_MAX, Miss("too-large"))])
+    if not done.missed:
+        draft.commit()
+        for each in operations:
+            if isinstance(each, CatalogOperation):
+                came = _operate(catalog, each, 0)
+                assert not isinstance(came, Miss), (each, came)
+    return _encoder.encode(done)
+
+
+def rehearse(catalog: "Catalog", operations: list[Operation]) -> Transacted:
+    """Tell what would come of a transaction, and do nothing."""
+    return _attempt(catalog, operations)[1]
+
+
+def _cannot_miss(catalog: "Catalog", operation: Operation) -> bool:
+    """Whether it sets a service whatever others of this kind do, so that it needs no rehearsal."""
+    return (
+        isinstance(operation, OnService)
+        and operation.verb == "set"
+        and operation.cas < 0
+        and (operation.is_server or operation.node in catalog.nodes.entries)
+        and operation.instance is not None
+        and not operation.instance.incarnation
+        and len(catalog.services.by_name.get(operation.instance.service, ()))
+        <= INSTANCES_PER_SERVICE_MAX - OPERATIONS_MAX
+    )
+
+
+def _attempt(
+    catalog: "Catalog", operations: list[Operation], target: "Catalog | None" = None
+) -> tuple[Draft, Transacted]:
+    """Draft the operations on keys, and do the others to ``target`` or else to an overlay."""
+    draft = Draft(catalog)
+    if target is None:
+        others = [each for each in operations if isinstance(each, CatalogOperation)]
+        target = catalog if all(map(is_read, others)) else catalog.overlaid()
+    pairs: list[Pair] = []
+    found: list[TransactionEntry] = []
+    missed: list[tuple[int, Miss]] = []
+    for number, operation in enumerate(operations):
+        came: list[Pair] | TransactionEntry | Miss | None
+        if isinstance(operation, CatalogOperation):
+            came = _operate(target, operation, len(pairs))
+        else:
+            came = draft.operate(operation)
+        if isinstance(came, Miss):
+            missed.append((number, came))
+        elif isinstance(came, TransactionEntry):
+            found.append(came)
+        elif came is not None:
+            pairs += came
+    return draft, Transacted([], missed) if missed else Transacted(pairs, missed, found)
+
+
+def _operate(
+    catalog: "Catalog", operation: CatalogOperation, pairs_before: int
+) -> TransactionEntry | Miss | None:
+    match operation:
+        case OnNode():
+            entry = _on_node(catalog, operation)
+            if isinstance(entry, NodeEntry):
+                return TransactionEntry(pairs_before, entry)
+            return entry
+        case OnService():
+            record = _on_service(catalog, operation)
+            if isinstance(record, Record):
+                return TransactionEntry(pairs_before, record=record)
+            return record
+        case OnCheck():
+            state = _on_check(catalog, operation)
+            if not isinstance(state, CheckState):
+                return state
+            owner = catalog.services.record((state.service, state.id)) if state.id else None
+            return TransactionEntry(pairs_before, record=owner, check=state)
+
+
+def _on_node(catalog: "Catalog", operation: OnNode) -> NodeEntry | Miss | None:
+    given = operation.entry
+    name = given.name
+    before = catalog.nodes.entries.get(name)
+    if before is None and _has_node(catalog, name, is_server=operation.is_server):
+        before = NodeEntry(name, revision=IMPLIED_REVISION)
+    if operation.verb == "get":
+        return before or Miss("missing")
+    if _is_stale(operation, 0 if before is None else before.revision):
+        return Miss("stale")
+    if operation.verb == "set":
+        return _missed(put_node(catalog, PutNode(given))) or catalog.nodes.entries[name]
+    for key in catalog.nodes.on(name):
+        deregister(catalog, Deregister(*key))
+    drop_node(catalog, DropNode(name))  # refused, if it was there for its instances' sake only
+    return None
+
+
+def _on_service(catalog: "Catalog", operation: OnService) -> Record | Miss | None:
+    given, before = operation.instance, _held_on(catalog, operation.node, operation.ids)
+    if operation.verb == "get":
+        return before or Miss("missing")
+    if _is_stale(operation, 0 if before is None else before.revision):
+        return Miss("stale")
+    if operation.verb == "delete":
+        if before is not None:
+            deregister(catalog, Deregister(before.instance.service, before.instance.id))
+        return None
+    if given is None or not _has_node(catalog, operation.node, is_server=operation.is_server):
+        return Miss("no-node")
+    if before is not None and before.instance.service == given.service:
+        given = msgspec.structs.replace(given, id=before.instance.id)
+    elif before is not None:
+        deregister(catalog, Deregister(before.instance.service, before.instance.id))
+    miss = _missed(register(catalog, Register(given)))
+    return miss or catalog.services.record((given.service, given.id))
+
+
+def _on_check(catalog: "Catalog", operation: OnCheck) -> CheckState | Miss | None:
+    given, node = operation.check, operation.node
+    before = catalog.check_on(node, given.id)
+    if operation.verb == "get":
+        return before or Miss("missing")
+    if _is_stale(operation, 0 if before is None else before.revision):
+        return Miss("stale")
+    if operation.verb == "delete":
+        if before is not None:
+            _drop(catalog, before)
+        return None
+    if not _has_node(catalog, node, is_server=operation.is_server):
+        return Miss("no-node")
+    owner = "", "", node
+    if operation.ids:
+        record = _held_on(catalog, node, operation.ids)
+        if record is None:
+            return Miss("no-service")
+        owner = record.instance.service, record.instance.id, ""
+    if before is not None and (before.service, before.id, before.node) != owner:
+        _drop(catalog, before)
+    if before is not None and before.check.kind != "manual":  # who probes it goes on
+        given = msgspec.structs.replace(before.check, name=given.name, notes=given.notes)
+    put = PutCheck(*owner, given, operation.status, operation.output)
+    return _missed(put_check(catalog, put)) or catalog.check_on(node, given.id)
+
+
+def _drop(catalog: "Catalog", state: CheckState) -> None:
+    drop_check(catalog, DropCheck(state.service, state.id, state.node, state.check.id))
+
+
+def _has_node(catalog: "Catalog", name: NodeName, *, is_server: bool) -> bool:
+    nodes = catalog.nodes
+    return is_server or name in nodes.entries or nodes.has_any(name) or name in catalog.checks.nodes
+
+
+def _held_on(catalog: "Catalog", node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
+    """Find the instance on a node that has one of these ids."""
+    found = min((key for each in ids for key in catalog.nodes.with_id(node, each)), default=None)
+    return None if found is None else catalog.services.record(found)
+
+
+def _is_stale(operation: CatalogOperation, revision: int) -> bool:
+    """Whether it asks for another revision; 0 is of what is not there, and nothing to delete."""
+    asked = operation.cas
+    return asked >= 0 and (asked != revision or (operation.verb == "delete" and not revision))
+
+
+def _missed(outcome: Outcome) -> Miss | None:
+    return Miss("full", outcome.message) if isinstance(outcome, Refused) else None

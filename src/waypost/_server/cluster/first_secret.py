@@ -1,0 +1,80 @@
+"""Where a starting node gets its cluster's secret from: its disk, a file, an invite, or chance."""
+
+import asyncio
+import logging
+
+from waypost._protocol.certificates import signing_request
+from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.identities import sha256_of
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.directory_identity import has_cluster
+from waypost._server.cluster.founding import RETRY_S, ask_with_invite
+from waypost._server.pki.cluster_secret import (
+    ClusterSecret,
+    draw_cluster_secret,
+    read_cluster_secret,
+)
+from waypost._server.pki.node_keys import NodeKeys, secret_path
+from waypost._server.transport.peer_frames import Invited
+from waypost.errors import Invalid, Unavailable
+
+log = logging.getLogger("waypost.node")
+
+
+async def open_keys(config: NodeConfig) -> NodeKeys:
+    """The keys of a node.  Raises ``Invalid`` if the options contradict its data directory."""
+    keys = NodeKeys(config.data_dir, config.name)
+    is_new = not (config.data_dir and has_cluster(config.data_dir))
+    given = read_cluster_secret(config.secret_file) if config.secret_file else None
+    if keys.present is not None:
+        if given is not None:
+            _require_same(keys, given.fingerprint, config.data_dir, "--secret-file")
+        if config.invite is not None:
+            _require_same(keys, config.invite.fingerprint, config.data_dir, "--join")
+    elif given is not None and is_new:
+        keys.use(given)
+    elif given is not None:  # its peers may not have it yet: 'waypost secure' is the next step
+        keys.stage(given)
+        keys.given = given
+    elif config.invite is not None:
+        await _spend(config.invite, config.name, keys)
+    elif config.must_be_secured and is_new:
+        keys.use(ClusterSecret(draw_cluster_secret()))
+    return keys
+
+
+def _require_same(keys: NodeKeys, fingerprint: str, data_dir: str, option: str) -> None:
+    if keys.was_used(fingerprint):
+        log.warning(
+            "%s is from before a rotation: the present secret is in %s",
+            option,
+            secret_path(data_dir),
+        )
+    elif fingerprint not in (keys.fingerprint, *keys.staged):
+        raise Invalid(
+            f"secret: {data_dir} belongs to a cluster with another secret than {option} says: "
+            "leave that out; or, if this node has missed a rotation, empty the directory",
+            field="secret",
+        )
+
+
+async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
+    """Ask the nodes in turn until one hands out the secret; raises ``Rejected``."""
+    request = signing_request(keys.own_key, sha256_of(invite.token))
+    complaints: set[str] = set()
+    while True:
+        for address in invite.addresses:
+            try:
+                admitted = await ask_with_invite(
+                    address, invite.fingerprint, Invited(invite.token, name, request)
+                )
+            except (OSError, Unavailable) as error:
+                complaint = f"{address}: {str(error) or 'no answer'}"
+                if complaint not in complaints:
+                    complaints.add(complaint)
+                    log.warning("waiting for a node to take the invite (%s)", complaint)
+                await asyncio.sleep(RETRY_S)
+            else:
+                previous = ClusterSecret(admitted.previous) if admitted.previous else None
+                keys.use(ClusterSecret(admitted.secret), previous)
+                return

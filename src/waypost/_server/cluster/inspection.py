@@ -1,0 +1,284 @@
+"""Reads what a snapshot file or a data directory holds, without changing anything.
+
+A directory is read as at a start: first the newest intact snapshot, then the log.  Damage is
+reported and not repaired.  ``contents`` is the registry as of the last entry that is known to be
+committed.  A node with peers may hold later entries, and only its cluster can decide whether they
+are committed.
+"""
+
+from pathlib import Path
+
+import msgspec
+
+from waypost._consensus.core.contract import NO_SNAP, Boot
+from waypost._consensus.core.entry import KIND_BATCH, Ballot, Index
+from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.storage.heads import SegmentHead, decode_head
+from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
+from waypost._consensus.storage.records import BODY_START
+from waypost._consensus.storage.restart import recover_directory
+from waypost._consensus.storage.snapshots import SnapshotInfo, chunks_of, read_snapshot_info
+from waypost._protocol.commands import decode_batch
+from waypost._server.catalog.snapshot_format import digest, load
+from waypost._server.catalog.state import Catalog
+from waypost.errors import CorruptData, Invalid, WaypostError
+
+
+class Contents(msgspec.Struct, frozen=True, kw_only=True):
+    """What a registry holds at a revision."""
+
+    revision: Index
+    services: int
+    instances: int
+    sessions: int
+    checks: int
+    nodes: int
+    keys: int
+    digest: str
+    """Equal if and only if the state is equal; at the same revision, all nodes must have the
+    same."""
+
+
+class EpochReport(msgspec.Struct, frozen=True, kw_only=True):
+    """An epoch, for people and programs."""
+
+    lineage: str
+    number: int
+    engine: str
+    members: dict[str, str]
+    """Addresses by name."""
+    first: Index
+
+
+class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
+    """One snapshot file."""
+
+    file: str
+    bytes: int
+    cluster: str
+    index: Index
+    epoch: EpochReport | None
+    sha256: str
+    damage: str
+    """Empty if it is intact."""
+
+
+class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
+    """What one data directory holds."""
+
+    path: str
+    cluster: str
+    node: int
+    in_use_by: str
+    """The process that uses the directory; if there is one, this report may be inconsistent."""
+    epoch: EpochReport | None
+    left: EpochReport | None
+    """A newer epoch that the node knows of and has not started."""
+    snapshots: list[SnapshotFile]
+    segments: int
+    log_bytes: int
+    first: Index
+    """The first entry of the log after the snapshot."""
+    last: Index
+    last_ballot: str
+    commit: Index
+    """Entries up to here are known to be committed."""
+    unreadable: list[Index]
+    is_suspect: bool
+    """Whether acknowledged writes or promises may be missing."""
+    damage: list[str]
+    contents: Contents | None
+    """The registry as of the last entry that is known to be committed."""
+    whole: Contents | None
+    """The registry as of the last entry of the log, committed or not; None if this is the same, or
+    unreadable."""
+
+
+class Inspection(msgspec.Struct, frozen=True):
+    """The report on a directory, and the data that it was made from."""
+
+    directory: DirectoryContents
+    boot: Boot
+    cluster: int
+    node: int
+
+
+def inspect_snapshot(path: Path) -> tuple[SnapshotFile, Contents | None]:
+    """Read a snapshot file; its contents are None if it is damaged."""
+    disk = ReadOnlyDisk(path.parent)
+    report, whole = _examined(disk, path.name)
+    if whole is None:
+        return report, None
+    return report, contents_of(load(chunks_of(disk, path.name)))
+
+
+def inspect_directory(path: Path) -> Inspection:
+    disk = ReadOnlyDisk(path)
+    files = disk.names()
+    logs = [name for name in files if name.startswith("wal-") and name.endswith(".log")]
+    snaps = [name for name in files if name.startswith("snap-") and name.endswith(".snap")]
+    if not logs and not snaps:
+        raise Invalid(
+            f"{path}: there is neither a log nor a snapshot in it: name the --data-dir of a node",
+            field="data directory",
+        )
+    examined = [_examined(disk, name) for name in sorted(snaps, reverse=True)]
+    reports = [each for each, _ in examined]
+    head = _newest_head(disk, logs)
+    file, newest = next(
+        ((each.file, found) for each, found in examined if found is not None), ("", None)
+    )
+    cluster, node = _whose(head, newest)
+    damage = [f"{each.file}: {each.damage}" for each in reports if each.damage]
+    boot, notes = _boot(disk, cluster, node, newest)
+    log_bytes = sum(map(disk.bytes_of, logs))
+    contents = whole = None
+    try:
+        contents, whole = _states(disk, boot, file)
+    except WaypostError as error:
+        notes.append(error.message)
+    last = boot.entries[-1] if boot.entries else None
+    directory = DirectoryContents(
+        path=str(path),
+        cluster=f"{cluster:016x}",
+        node=node,
+        in_use_by=disk.holder(),
+        epoch=_epoch_report(boot.epoch),
+        left=_epoch_report(boot.left),
+        snapshots=reports,
+        segments=len(logs),
+        log_bytes=log_bytes,
+        first=boot.snap.index + 1,
+        last=boot.snap.index if last is None else last.index,
+        last_ballot=ballot_text(boot.snap.ballot if last is None else last.ballot),
+        commit=boot.hard.commit,
+        unreadable=list(boot.faulty),
+        is_suspect=boot.suspect,
+        damage=[*damage, *notes],
+        contents=contents,
+        whole=whole,
+    )
+    return Inspection(directory, boot, cluster, node)
+
+
+def is_alone(epoch: Epoch | None) -> bool:
+    """Whether the epoch has no other members: then everything in the node's log is committed."""
+    return epoch is None or len(epoch.members) == 1
+
+
+def ballot_text(ballot: Ballot) -> str:
+    """A ballot as epoch.round.node."""
+    return f"{ballot.epoch}.{ballot.round}.{ballot.node:x}"
+
+
+def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalog:
+    """The registry of a snapshot file, if there is one, and the entries up to ``upto``."""
+    unreadable = next((index for index in boot.faulty if index <= upto), None)
+    if unreadable is not None:
+        raise CorruptData(f"entry {unreadable} cannot be read: the state after it is unknown")
+    catalog = load(chunks_of(disk, file)) if file else Catalog()
+    for entry in boot.entries:
+        if entry.index > upto:
+            break
+        if entry.kind == KIND_BATCH and len(entry.payload):
+            catalog.apply(entry.index, decode_batch(entry.payload))
+    return catalog
+
+
+def _states(disk: ReadOnlyDisk, boot: Boot, file: str) -> tuple[Contents, Contents | None]:
+    last = boot.entries[-1].index if boot.entries else boot.snap.index
+    known = last if is_alone(boot.epoch) else boot.hard.commit
+    contents = contents_of(catalog_at(disk, file, boot, known))
+    if known >= last:
+        return contents, None
+    return contents, contents_of(catalog_at(disk, file, boot, last))
+
+
+def _boot(
+    disk: ReadOnlyDisk, cluster: int, node: int, newest: SnapshotInfo | None
+) -> tuple[Boot, list[str]]:
+    try:
+        found = recover_directory(
+            disk,
+            cluster=cluster,
+            node=node,
+            snap=NO_SNAP if newest is None else newest.snap,
+            snap_epoch=None if newest is None else newest.epoch,
+            has_peers=True,
+            accept_data_loss=False,
+        )
+    except CorruptData as error:
+        snap = NO_SNAP if newest is None else newest.snap
+        return Boot(snap=snap, left=None if newest is None else newest.epoch), [error.message]
+    return found.boot, list(found.notes)
+
+
+def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:
+    for name in reversed(logs):
+        file = disk.open(name)
+        try:
+            head = decode_head(disk.read(file, 0, BODY_START))
+        finally:
+            disk.close(file)
+        if head is not None:
+            return head
+    return None
+
+
+def _whose(head: SegmentHead | None, newest: SnapshotInfo | None) -> tuple[int, int]:
+    if head is not None:
+        return head.cluster, head.node
+    return (0, 0) if newest is None else (newest.cluster, newest.node)
+
+
+def _examined(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo | None]:
+    size = disk.bytes_of(name)
+    try:
+        found = read_snapshot_info(disk, name)
+    except CorruptData as error:
+        damaged = SnapshotFile(
+            file=name,
+            bytes=size,
+            cluster="",
+            index=0,
+            epoch=None,
+            sha256="",
+            damage=error.message.removeprefix(f"{name}: "),
+        )
+        return damaged, None
+    report = SnapshotFile(
+        file=name,
+        bytes=size,
+        cluster=f"{found.cluster:016x}",
+        index=found.snap.index,
+        epoch=_epoch_report(found.epoch),
+        sha256=found.sha256,
+        damage="",
+    )
+    return report, found
+
+
+def contents_of(catalog: Catalog) -> Contents:
+    return Contents(
+        revision=catalog.revision,
+        services=len(catalog.services),
+        instances=catalog.services.instance_count,
+        sessions=len(catalog.sessions),
+        checks=catalog.checks.count,
+        nodes=len(catalog.nodes.entries),
+        keys=len(catalog.keys),
+        digest=digest(catalog).hex(),
+    )
+
+
+def _epoch_report(epoch: Epoch | None) -> EpochReport | None:
+    if epoch is None:
+        return None
+    members = {peer.name or f"{nid:x}": peer.address for nid, peer in epoch.members.items()}
+    return EpochReport(
+        lineage=f"{epoch.lineage:016x}",
+        number=epoch.number,
+        engine=epoch.engine,
+        members=members,
+        first=epoch.first,
+    )

@@ -1,0 +1,116 @@
+"""Saves a backup at intervals, reads it back, and thins out the older ones.
+
+Nothing is deleted before a new backup has been verified, and never one of another cluster or node.
+"""
+
+import asyncio
+import logging
+import os
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from waypost._server.cluster.inspection import inspect_snapshot
+from waypost._server.registry.auth.principals import CALLER, SOCKET, OperatorCaller
+from waypost._server.registry.metrics import Metric
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost.errors import CorruptData, WaypostError
+
+log = logging.getLogger("waypost.node")
+
+RETRY_S: Final = 60.0
+_STAMP: Final = "%Y%m%dT%H%M%SZ"
+KEPT: Final = {_STAMP: 12, "%F": 7, "%G-%V": 8}
+"""The last twelve, and the newest of each of seven days and of eight weeks."""
+
+
+def worth_keeping(times: list[datetime]) -> set[datetime]:
+    kept: set[datetime] = set()
+    for period, count in KEPT.items():
+        newest = {each.strftime(period): each for each in sorted(times)}
+        kept.update(list(newest.values())[-count:])
+    return kept
+
+
+class ScheduledBackups:
+    def __init__(self, node: Node, registry: NodeRegistry, folder: Path, every_s: float) -> None:
+        self._node, self._registry = node, registry
+        self._folder, self._every_s = folder, every_s
+        self._prefix = f"{node.cluster}-{node.name}-"
+        self._saved_s = 0.0
+        self._trouble = ""
+        registry.count_also(self._metrics)
+        node.on_status.append(lambda: [self._trouble] if self._trouble else [])
+
+    async def run(self) -> None:
+        CALLER.set(OperatorCaller(self._node, door=SOCKET))
+        while True:
+            try:
+                known = await asyncio.to_thread(self._known)
+                self._saved_s = max((each.timestamp() for each in known), default=0)
+                await asyncio.sleep(min(self._saved_s - time.time(), 0) + self._every_s)
+                await self._save()
+                self._trouble = ""
+            except (OSError, WaypostError) as error:
+                self._trouble = f"no backup could be saved in {self._folder}: {error}"
+                log.error("%s", self._trouble)
+                await asyncio.sleep(min(RETRY_S, self._every_s))
+
+    def _known(self) -> dict[datetime, Path]:
+        self._folder.mkdir(0o700, parents=True, exist_ok=True)
+        paths = self._folder.glob(f"{self._prefix}{'[0-9]' * 8}T{'[0-9]' * 6}Z.snap")
+        return {
+            datetime.fromisoformat(path.stem.removeprefix(self._prefix)): path for path in paths
+        }
+
+    async def _save(self) -> None:
+        part = self._folder / f".{self._prefix}part"
+        _, pieces = await self._registry.backup("linearizable")
+        try:
+            part.unlink(missing_ok=True)
+            with os.fdopen(
+                os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
+            ) as file:
+                for piece in pieces:
+                    await asyncio.to_thread(file.write, piece)
+            await asyncio.to_thread(self._keep, part)
+        finally:
+            part.unlink(missing_ok=True)
+
+    def _keep(self, part: Path) -> None:
+        _sync(part)
+        found, contents = inspect_snapshot(part)
+        if found.damage or contents is None:
+            raise CorruptData(f"it cannot be read back ({found.damage}): check that disk")
+        newest = part.rename(self._folder / f"{self._prefix}{datetime.now(UTC):{_STAMP}}.snap")
+        _sync(self._folder)
+        known = self._known()
+        for each in known.keys() - worth_keeping(list(known)):
+            if known[each] != newest:  # the clock may have gone back
+                known[each].unlink()
+
+    def _metrics(self) -> list[Metric]:
+        return [
+            Metric(
+                "waypost_backup_age_seconds",
+                "gauge",
+                "Since the last verified backup.",
+                [({}, time.time() - self._saved_s)],
+            ),
+            Metric(
+                "waypost_backup_interval_seconds",
+                "gauge",
+                "What --backup-every says.",
+                [({}, self._every_s)],
+            ),
+        ]
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

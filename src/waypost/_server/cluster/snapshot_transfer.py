@@ -1,0 +1,353 @@
+"""Sends snapshots from one node to another, in chunks that are verified and can be resumed.
+
+The sender offers a snapshot.  The receiver answers from which offset it wants it, and acknowledges
+each chunk by asking for the next one.  If the connection breaks, the sender offers the snapshot
+again and the receiver continues where it was.  The receiver writes to a separate file, which
+becomes valid only after it was read back whole.  An incomplete file is deleted at the next start,
+or when the sender gives up.
+
+Invariants: a node receives one snapshot at a time, and sends one to each peer, with at most
+``WINDOW`` chunks under way.  Each chunk is verified by its CRC-32, and the whole by its SHA-256.
+Threads read and write the files, so the event loop never waits for the disk.
+"""
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import zlib
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from waypost._consensus.core.contract import Ballot, Snap
+from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
+from waypost._consensus.storage.snapshots import SnapshotStore, SnapshotWriter
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import (
+    STREAM_BEGIN,
+    STREAM_CHUNK,
+    STREAM_DONE,
+    STREAM_END,
+    STREAM_WANT,
+    StreamBegin,
+    StreamChunk,
+    StreamDone,
+    StreamEnd,
+    StreamWant,
+)
+from waypost.errors import CorruptData, Unavailable, WaypostError
+
+log = logging.getLogger("waypost.node")
+
+CHUNK_BYTES: Final = 256 << 10
+WINDOW: Final = 4
+OFFER_RETRY_S: Final = 0.5
+SILENT_S: Final = 5.0
+"""The sender gives up if nothing moves for this long."""
+KEPT_S: Final = 30.0
+"""The receiver keeps an incomplete file for this long, so that the sender can continue."""
+
+Send = Callable[[int, int, bytes], bool]
+Sent = Callable[[int, int, bool], None]
+"""Called with the peer, the index of the snapshot, and whether it arrived."""
+Staged = Callable[[int, Snap, Epoch], None]
+
+
+class SnapshotSender:
+    """The snapshots that this node sends, one to each peer."""
+
+    def __init__(self, store: SnapshotStore, send: Send, on_sent: Sent) -> None:
+        self._store = store
+        self._send = send
+        self._on_sent = on_sent
+        self._transfers: dict[int, _OutgoingSnapshot] = {}
+        self._last_stream = 0
+
+    def begin(self, nid: int, index: int) -> None:
+        """Send the newest snapshot to ``nid``; ``on_sent`` gets the outcome."""
+        if nid in self._transfers:
+            return
+        self._last_stream += 1
+        out = _OutgoingSnapshot(self._store, self._send, nid, self._last_stream)
+        self._transfers[nid] = out
+        out.task = asyncio.get_running_loop().create_task(self._run(out, index))
+
+    async def _run(self, out: "_OutgoingSnapshot", index: int) -> None:
+        ok = False
+        try:
+            await out.run()
+            ok = True
+        except (WaypostError, OSError) as error:
+            log.warning("snapshot for %08x not delivered: %s", out.nid, error)
+        finally:
+            del self._transfers[out.nid]
+        self._on_sent(out.nid, index, ok)
+
+    def take(self, src: int, kind: int, body: bytes) -> None:
+        """Handle a frame from a receiver."""
+        out = self._transfers.get(src)
+        if kind == STREAM_WANT:
+            want = peer_frames.decode_stream_want(body)
+            if out is not None and out.stream == want.stream:
+                out.wanted(want.offset)
+        else:
+            done = peer_frames.decode_stream_done(body)
+            if out is not None and out.stream == done.stream:
+                out.done(done)
+
+    def lost(self, nid: int) -> None:
+        """The connection broke: end the transfer, which can be continued later."""
+        out = self._transfers.get(nid)
+        if out is not None:
+            out.done(StreamDone(out.stream, False, "connection lost"))
+
+    async def close(self) -> None:
+        tasks = [out.task for out in self._transfers.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+class _OutgoingSnapshot:
+    """One transfer, at the sender."""
+
+    def __init__(self, store: SnapshotStore, send: Send, nid: int, stream: int) -> None:
+        self.nid = nid
+        self.stream = stream
+        self.task: asyncio.Task[None]
+        self._store = store
+        self._send = send
+        self._progress = asyncio.Event()
+        self._wanted = -1
+        self._done: StreamDone | None = None
+
+    def wanted(self, offset: int) -> None:
+        """The receiver has everything below ``offset``."""
+        self._wanted = offset
+        self._progress.set()
+
+    def done(self, done: StreamDone) -> None:
+        """The receiver has everything, or has refused the snapshot."""
+        self._done = done
+        self._progress.set()
+
+    async def run(self) -> None:
+        """Send the snapshot, and return once it has arrived; raises an error if it cannot."""
+        found = await asyncio.to_thread(self._store.newest)
+        if found is None:
+            raise CorruptData("no snapshot on this disk is intact: the next one will be sent")
+        snap, chunks = found.snap, found.chunks
+        ballot = (snap.ballot.epoch, snap.ballot.round, snap.ballot.node)
+        known = encode_epoch(found.epoch)
+        begin = StreamBegin(self.stream, snap.index, ballot, snap.kind, snap.chain, known)
+        offer = peer_frames.encode(begin)
+        pieces = _ChunkReader(chunks)
+        await self._offer(offer)
+        log.info("sending the snapshot at %d to %08x", snap.index, self.nid)
+        offset = await asyncio.to_thread(pieces.skip_to, self._wanted)
+        while self._done is None:
+            data = await asyncio.to_thread(pieces.take)
+            if not data:
+                break
+            while offset - self._wanted >= WINDOW * CHUNK_BYTES and self._done is None:
+                await self._wait()
+            chunk = StreamChunk(self.stream, offset, zlib.crc32(data), data)
+            await self._send_frame(STREAM_CHUNK, peer_frames.encode(chunk))
+            offset += len(data)
+        end = StreamEnd(self.stream, pieces.size, pieces.digest)
+        await self._send_frame(STREAM_END, peer_frames.encode(end))
+        while self._done is None:
+            await self._wait()
+        if not self._done.ok:
+            raise Unavailable(f"the other side refused it: {self._done.why}")
+
+    async def _offer(self, offer: bytes) -> None:
+        for _ in range(round(SILENT_S / OFFER_RETRY_S)):
+            self._progress.clear()
+            self._send(self.nid, STREAM_BEGIN, offer)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(OFFER_RETRY_S):
+                    await self._progress.wait()
+            if self._wanted >= 0 or self._done is not None:
+                return
+        raise Unavailable(f"no answer within {SILENT_S:g} s")
+
+    async def _send_frame(self, kind: int, body: bytes) -> None:
+        """Send a frame as soon as the connection accepts it."""
+        for _ in range(round(SILENT_S / 0.05)):
+            if self._send(self.nid, kind, body):
+                return
+            await asyncio.sleep(0.05)
+        raise Unavailable(f"the connection took nothing for {SILENT_S:g} s")
+
+    async def _wait(self) -> None:
+        """Wait for the next frame of the receiver."""
+        self._progress.clear()
+        before = self._wanted
+        try:
+            async with asyncio.timeout(SILENT_S):
+                await self._progress.wait()
+        except TimeoutError:
+            raise Unavailable(f"silent for {SILENT_S:g} s after {before} bytes") from None
+
+
+class _ChunkReader:
+    """The content of a snapshot, in pieces of the size of a chunk."""
+
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks = chunks
+        self._rest = memoryview(b"")
+        self._sha = hashlib.sha256()
+        self.size = 0
+
+    @property
+    def digest(self) -> bytes:
+        """The SHA-256 of everything that was read."""
+        return self._sha.digest()
+
+    def take(self) -> bytes:
+        """Return the next piece; empty at the end."""
+        while not self._rest:
+            chunk = next(self._chunks, None)
+            if chunk is None:
+                return b""
+            self._rest = memoryview(chunk)
+        piece = bytes(self._rest[:CHUNK_BYTES])
+        self._rest = self._rest[CHUNK_BYTES:]
+        self._sha.update(piece)
+        self.size += len(piece)
+        return piece
+
+    def skip_to(self, offset: int) -> int:
+        """Skip what the receiver has already, and return the new position."""
+        while self.size < offset and self.take():
+            pass
+        return self.size
+
+
+class SnapshotReceiver:
+    """The snapshot that this node receives."""
+
+    def __init__(self, store: SnapshotStore, send: Send, on_staged: Staged) -> None:
+        self._store = store
+        self._send = send
+        self._on_staged = on_staged
+        self._incoming: _IncomingSnapshot | None = None
+        self._inbox: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue(4 * WINDOW)
+        self._task = asyncio.get_running_loop().create_task(self._work())
+        self.is_allowed: Callable[[], bool] = lambda: True
+        """Whether a snapshot may come in now; not while this node writes one of its own."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a snapshot is coming in."""
+        return self._incoming is not None
+
+    def take(self, src: int, kind: int, body: bytes) -> None:
+        """Handle a frame from a sender; chunks beyond the window are dropped."""
+        with contextlib.suppress(asyncio.QueueFull):
+            self._inbox.put_nowait((src, kind, body))
+
+    async def close(self) -> None:
+        """Stop receiving, and delete an incomplete file."""
+        self._task.cancel()
+        await asyncio.gather(self._task, return_exceptions=True)
+        await self._drop()
+
+    async def _work(self) -> None:
+        while True:
+            try:
+                async with asyncio.timeout(KEPT_S if self._incoming else None):
+                    item = await self._inbox.get()
+            except TimeoutError:
+                log.warning("an incomplete snapshot is given up: its sender has stopped")
+                await self._drop()
+                continue
+            src, kind, body = item
+            try:
+                await self._take(src, kind, body)
+            except (WaypostError, OSError) as error:
+                log.warning("snapshot from %08x not taken: %s", src, error)
+                await self._drop(str(error))
+
+    async def _take(self, src: int, kind: int, body: bytes) -> None:
+        incoming = self._incoming
+        if kind == STREAM_BEGIN:
+            await self._begin(src, peer_frames.decode_stream_begin(body))
+        elif incoming is None or incoming.src != src:
+            return
+        elif kind == STREAM_CHUNK:
+            chunk = peer_frames.decode_stream_chunk(body)
+            if chunk.stream == incoming.stream and chunk.offset == incoming.offset:
+                await asyncio.to_thread(incoming.add, chunk)
+                self._want(incoming)
+        else:
+            end = peer_frames.decode_stream_end(body)
+            if end.stream == incoming.stream:
+                snap, epoch = await asyncio.to_thread(incoming.finish, end)
+                self._incoming = None
+                self._done(src, end.stream, "")
+                self._on_staged(src, snap, epoch)
+
+    async def _begin(self, src: int, begin: StreamBegin) -> None:
+        snap = Snap(begin.index, Ballot(*begin.ballot), begin.kind, begin.chain)
+        incoming = self._incoming
+        if incoming is not None and incoming.snap == snap:
+            incoming.src, incoming.stream = src, begin.stream
+            self._want(incoming)
+            return
+        if incoming is not None and incoming.src != src:
+            self._done(src, begin.stream, "another snapshot is coming in")
+            return
+        await self._drop()
+        if not self.is_allowed():
+            self._done(src, begin.stream, "this node writes a snapshot of its own")
+            return
+        epoch = decode_epoch(begin.epoch)
+        writer = await asyncio.to_thread(self._store.begin, snap, epoch)
+        self._incoming = _IncomingSnapshot(src, begin.stream, snap, epoch, writer)
+        log.info("taking the snapshot at %d from %08x", snap.index, src)
+        self._want(self._incoming)
+
+    def _want(self, incoming: "_IncomingSnapshot") -> None:
+        want = StreamWant(incoming.stream, incoming.offset)
+        self._send(incoming.src, STREAM_WANT, peer_frames.encode(want))
+
+    def _done(self, src: int, stream: int, why: str) -> None:
+        self._send(src, STREAM_DONE, peer_frames.encode(StreamDone(stream, not why, why)))
+
+    async def _drop(self, why: str = "") -> None:
+        incoming, self._incoming = self._incoming, None
+        if incoming is not None:
+            with contextlib.suppress(WaypostError, OSError):
+                await asyncio.to_thread(incoming.writer.abort)
+            self._done(incoming.src, incoming.stream, why or "given up")
+
+
+class _IncomingSnapshot:
+    """One transfer, at the receiver."""
+
+    def __init__(
+        self, src: int, stream: int, snap: Snap, epoch: Epoch, writer: SnapshotWriter
+    ) -> None:
+        self.src = src
+        self.stream = stream
+        self.snap = snap
+        self.epoch = epoch
+        self.writer = writer
+        self.offset = 0
+        self._sha = hashlib.sha256()
+
+    def add(self, chunk: StreamChunk) -> None:
+        if zlib.crc32(chunk.data) != chunk.crc:
+            raise CorruptData(f"chunk at {chunk.offset} does not match its checksum")
+        self.writer.add(chunk.data)
+        self._sha.update(chunk.data)
+        self.offset += len(chunk.data)
+
+    def finish(self, end: StreamEnd) -> tuple[Snap, Epoch]:
+        if (end.size, end.digest) != (self.offset, self._sha.digest()):
+            raise CorruptData(
+                f"{self.offset} of {end.size} bytes arrived, or they do not match the checksum"
+            )
+        return self.writer.finish(), self.epoch

@@ -1,0 +1,97 @@
+"""What one node does for all: it ends the sessions of lost nodes, and writes snapshots into etcd.
+
+The node that holds the key ``P/expirer`` does it, and its transactions are bound to that key.  When
+another node takes over, every session of a lost node has its whole lease again.
+"""
+
+import asyncio
+import logging
+from typing import Final
+
+from waypost._consensus.core.external import ExternalCore
+from waypost._protocol.commands import Command, encode_batch, encode_part
+from waypost._server.engine.etcd.log import EtcdLog
+from waypost._server.engine.etcd.node_leases import Guard, NodeLeases
+from waypost._server.engine.etcd.snapshots import is_due, write_snapshot
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.registry.node import Node
+from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
+from waypost.errors import WaypostError
+
+log = logging.getLogger("waypost.etcd")
+
+_LOOK_S: Final = 1.0
+_EXPIRES_PER_BATCH: Final = 256
+
+
+class Expirer:
+    """Does it, as long as this node is the one."""
+
+    def __init__(
+        self,
+        node: Node,
+        engine: MemberEngine,
+        core: ExternalCore,
+        ordered: EtcdLog,
+        node_leases: NodeLeases,
+    ) -> None:
+        self._node = node
+        self._clock = node.clock
+        self._log = ordered
+        self._node_leases = node_leases
+        self._engine = engine
+        self._core = core
+        owners = NodeSessions(self._owner_names, node.sessions_of, self._heard_ns)
+        self._due: list[Command] = []
+        self._lost_nodes = LostNodes(node.name, owners, self._due.append)
+
+    async def run(self) -> None:
+        """Look every second what is due."""
+        guard: Guard | None = None
+        ordered = self._log
+        while True:
+            await asyncio.sleep(_LOOK_S)
+            if guard != self._node_leases.guard:
+                guard = self._node_leases.guard
+                self._lost_nodes.begin(self._clock())
+            self._node.is_expirer = guard is not None
+            if guard is None:
+                continue
+            try:
+                self._expire_lost(guard)
+                if is_due(
+                    ordered.snapshot, ordered.entries_since_snapshot, ordered.bytes_since_snapshot
+                ):
+                    await self.snapshot()
+            except WaypostError as error:
+                log.warning("%s", error)
+
+    def _expire_lost(self, guard: Guard) -> None:
+        self._lost_nodes.tick(self._clock())
+        due = self._due[:]
+        self._due.clear()
+        for start in range(0, len(due), _EXPIRES_PER_BATCH):
+            part = encode_part(due[start : start + _EXPIRES_PER_BATCH])
+            payload = encode_batch(self._node.catalog.now_ms, [part])
+            self._log.append(payload, 0, guard=guard)
+
+    def _owner_names(self) -> set[str]:
+        return {session.node for session in self._node.catalog.sessions}
+
+    def _heard_ns(self, name: str) -> int:
+        if name in self._node_leases.alive:
+            return self._clock()
+        return self._node_leases.lost_ns.get(name, 0)
+
+    async def snapshot(self) -> None:
+        """Write a snapshot of the state now, and drop the entries that it holds."""
+        ordered = self._log
+        index, at = ordered.index, ordered.position
+        if index != self._engine.applied or ordered.is_sealed:
+            return  # a state is just being loaded, or the log has ended
+        ordered.entries_since_snapshot = ordered.bytes_since_snapshot = 0
+        chain = self._core.chain
+        _, chunks = self._node.dump()
+        head = await write_snapshot(ordered.client, ordered.keys, index, at, chunks, chain=chain)
+        if head is not None:
+            ordered.snapshot = head

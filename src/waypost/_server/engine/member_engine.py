@@ -1,0 +1,462 @@
+"""The engine of a real node, which takes part in the log as its only node, a member or a learner.
+
+``driver`` performs the steps of the member.  This module provides its environment: the thread that
+writes the log, the connections to other nodes, the timers of the event loop, and the errors that
+clients see.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
+
+from waypost._consensus.core.contract import FOREVER, Done, Snap, Write
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.driver import Driver
+from waypost._consensus.epochs.member import Member, MemberStatus
+from waypost._consensus.epochs.peer_messages import PeerMessage
+from waypost._server.engine.disk_thread import DiskThread
+from waypost._server.engine.member_time import Alarm, MemberTime
+from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
+from waypost._server.registry.diagnostics.consensus_trace import AgreementTrace
+from waypost._server.registry.engine import EngineStatus, Sink
+from waypost._server.registry.peer_interfaces import LogPeers
+from waypost._server.registry.writes.errors import refusal, unapplied
+from waypost.errors import CorruptData, Unavailable, WaypostError
+
+if TYPE_CHECKING:
+    from waypost._server.engine.etcd.external_log import EtcdEpoch, ExternalLogs
+
+P = ParamSpec("P")
+log = logging.getLogger("waypost.engine")
+
+FRESH_KEPT_NS: Final = 1_000_000
+MEMBER: Final = "member"
+"""The role of every node on an external log, where each node appends and none leads."""
+
+
+class MemberEngine:
+    """Implements ``Engine`` for the node, and ``Environment`` for the driver.
+
+    Without storage every write counts as durable at once.  The status then says that nothing is
+    durable, unless the log is an external one.
+    """
+
+    def __init__(
+        self,
+        member: Member,
+        *,
+        me: int,
+        name: str,
+        applied: int,
+        storage: Storage | None,
+        sink: Sink,
+        on_fatal: Callable[[BaseException], None],
+        time_of_member: "MemberTime",
+        external_logs: "ExternalLogs | None" = None,
+    ) -> None:
+        """``applied`` is the index of the snapshot from which the sink's state was loaded, or 0."""
+        self._member = member
+        self._me = me
+        self._name = name
+        self.trace = AgreementTrace(me, name)
+        self._storage = storage
+        self._sink = sink
+        self._on_fatal = on_fatal
+        self._time = time_of_member
+        self._external_logs = external_logs
+        self._peers: LogPeers | None = None
+        self._fresh_ns, self._fresh_at_ns = member.status.fresh, time_of_member.now
+        self._driver = Driver(member, self, sink, applied=applied, pump=self._pump)
+        self._changes: dict[int, asyncio.Future[None]] = {}
+        self._last_change = -1
+        self._loading: asyncio.Task[None] | None = None
+        self._writes_under_way = 0
+        self._writable = True
+        self._is_stopping = False
+        self._failure: BaseException | None = None
+        self._loop = asyncio.get_running_loop()
+        self._alarm = Alarm(time_of_member.clock, self._tick)
+        self._disk: DiskThread | None = None
+        if storage is not None:
+            self._disk = DiskThread(
+                storage.wal,
+                self._loop,
+                on_durable=self._on_durable,
+                on_failed=self.fail,
+                on_space=self._on_space,
+            )
+            self._disk.on_synced = self.trace.synced
+        self._snapshots = OwnSnapshots(self._driver, sink, storage, self._disk, self._run)
+
+    def attach(self, peers: LogPeers) -> None:
+        """Use these connections to other nodes."""
+        self._peers = peers
+
+    def start(self) -> None:
+        """Apply what the log held at the start, and take part from now on."""
+        self._run()
+        if self._external_logs is not None:
+            self._external_logs.attach(self)
+
+    # Status
+
+    @property
+    def _external(self) -> "EtcdEpoch | None":
+        """This node's part in the present epoch if its log is an external one."""
+        return None if self._external_logs is None else self._external_logs.present
+
+    @property
+    def status(self) -> EngineStatus:
+        status, external = self._driver.status, self._external
+        epoch = status.epoch
+        peers = {**epoch.sources, **epoch.members, self._me: Peer(self._name, "")}
+        leader = peers.get(status.leader) if external is None else None
+        members = {peer.name: peer.address for peer in epoch.members.values()}
+        if external is not None and self._storage is None:
+            members = external.node_leases.alive  # every node that is up takes part
+        is_writable = self._writable and (external is None or external.log.is_writable)
+        return EngineStatus(
+            engine=epoch.engine,
+            role=status.role if external is None else MEMBER,
+            leader=leader.name if leader else "",
+            epoch=epoch.number,
+            durable=self._storage is not None or external is not None,
+            writable=is_writable and self._failure is None,
+            members=tuple(sorted(members)),
+            addresses=tuple(members[name] for name in sorted(members) if members[name]),
+            released=status.released,
+        )
+
+    @property
+    def member_status(self) -> MemberStatus:
+        """The status of the member, which may be newer than what was applied."""
+        return self._member.status
+
+    @property
+    def can_append(self) -> bool:
+        """Whether this node leads, or the log is an external one."""
+        return self._driver.status.role == "leader"
+
+    @property
+    def leader_nid(self) -> int:
+        """The node id of the leader; 0 if there is none, as on an external log."""
+        return self._driver.status.leader if self._external is None else 0
+
+    @property
+    def fresh_ns(self) -> int:
+        """A time at which everything that was committed had been applied here."""
+        if self._external is not None:
+            return self._external.log.fresh_ns
+        now = self._time.clock()
+        if self._fresh_ns != FOREVER and now - self._fresh_at_ns > FRESH_KEPT_NS:
+            self._fresh_ns, self._fresh_at_ns = self._member.status.fresh, now
+        return self._fresh_ns
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a write is on its way to the disk or to the external log."""
+        external = self._external
+        return self._writes_under_way > 0 if external is None else external.log.is_busy
+
+    @property
+    def applied(self) -> int:
+        """Index of the last entry that was applied."""
+        return self._driver.applied
+
+    @property
+    def is_taking_snapshot(self) -> bool:
+        """Whether a snapshot of this node's state is being written, or one is being loaded."""
+        return self._snapshots.is_writing or self._driver.is_loading
+
+    @property
+    def syncs(self) -> tuple[int, float]:
+        """How often the log was made durable, and how many seconds that took in total."""
+        if self._disk is not None:
+            return self._disk.syncs, self._disk.seconds
+        return (0, 0.0) if self._external is None else self._external.log.transactions
+
+    # Requests of the node
+
+    def append(self, payload: bytes, token: int) -> None:
+        """Propose one entry."""
+        if self._can_take(token):
+            self._tell(self._member.append, payload, token)
+
+    def barrier(self, token: int) -> None:
+        """Call ``caught_up(token)`` once everything that is committed by now has been applied."""
+        if self._can_take(token):
+            self._tell(self._member.read, token)
+
+    def _can_take(self, token: int) -> bool:
+        if self._failure is not None:
+            self._sink.refused(token, self._refusal())
+        return self._failure is None
+
+    async def change(
+        self, engine: str, members: dict[int, Peer], first_leader: int, settings: dict[str, str]
+    ) -> None:
+        """Start another epoch; returns when the Seal of the present one is committed."""
+        self._last_change -= 1
+        token = self._last_change
+        future: asyncio.Future[None] = self._loop.create_future()
+        self._changes[token] = future
+        try:
+            self._tell(self._member.change, engine, members, first_leader, settings, token)
+            await future
+        finally:
+            self._changes.pop(token, None)
+
+    async def require_private_log(self) -> None:
+        """Raise ``Invalid`` if the log is an external one to which strangers can write."""
+        if self._external_logs is not None and self._external is not None:
+            await self._external_logs.require_private(self._external.epoch.settings)
+
+    def transfer(self, to: int) -> None:
+        """Hand leadership over to this node, if this one leads."""
+        self._tell(self._member.transfer, to)
+
+    def begin_epoch(self, epoch: Epoch) -> None:
+        """Start with this epoch, which was just founded or which another node has reported."""
+        self._tell(self._member.begin_epoch, epoch)
+
+    async def stop(self) -> None:
+        """Finish the writes that are on their way to the disk, and close the log."""
+        if self._external_logs is not None:
+            await self._external_logs.stop()
+        self._is_stopping = True
+        self._alarm.stop()
+        await self._snapshots.close()
+        if self._loading is not None:
+            self._loading.cancel()
+            await asyncio.gather(self._loading, return_exceptions=True)
+        for future in self._changes.values():
+            if not future.done():
+                future.set_exception(Unavailable("the node is stopping: ask another"))
+        if self._disk is not None:
+            await self._disk.stop()
+        if self._storage is not None:
+            self._storage.close()
+
+    # From an external log
+
+    def now(self) -> int:
+        """Read the clock, and return the time to give to the core."""
+        return self._time.see()
+
+    def external_log_changed(self) -> None:
+        """The core has heard from the external log: perform what follows from it."""
+        if not self._is_stopping:
+            self._tell(self._member.external_log_changed)
+
+    async def stage(self, snap: Snap, epoch: Epoch, chunks: list[bytes]) -> None:
+        """Store a state that the external log holds; ``snapshot_staged`` must follow."""
+        await self._snapshots.stage(snap, epoch, chunks)
+
+    # From other nodes
+
+    def receive(self, src: int, messages: list[PeerMessage]) -> None:
+        """Handle messages of another node that came together."""
+        if not self._is_stopping:
+            self._tell(self._receive_all, src, messages)
+
+    def _receive_all(self, now: int, src: int, messages: list[PeerMessage]) -> None:
+        receive = self._member.receive
+        for message in messages:
+            receive(now, src, message)
+
+    def peer_connected(self, nid: int) -> None:
+        """Messages can now be sent to this node."""
+        if not self._is_stopping:
+            self._tell(self._member.peer_connected, nid)
+
+    def peer_ended(self, nid: int) -> None:
+        """The process of this node seems to have ended."""
+        if not self._is_stopping:
+            self.trace.peer_ended(nid, self._driver.status)
+            self._tell(self._member.peer_ended, nid)
+
+    def snapshot_sent(self, nid: int, index: int, ok: bool) -> None:
+        """A snapshot has arrived at another node, or could not be sent."""
+        if not self._is_stopping:
+            self._tell(self._member.snapshot_sent, nid, index, ok=ok)
+
+    def snapshot_staged(self, src: int, snap: Snap, epoch: Epoch) -> None:
+        """A snapshot from another node has arrived and is durable."""
+        if not self._is_stopping:
+            self._tell(self._member.snapshot_staged, src, snap, epoch)
+
+    def _tick(self) -> None:
+        if not self._is_stopping:
+            self._tell(self._member.tick)
+
+    # Inputs of the driver
+
+    def _tell(
+        self, verb: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
+    ) -> None:
+        """Give the member an input and perform its steps; an unexpected error stops the node."""
+        now = self._time.see()
+        try:
+            verb(now, *args, **options)
+            self._driver.run(now)
+        except CorruptData as error:
+            self.fail(error)
+        except WaypostError:
+            self._driver.run(now)  # only this input was refused: perform what was due before it
+            raise
+        except Exception as error:
+            self.fail(error)
+            raise
+
+    def _run(self) -> None:
+        self._driver.run(self._time.see())
+
+    def _pump(self) -> bool:
+        was_cut = self._storage is None and self._snapshots.compact_memory()
+        return (self._external is not None and self._external.pump()) or was_cut
+
+    # The environment of the driver
+
+    def send(self, messages: tuple[tuple[int, PeerMessage], ...]) -> None:
+        if self._peers is not None:
+            self._peers.send(messages)
+            self.trace.sent(messages, self._driver.status)
+
+    def write(self, write: Write) -> None:
+        """Write to the disk; in memory the write counts as durable at once."""
+        if write.entries and self._driver.status.role == "leader":
+            self.trace.proposed(write.entries[-1].index, self._driver.status)
+        if self._disk is None:
+            self._member.persisted(self._time.now, write.seq)
+        else:
+            self._writes_under_way += 1
+            self._disk.submit(write)
+
+    def _on_durable(self, seq: int, writes: int) -> None:
+        if self._failure is not None:
+            return  # the clients were told that the outcome is unknown
+        self._writes_under_way -= writes
+        self._tell(self._member.persisted, seq)
+
+    def _on_space(self, has_space: bool) -> None:
+        if has_space != self._writable:
+            self._writable = has_space
+            log.warning("disk space: %s", "writes again" if has_space else "full, writes refused")
+            self._member.set_disk_space(has_space)
+            self._run()
+
+    def send_snapshot(self, nid: int, index: int) -> None:
+        """Send another node the newest snapshot."""
+        if self._peers is None:
+            self._member.snapshot_sent(self._time.now, nid, index, ok=False)
+        else:
+            self._peers.send_snapshot(nid, index)
+
+    def moved(self, status: MemberStatus) -> None:
+        """Log a change of the role, the leader or the epoch."""
+        if self._external_logs is not None:
+            self._external_logs.moved(status)
+        self.trace.moved(status)
+        _log_role_change(self._driver.status, status, all_append=self._external is not None)
+        self._fresh_ns, self._fresh_at_ns = status.fresh, self._time.clock()
+
+    def changed(self, status: MemberStatus) -> None:
+        """Connect to the peers of the new epoch, and let the node send its waiting writes."""
+        if self._peers is not None:
+            self._peers.want({nid: peer.address for nid, peer in status.peers.items()})
+        self._sink.changed()
+
+    def retired(self) -> None:
+        log.warning("this node is no member any more, and nobody needs it: it may be stopped")
+
+    def settled(self) -> None:
+        """Let the node append its next batch, and set the timer."""
+        if self.trace.following is not None:
+            self.trace.progressed(self.trace.following, self._member.status)
+        self._sink.settled()
+        self._alarm.set(self._member.deadline)
+        self._maybe_snapshot()
+
+    # Failures
+
+    def change_answered(self, done: Done) -> None:
+        """Answer the request for a change of epochs, if it still waits."""
+        change = self._changes.get(done.token)
+        if change is None or change.done():
+            return
+        if done.what == "committed":
+            change.set_result(None)
+        else:
+            change.set_exception(self._refusal(is_in_doubt=done.what == "unknown"))
+
+    def not_committed(self, done: Done) -> None:
+        """Tell the node why a batch was refused, or that its outcome is unknown."""
+        is_in_doubt = done.what == "unknown"
+        error = done.why or self._refusal(is_in_doubt=is_in_doubt)
+        self._sink.refused(done.token, error, is_certain=not is_in_doubt)
+
+    def read_failed(self, token: int) -> None:
+        error = self._refusal()
+        if self._failure is None and self._external is not None:
+            error = Unavailable("no majority of etcd confirmed the read: retry in a moment")
+        self._sink.refused(token, error)
+
+    def not_applied(self, error: Exception) -> None:
+        """Stop, because without this entry the state would differ from that of the peers."""
+        self.fail(unapplied(self._driver.applied, error))
+
+    def fail(self, error: BaseException) -> None:
+        """Stop for good: a failed fsync or a skipped entry cannot be made up for."""
+        if self._failure is None:
+            self._failure, self._is_stopping = error, True
+            self._driver.is_over = True
+            log.critical("this node stops: %s", error)
+            self._sink.ended(self._refusal())
+            self._on_fatal(error)
+
+    def _refusal(self, *, is_in_doubt: bool = False) -> WaypostError:
+        return refusal(self._failure, is_writable=self._writable, is_in_doubt=is_in_doubt)
+
+    # Snapshots
+
+    def _maybe_snapshot(self) -> None:
+        if not self._snapshots.is_due:
+            return
+        peers = self._peers
+        is_hindered = (
+            self._driver.is_loading or self._is_stopping or (peers is not None and peers.is_taking)
+        )
+        if not is_hindered:
+            self.snapshot()
+
+    def snapshot(self) -> "asyncio.Task[None]":
+        """Start to write a snapshot; the task ends when it is durable and the log is cut."""
+        return self._snapshots.begin()
+
+    def load(self, snap: Snap) -> None:
+        """Start to load the state of a snapshot from another node."""
+        self._loading = self._loop.create_task(self._load(snap))
+
+    async def _load(self, snap: Snap) -> None:
+        try:
+            catalog = await self._snapshots.load(snap)
+        except Exception as error:  # noqa: BLE001 - without its state this node is nothing
+            self.fail(error)
+            return
+        self._sink.restored(catalog)
+        self._tell(self._driver.loaded, catalog.revision)
+
+
+def _log_role_change(before: MemberStatus, now: MemberStatus, *, all_append: bool) -> None:
+    """Log what changed; with ``all_append`` every node appends, and none leads."""
+    if (before.leader, before.epoch.number) != (now.leader, now.epoch.number):
+        write, leader = log.info, now.epoch.members.get(now.leader)
+        who = f"{leader.name} leads" if leader else "nobody leads"
+        who = "all write" if all_append else who
+    elif before.role != now.role:
+        write, who = log.debug, now.role
+    else:
+        return
+    epoch = now.epoch
+    write("epoch %d (%s), round %d: %s", epoch.number, epoch.engine, now.ballot.round, who)

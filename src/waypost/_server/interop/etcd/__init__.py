@@ -1,0 +1,1 @@
+"""A client for the etcd v3 API."""

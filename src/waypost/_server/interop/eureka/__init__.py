@@ -1,0 +1,1 @@
+"""Eureka's JSON and XML formats and its naming rules."""

@@ -1,0 +1,552 @@
+"""The bodies: instances as Eureka's clients send and read them, and what Waypost makes of them.
+
+``InstanceInfo`` has a form as nested fields, which JSON and XML share.  It is Eureka's own JSON:
+``@name`` is an attribute of an element, ``$`` its text.  What comes in is read leniently where
+clients differ (numbers as text and text as numbers, a port with or without its attribute, fields
+that nobody knows), and refused with the name of the field where it makes no sense.
+
+What Eureka knows of an instance beyond ours is kept in its meta under ``eureka.`` and the name that
+it has in Eureka's JSON, and shown again unchanged.  What is usual is not kept: a country of 1, a
+renewal every 30 s, a lease of 90 s, a data centre ``MyOwn``, a secure port that is 443 and not in
+use.  An instance that came by another door has no such meta, and is shown as a client of Eureka
+would have put it.
+
+Of two ports in use the plain one is the instance's, and the other is its port named ``secure``.
+
+An instance's status is its health, and an override is why it is so: ``override: DOWN``.  A drain,
+whoever asked for it, is an override to ``OUT_OF_SERVICE``.
+
+Source: Netflix/eureka, ``com.netflix.appinfo.InstanceInfo`` and its converters; for the order in
+which an override and an instance's own status count, its ``FirstMatchWinsCompositeRule``.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final, Literal, get_args
+
+import msgspec
+
+from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
+from waypost.errors import Invalid, none_of
+from waypost.model import NO_PORT, Health, Instance, Record, validate_instance
+
+Status = Literal["UP", "DOWN", "STARTING", "OUT_OF_SERVICE", "UNKNOWN"]
+STATUSES: Final[tuple[Status, ...]] = get_args(Status)
+Action = Literal["ADDED", "MODIFIED", "DELETED"]
+Fields = dict[str, Any]
+
+RENEWAL_S: Final = 30
+DURATION_S: Final = 90
+DATA_CENTER: Final = "MyOwn"
+AMAZON: Final = "Amazon"
+CLASS: Final = "@class"
+EMPTY_MAP: Final = "java.util.Collections$EmptyMap"
+_CLASSES: Final = {AMAZON: "com.netflix.appinfo.AmazonInfo"}
+_CLASS_OF_OTHERS: Final = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
+_NUMBER = re.compile(r"-?[0-9]{1,18}")
+
+TEXTS: Final = (
+    "appGroupName",
+    "homePageUrl",
+    "statusPageUrl",
+    "healthCheckUrl",
+    "secureHealthCheckUrl",
+    "vipAddress",
+    "secureVipAddress",
+    "asgName",
+    "sid",
+)
+"""Fields that a client may give and that are only repeated."""
+PREFIX: Final = "eureka."
+SECURE: Final = "secure"
+"""The name among an instance's ports of the one for TLS, if it is not its only one."""
+_HOST: Final = PREFIX + "hostName"
+"""Every instance that came by this door has it."""
+_PORT: Final = PREFIX + "port"
+_SECURE_PORT: Final = PREFIX + "securePort"
+_NO_PORT: Final = PREFIX + "noPort"
+"""Which of the ports in use were given as 0: ``port``, ``securePort``, or both."""
+_COUNTRY: Final = PREFIX + "countryId"
+_RENEWAL: Final = PREFIX + "renewalIntervalInSecs"
+_DURATION: Final = PREFIX + "durationInSecs"
+_COORDINATING: Final = PREFIX + "isCoordinatingDiscoveryServer"
+_DIRTY: Final = PREFIX + "lastDirtyTimestamp"
+_CENTER_NAME: Final = PREFIX + "dataCenterInfo.name"
+_CENTER_CLASS: Final = PREFIX + "dataCenterInfo.class"
+_CENTER_META: Final = PREFIX + "dataCenterInfo.metadata."
+_META: Final = PREFIX + "metadata."
+"""Of a client's own metadata, the keys that begin with ``eureka.``, so that they are not ours."""
+_AVAILABILITY_ZONE: Final = "availability-zone"
+_HEALTHS: Final[dict[Status, Health]] = {
+    "UP": "passing",
+    "DOWN": "critical",
+    "STARTING": "starting",
+    "OUT_OF_SERVICE": "draining",
+    "UNKNOWN": "critical",
+}
+_STATUSES: Final[dict[Health, Status]] = {
+    "passing": "UP",
+    "warning": "UP",
+    "critical": "DOWN",
+    "starting": "STARTING",
+    "draining": "OUT_OF_SERVICE",
+}
+_LEASES: Final = 2
+_DURATION_S_MAX: Final = 2**31 - 1
+"""The most that Eureka can read: 68 years."""
+_OVERRIDE: Final = "override: "
+WHY_UNKNOWN: Final = "status UNKNOWN"
+WHY_OWN_DRAIN: Final = "registered as OUT_OF_SERVICE"
+
+
+class Port(msgspec.Struct, frozen=True, gc=False):
+    """A port, and whether it is in use."""
+
+    number: int
+    enabled: bool
+
+
+PORT: Final = Port(7001, True)
+SECURE_PORT: Final = Port(443, False)
+
+
+class DataCenter(msgspec.Struct, frozen=True, gc=False):
+    """Where the instance says that it runs."""
+
+    name: str = DATA_CENTER
+    class_name: str = _CLASS_OF_OTHERS
+    metadata: dict[str, str] = {}
+
+
+class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """One running copy of an application, as Eureka tells of it."""
+
+    app: str
+    instance_id: str
+    host_name: str
+    ip_addr: str
+    status: Status = "UP"
+    overridden: Status = "UNKNOWN"
+    port: Port = PORT
+    secure_port: Port = SECURE_PORT
+    country_id: int = 1
+    data_center: DataCenter = DataCenter()
+    renewal_s: int = RENEWAL_S
+    duration_s: int = DURATION_S
+    metadata: dict[str, str] = {}
+    texts: dict[str, str] = {}
+    """Of ``TEXTS`` those that are given, by name."""
+    is_coordinating: bool = False
+    dirty_ms: int = 0
+    """When its provider last changed it, by the provider's own clock; 0 if it does not say."""
+    updated_ms: int = 0
+
+
+def class_of(data_center: str) -> str:
+    """The class that Eureka gives to a data centre of that name."""
+    return _CLASSES.get(data_center, _CLASS_OF_OTHERS)
+
+
+# To nested fields
+
+
+def fields_of(info: InstanceInfo) -> Fields:
+    """Show an instance; in the order of Eureka's own answers."""
+    data_center: Fields = {CLASS: info.data_center.class_name, "name": info.data_center.name}
+    if info.data_center.metadata:
+        data_center["metadata"] = info.data_center.metadata
+    fields: Fields = {
+        "instanceId": info.instance_id,
+        "hostName": info.host_name,
+        "app": info.app,
+        "ipAddr": info.ip_addr,
+        "status": info.status,
+        "overriddenstatus": info.overridden,
+        "port": _port_fields(info.port),
+        "securePort": _port_fields(info.secure_port),
+        "countryId": info.country_id,
+        "dataCenterInfo": data_center,
+        "leaseInfo": {
+            "renewalIntervalInSecs": info.renewal_s,
+            "durationInSecs": info.duration_s,
+            "registrationTimestamp": info.updated_ms,
+            "lastRenewalTimestamp": info.updated_ms,
+            "evictionTimestamp": 0,
+            "serviceUpTimestamp": info.updated_ms,
+        },
+        "metadata": info.metadata or {CLASS: EMPTY_MAP},
+    }
+    fields.update(info.texts)
+    fields["isCoordinatingDiscoveryServer"] = _flag_text(info.is_coordinating)
+    fields["lastUpdatedTimestamp"] = str(info.updated_ms)
+    fields["lastDirtyTimestamp"] = str(info.dirty_ms or info.updated_ms)
+    return fields
+
+
+def _port_fields(port: Port) -> Fields:
+    return {"$": port.number, "@enabled": _flag_text(port.enabled)}
+
+
+def _flag_text(flag: bool) -> str:
+    return "true" if flag else "false"
+
+
+# From nested fields
+
+
+def read_info(fields: Fields) -> InstanceInfo:
+    """Read an instance; what Eureka demands must be there."""
+    data_center = _data_center(fields)
+    host_name = _text(fields, "hostName")
+    instance_id = (
+        _text(fields, "instanceId")
+        or (data_center.metadata.get("instance-id", "") if data_center.name == AMAZON else "")
+        or host_name
+    )
+    lease = _nested(fields, "leaseInfo")
+    duration_s = _number(lease, "durationInSecs", DURATION_S)
+    renewal_s = _number(lease, "renewalIntervalInSecs", RENEWAL_S)
+    overridden = _text(fields, "overriddenstatus") or _text(fields, "overriddenStatus")
+    texts = {name: _text(fields, name) for name in TEXTS}
+    return InstanceInfo(
+        app=_needed(_text(fields, "app"), "app", "appName").upper(),
+        instance_id=_needed(instance_id, "instanceId", "instanceId"),
+        host_name=_needed(host_name, "hostName", "hostname"),
+        ip_addr=_needed(_text(fields, "ipAddr"), "ipAddr", "ip address"),
+        status=read_status(_text(fields, "status") or "UP", "status"),
+        overridden=read_status(overridden or "UNKNOWN", "overriddenstatus"),
+        port=_port(fields, "port", PORT),
+        secure_port=_port(fields, "securePort", SECURE_PORT),
+        country_id=_number(fields, "countryId", 1),
+        data_center=data_center,
+        renewal_s=renewal_s if renewal_s > 0 else RENEWAL_S,
+        duration_s=duration_s if duration_s > 0 else DURATION_S,
+        metadata=_pairs(fields, "metadata"),
+        texts={name: text for name, text in texts.items() if text},
+        is_coordinating=_flag(fields, "isCoordinatingDiscoveryServer", False),
+        dirty_ms=max(0, _number(fields, "lastDirtyTimestamp", 0)),
+    )
+
+
+def read_status(text: str, field: str) -> Status:
+    """One of Eureka's statuses."""
+    for status in STATUSES:
+        if text.upper() == status:
+            return status
+    raise Invalid(f"{field}: {none_of(text, STATUSES)}", field=field)
+
+
+def _needed(text: str, field: str, called: str) -> str:
+    if not text:
+        raise Invalid(f"Missing {called}: {field} must be given", field=field)
+    return text
+
+
+def _data_center(fields: Fields) -> DataCenter:
+    if fields.get("dataCenterInfo") is None:
+        raise Invalid(
+            'Missing dataCenterInfo: {"name": "MyOwn"} is the usual one', field="dataCenterInfo"
+        )
+    given = _nested(fields, "dataCenterInfo")
+    name = _needed(_text(given, "name"), "dataCenterInfo.name", "dataCenterInfo Name")
+    return DataCenter(name, _text(given, CLASS) or class_of(name), _pairs(given, "metadata"))
+
+
+def _nested(fields: Fields, name: str) -> Fields:
+    value = fields.get(name)
+    if value is None or value == "":
+        return {}
+    if not isinstance(value, dict):
+        raise Invalid(f"{name}: must have fields of its own", field=name)
+    return value  # pyright: ignore[reportUnknownVariableType] - its values are looked at one by one
+
+
+def _pairs(fields: Fields, name: str) -> dict[str, str]:
+    given = _nested(fields, name)
+    # How Java's serializers mark a map that is empty.
+    return {
+        key: _text(given, key, name)
+        for key in given
+        if not (key in (CLASS, "class") and given[key] == EMPTY_MAP)
+    }
+
+
+def _text(fields: Mapping[str, object], name: str, within: str = "") -> str:
+    """A field's text; a scalar of another kind is taken for its text, as Jackson does."""
+    value = fields.get(name)
+    match value:
+        case None:
+            return ""
+        case str():
+            return value if within else value.strip()
+        case bool():
+            return _flag_text(value)
+        case int() | float():
+            return str(value)
+        case _:
+            shown = f"{within}.{name[:80]}" if within else name
+            raise Invalid(f"{shown}: must be a text", field=shown)
+
+
+def _number(fields: Fields, name: str, default: int) -> int:
+    text = _text(fields, name)
+    if not text:
+        return default
+    if not _NUMBER.fullmatch(text):
+        raise Invalid(f"{name}: {text[:80]!r} is not a whole number", field=name)
+    return int(text)
+
+
+def _flag(fields: Fields, name: str, default: bool) -> bool:
+    text = _text(fields, name).lower()
+    if text not in ("", "true", "false"):
+        raise Invalid(f"{name}: {text[:80]!r} is neither true nor false", field=name)
+    return text == "true" if text else default
+
+
+def _port(fields: Fields, name: str, default: Port) -> Port:
+    """``8080``, ``"8080"``, or ``{"$": 8080, "@enabled": "true"}``."""
+    value = fields.get(name)
+    given: Fields = _nested(fields, name) if isinstance(value, dict) else {"$": value}
+    try:
+        number = _number(given, "$", default.number)
+        enabled = _flag(given, "@enabled", default.enabled)
+    except Invalid as error:
+        raise Invalid(f"{name}: {error.message}", field=name) from None
+    if not 0 <= number <= 65_535:
+        raise Invalid(f"{name}: {number} is outside 0 to 65535", field=name)
+    return Port(number, enabled)
+
+
+# Health and status
+
+
+def health_of(status: Status) -> tuple[Health, str]:
+    """The health that an instance's own status means, and the reason to keep with it."""
+    why = {"UNKNOWN": WHY_UNKNOWN, "OUT_OF_SERVICE": WHY_OWN_DRAIN}.get(status, "")
+    return _HEALTHS[status], why
+
+
+def overriding(status: Status) -> tuple[Health, str]:
+    """The health that an override to this status means, and the reason to keep with it."""
+    return _HEALTHS[status], WHY_UNKNOWN if status == "UNKNOWN" else _OVERRIDE + status
+
+
+def overridden(status: Status, override: Status) -> tuple[Health, str]:
+    """The health of an instance with its own status and an override."""
+    if override == "UNKNOWN":
+        return health_of(status)
+    health, why = overriding(override)
+    return (health if status in ("UP", "OUT_OF_SERVICE") else _HEALTHS[status]), why
+
+
+def override_of(health: Health, why: str) -> Status:
+    """The status by which an instance is overridden, read from its health and the reason of it.
+
+    ``UNKNOWN`` if it is not overridden.
+    """
+    for status in STATUSES:
+        if why == _OVERRIDE + status:
+            return status
+    is_drained = health == "draining" and why != WHY_OWN_DRAIN
+    return "OUT_OF_SERVICE" if is_drained else "UNKNOWN"
+
+
+def status_of(record: Record, *, is_resolvable: bool) -> Status:
+    """The status of an instance for clients that look for one to call."""
+    if record.health == "critical" and record.why == WHY_UNKNOWN:
+        return "UNKNOWN"
+    status = _STATUSES[record.health]
+    if status == "UP" and not is_resolvable:
+        return "OUT_OF_SERVICE" if record.instance.weight == 0 else "DOWN"
+    return status
+
+
+# To an instance of Waypost
+
+
+def instance_of(info: InstanceInfo) -> Instance:
+    """Make the instance to register; raises ``Invalid`` if a field is out of bounds."""
+    port, ports = _ports_in(info)
+    zone = info.metadata.get("zone", "")
+    if not zone and info.data_center.name == AMAZON:
+        zone = info.data_center.metadata.get(_AVAILABILITY_ZONE, "")
+    instance = Instance(
+        service_of(info.app),
+        id_of(info.instance_id),
+        info.ip_addr,
+        port,
+        zone=zone,
+        version=info.metadata.get("version", ""),
+        meta=_meta_in(info),
+        ports=ports,
+    )
+    validate_instance(instance)
+    return instance
+
+
+def _ports_in(info: InstanceInfo) -> tuple[int, dict[str, int]]:
+    port, secure = info.port.number or NO_PORT, info.secure_port.number or NO_PORT
+    if not info.secure_port.enabled:
+        return port, {}
+    return port if info.port.enabled else secure, {SECURE: secure}
+
+
+def _meta_in(info: InstanceInfo) -> dict[str, str]:
+    center = info.data_center
+    kept = {_HOST: info.host_name, **{PREFIX + name: text for name, text in info.texts.items()}}
+    if not info.port.enabled:
+        kept[_PORT] = str(info.port.number)
+    if not info.secure_port.enabled and info.secure_port.number != SECURE_PORT.number:
+        kept[_SECURE_PORT] = str(info.secure_port.number)
+    missing = [name for name, port in _by_name(info) if port.enabled and not port.number]
+    if missing:
+        kept[_NO_PORT] = ",".join(missing)
+    if info.country_id != 1:
+        kept[_COUNTRY] = str(info.country_id)
+    if info.renewal_s != RENEWAL_S:
+        kept[_RENEWAL] = str(info.renewal_s)
+    if info.duration_s != DURATION_S:
+        kept[_DURATION] = str(info.duration_s)
+    if info.is_coordinating:
+        kept[_COORDINATING] = "true"
+    if info.dirty_ms:
+        kept[_DIRTY] = str(info.dirty_ms)
+    if center.name != DATA_CENTER:
+        kept[_CENTER_NAME] = center.name
+    if center.class_name != class_of(center.name):
+        kept[_CENTER_CLASS] = center.class_name
+    kept.update((_CENTER_META + key, value) for key, value in center.metadata.items())
+    return kept | own_meta(info.metadata)
+
+
+def _by_name(info: InstanceInfo) -> tuple[tuple[str, Port], ...]:
+    return ("port", info.port), ("securePort", info.secure_port)
+
+
+def own_meta(metadata: dict[str, str]) -> dict[str, str]:
+    """A client's metadata as it stands in our meta."""
+    return {
+        (_META + key if key.startswith(PREFIX) else key): value for key, value in metadata.items()
+    }
+
+
+def ttl_ms_of(info: InstanceInfo) -> int:
+    """The lease: twice as long as the client says, as in Eureka.
+
+    Source: ``com.netflix.eureka.lease.Lease.isExpired``; clients whose heartbeats are as far apart
+    as their lease is long count on it.
+    """
+    return _LEASES * 1000 * min(info.duration_s, _DURATION_S_MAX)
+
+
+# From an instance of Waypost
+
+
+def dirty_ms_of(record: Record) -> int:
+    """When its provider last changed it, as the provider said; 0 if it did not say."""
+    return _kept_number(record.instance.meta, _DIRTY, 0)
+
+
+def info_of_record(
+    record: Record, *, status: Status, override: Status, ttl_ms: int
+) -> InstanceInfo:
+    """Show a record; ``ttl_ms`` is its lease, 0 for none."""
+    instance = record.instance
+    duration_s = -(-ttl_ms // 1000)  # rounded up, so that clients do not renew too late
+    if _HOST not in instance.meta:
+        return _shown_as_of_eureka(record, status, override, duration_s)
+    meta = instance.meta
+    center = meta.get(_CENTER_NAME, DATA_CENTER)
+    port, secure_port = _ports_out(instance)
+    return InstanceInfo(
+        app=app_of(instance.service),
+        instance_id=instance_id_of(instance.id),
+        host_name=meta[_HOST],
+        ip_addr=instance.host,
+        status=status,
+        overridden=override,
+        port=port,
+        secure_port=secure_port,
+        country_id=_kept_number(meta, _COUNTRY, 1),
+        data_center=DataCenter(
+            center,
+            meta.get(_CENTER_CLASS, class_of(center)),
+            _within(meta, _CENTER_META),
+        ),
+        renewal_s=_kept_number(meta, _RENEWAL, RENEWAL_S),
+        duration_s=_kept_number(meta, _DURATION, DURATION_S),
+        metadata={key: value for key, value in meta.items() if not key.startswith(PREFIX)}
+        | _within(meta, _META),
+        texts={name: meta[PREFIX + name] for name in TEXTS if PREFIX + name in meta},
+        is_coordinating=_COORDINATING in meta,
+        dirty_ms=dirty_ms_of(record),
+        updated_ms=record.since_ms,
+    )
+
+
+def _within(meta: dict[str, str], prefix: str) -> dict[str, str]:
+    return {
+        key.removeprefix(prefix): value for key, value in meta.items() if key.startswith(prefix)
+    }
+
+
+def _kept_number(meta: dict[str, str], key: str, default: int) -> int:
+    """A number that this door wrote into the meta, where others may have changed it since."""
+    text = meta.get(key, "")
+    return int(text) if text.isascii() and text.isdigit() else default
+
+
+def _ports_out(instance: Instance) -> tuple[Port, Port]:
+    meta = instance.meta
+    missing = meta.get(_NO_PORT, "").split(",")
+    port = Port(_kept_number(meta, _PORT, instance.port), _PORT not in meta)
+    secure = Port(_kept_number(meta, _SECURE_PORT, SECURE_PORT.number), False)
+    if SECURE in instance.ports:
+        secure = Port(instance.ports[SECURE], True)
+    return (
+        Port(0, port.enabled) if "port" in missing else port,
+        Port(0, secure.enabled) if "securePort" in missing else secure,
+    )
+
+
+def _shown_as_of_eureka(
+    record: Record, status: Status, override: Status, duration_s: int
+) -> InstanceInfo:
+    """Show an instance that was registered through another door."""
+    instance = record.instance
+    app = app_of(instance.service)
+    secure = instance.ports.get(SECURE) or instance.ports.get("https")
+    metadata = {key: value for key, value in instance.meta.items() if not key.startswith(PREFIX)}
+    for name, number in instance.ports.items():
+        metadata.setdefault(f"port.{name}", str(number))
+    if instance.tags:
+        metadata.setdefault("tags", ",".join(instance.tags))
+    if instance.zone:
+        metadata.setdefault("zone", instance.zone)
+    if instance.version:
+        metadata.setdefault("version", instance.version)
+    if instance.node:
+        metadata.setdefault("node", instance.node)
+    if instance.weight is not None:
+        metadata.setdefault("weight", f"{instance.weight:g}")
+    host = f"[{instance.host}]" if ":" in instance.host else instance.host
+    return InstanceInfo(
+        app=app,
+        instance_id=instance_id_of(instance.id),
+        host_name=instance.host,
+        ip_addr=instance.host,
+        status=status,
+        overridden=override,
+        port=Port(instance.port, True),
+        secure_port=SECURE_PORT if secure is None else Port(secure, True),
+        renewal_s=max(1, duration_s // 3) if duration_s else RENEWAL_S,
+        duration_s=duration_s or DURATION_S,
+        metadata=metadata,
+        texts={
+            "homePageUrl": f"http://{host}:{instance.port}/",
+            "vipAddress": app.lower(),
+            "secureVipAddress": app.lower(),
+        },
+        updated_ms=record.since_ms,
+    )

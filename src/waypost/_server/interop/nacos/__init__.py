@@ -1,0 +1,1 @@
+"""Nacos' instance format and its naming rules."""

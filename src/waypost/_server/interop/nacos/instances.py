@@ -1,0 +1,126 @@
+"""Translates between Waypost's instances and Nacos', which its answers call hosts.
+
+A cluster is a zone, and the cluster ``DEFAULT`` is no zone.  A host that is not enabled is
+draining, and one that is not healthy is critical.
+"""
+
+import re
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+
+from waypost._server.interop.nacos.names import NAME_KEYS, PUBLIC, NacosName
+from waypost.model import (
+    AS_OF_KEY,
+    NOTES_KEY,
+    SITE_KEY,
+    Health,
+    Instance,
+    InstanceId,
+    Record,
+    ServiceName,
+    validate_instance,
+)
+
+DEFAULT_CLUSTER: Final = "DEFAULT"
+BEAT_MS: Final = 5_000
+LEASE_MS: Final = 15_000
+DELETE_MS: Final = 30_000
+WHY_DISABLED: Final = "its Nacos client registered it as not enabled"
+WHY_UNHEALTHY: Final = "its Nacos client registered it as not healthy"
+_RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY}
+_READABLE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{,110}")
+
+
+class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
+    """An instance in Nacos' JSON."""
+
+    ip: str
+    port: int
+    weight: float = 1.0
+    healthy: bool = True
+    enabled: bool = True
+    ephemeral: bool = True
+    cluster_name: str | None = None
+    metadata: dict[str, str | None] | None = None
+    """Spring Cloud Alibaba sends null for an address that its machine does not have."""
+    instance_id: str | None = None
+    service_name: str | None = None
+
+
+class ListedHost(Host, frozen=True, rename="camel", gc=False):
+    """A host in an answer."""
+
+    instance_heart_beat_interval: int = BEAT_MS
+    instance_heart_beat_time_out: int = LEASE_MS
+    ip_delete_timeout: int = DELETE_MS
+
+
+def timeouts_ms(metadata: Mapping[str, str | None] | None) -> tuple[int, int, int]:
+    """How often a host beats, and after how long without a beat it is suspect and is removed."""
+
+    def setting(key: str, default: int) -> int:
+        text = (metadata or {}).get(f"preserved.{key}") or ""
+        return int(text) if text.isdecimal() and len(text) < 10 and int(text) else default
+
+    suspect_ms = setting("heart.beat.timeout", LEASE_MS)
+    delete_ms = setting("ip.delete.timeout", max(DELETE_MS, suspect_ms))
+    return setting("heart.beat.interval", BEAT_MS), suspect_ms, delete_ms
+
+
+def id_of(name: NacosName, host: Host) -> InstanceId:
+    """The id of a host, which Nacos knows by its service, address and cluster."""
+    text = f"{host.ip}:{host.port}:{host.cluster_name or DEFAULT_CLUSTER}"
+    if not _READABLE_ID.fullmatch(text):
+        text = sha256(text.encode()).hexdigest()[:24]
+    return f"{text}@{name.digest}"
+
+
+def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
+    """A host as an instance of ``name.plain`` or ``name.hashed``; raises ``Invalid``."""
+    meta = name.meta_in(service)
+    for key, value in (host.metadata or {}).items():
+        if key and value is not None and key not in _RESERVED_KEYS:
+            meta[key] = value
+    if service == name.plain:  # other doors show its capitals
+        service = name.name if name.namespace == PUBLIC else f"{name.namespace}/{name.name}"
+    zone = "" if host.cluster_name == DEFAULT_CLUSTER else host.cluster_name or ""
+    return validate_instance(
+        Instance(service, id_of(name, host), host.ip, host.port, host.weight, zone, "", (), meta)
+    )
+
+
+def health_of(host: Host) -> tuple[Health, str]:
+    """The health that a host declares, and the reason."""
+    if not host.enabled:
+        return "draining", WHY_DISABLED
+    return ("passing", "") if host.healthy else ("critical", WHY_UNHEALTHY)
+
+
+def is_ephemeral(record: Record) -> bool:
+    """One that waits for its eviction has lost its session, and is suspect."""
+    return bool(record.session) or record.suspect
+
+
+def host_of(name: NacosName, record: Record) -> ListedHost:
+    """A record as Nacos' clients see it, whichever door it came by."""
+    instance = record.instance
+    cluster = instance.zone or DEFAULT_CLUSTER
+    beat_ms, suspect_ms, delete_ms = timeouts_ms(instance.meta)
+    return ListedHost(
+        ip=instance.host,
+        port=instance.port,
+        weight=1.0 if instance.weight is None else instance.weight,
+        healthy=record.health in ("passing", "warning") and not record.suspect,
+        enabled=record.health != "draining",
+        ephemeral=is_ephemeral(record),
+        cluster_name=cluster,
+        metadata={k: v for k, v in instance.meta.items() if k not in NAME_KEYS and k != NOTES_KEY},
+        instance_id=f"{instance.host}#{instance.port}#{cluster}#{name.grouped}",
+        service_name=name.grouped,
+        instance_heart_beat_interval=beat_ms,
+        instance_heart_beat_time_out=suspect_ms,
+        ip_delete_timeout=delete_ms,
+    )

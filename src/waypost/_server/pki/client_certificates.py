@@ -1,0 +1,61 @@
+"""Certificates of clients that cannot send a token, such as gRPC's for xDS.
+
+One that the registry has signed stands for a token.  One from an authority of the user's own
+(``--client-ca``) stands for the names in it.  Either way the result is a hash, which the table of
+identities looks up as it does that of a token.
+"""
+
+import ssl
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from waypost._protocol.certificates import SigningKey, is_signed_by, registry_certificate
+from waypost._protocol.identities import sha256_of_name
+from waypost._server.pki.node_keys import NodeKeys
+from waypost.errors import Invalid
+
+
+class ClientCertificates:
+    """The client certificates that one node takes."""
+
+    def __init__(self, keys: NodeKeys, users_authority: str = "") -> None:
+        self._keys = keys
+        self._users = _read_authority(users_authority) if users_authority else ""
+
+    @property
+    def _signers(self) -> list[SigningKey]:
+        return [each.clients_key for each in (self._keys.present, self._keys.previous) if each]
+
+    def ask_for(self, context: ssl.SSLContext) -> None:
+        """Let a server ask its clients for a certificate.  They need not have one."""
+        own = [registry_certificate(key).public_bytes(Encoding.PEM) for key in self._signers]
+        if authorities := b"".join(own).decode() + self._users:
+            context.load_verify_locations(cadata=authorities)
+            context.verify_mode = ssl.CERT_OPTIONAL
+
+    def proofs_of(self, verified: bytes) -> list[bytes]:
+        """The hashes that a certificate stands for, once TLS has verified it."""
+        certificate = x509.load_der_x509_certificate(verified)
+        if any(is_signed_by(certificate, key.public_key()) for key in self._signers):
+            return [bytes.fromhex(str(each.value)) for each in certificate.subject]
+        return [
+            sha256_of_name(name.value)
+            for extension in certificate.extensions
+            if isinstance(extension.value, x509.SubjectAlternativeName)
+            for name in extension.value
+            if isinstance(name, x509.UniformResourceIdentifier | x509.DNSName)
+        ]
+
+
+def _read_authority(file: str) -> str:
+    try:
+        found = x509.load_pem_x509_certificates(Path(file).read_bytes())
+    except ValueError:
+        raise Invalid(
+            f"client-ca: there is no certificate in {file}: it should begin with "
+            "'-----BEGIN CERTIFICATE-----'",
+            field="client-ca",
+        ) from None
+    return b"".join(each.public_bytes(Encoding.PEM) for each in found).decode()

@@ -1,0 +1,194 @@
+"""Runs one probe: connect to an address that this node may connect to, ask and read.
+
+After a redirect all of that is repeated for the new target.
+
+Every probe opens a connection of its own, because a healthy target must accept new ones.  A probe
+ends by its timeout at the latest, uses a few KiB, and then aborts its connection.  Whether a target
+hangs, floods or says nothing, it can only delay its own probe.
+"""
+
+import asyncio
+import contextlib
+import os
+import ssl
+from typing import Final, Protocol
+from urllib.parse import urlsplit
+
+from waypost._protocol.health_checks import Check
+from waypost._server.probes import grpc_probe, http_probe
+from waypost._server.probes.probe_result import ProbeResult
+from waypost._server.probes.script_probe import Scripts
+from waypost._server.transport.dialer import Dialer, NotDialled
+
+REDIRECTS_MAX: Final = 10
+
+
+class AnswerReader(Protocol):
+    """Turns the bytes of an answer into a result."""
+
+    def feed(self, data: bytes) -> ProbeResult | None:
+        """Read the next bytes; returns the result once it is known."""
+        ...
+
+    def end(self) -> ProbeResult:
+        """The connection was closed; returns the result."""
+        ...
+
+
+class Probes:
+    """Runs probes, which share a dialer and TLS contexts."""
+
+    def __init__(self, dialer: Dialer, scripts: Scripts | None = None) -> None:
+        """Without ``scripts``, checks that run a script fail."""
+        self._dialer = dialer
+        self._scripts = scripts
+        self._contexts = TlsContexts()
+
+    async def probe(self, check: Check) -> ProbeResult:
+        """Probe a target once; takes no longer than the check's timeout."""
+        if check.kind == "script":
+            return await self._run(check)
+        timeout_s = check.probe_timeout_ms / 1000
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self._follow(check)
+        except TimeoutError:
+            return ProbeResult("critical", f"{_head(check)}: timed out after {timeout_s:g} s", True)
+        except NotDialled as error:
+            said, is_busy = f"{_head(check)}: {error}", error.is_busy
+            return ProbeResult("critical", said, is_forbidden=not is_busy, is_busy=is_busy)
+        except (OSError, ValueError) as error:  # such as a label that IDNA does not allow
+            is_refused = isinstance(error, ConnectionRefusedError)
+            said = f"{_head(check)}: {_words(error)}"
+            return ProbeResult("critical", said, is_refused=is_refused)
+
+    async def _run(self, check: Check) -> ProbeResult:
+        if self._scripts is None:
+            return ProbeResult(
+                "critical", "this node runs no scripts: start it with waypost serve --check-scripts"
+            )
+        return await self._scripts.run(check)
+
+    async def _follow(self, check: Check) -> ProbeResult:
+        """Probe the target, and then the targets to which it redirects."""
+        next_check = check
+        for _ in range(REDIRECTS_MAX + 1):
+            found = await self._probe(next_check)
+            if found.elsewhere is None:
+                return found
+            next_check = found.elsewhere
+        return ProbeResult(
+            "critical", f"{_head(check)}: redirected more than {REDIRECTS_MAX} times"
+        )
+
+    async def _probe(self, check: Check) -> ProbeResult:
+        host, port, is_tls = where(check)
+        context = await self._contexts.of(check) if is_tls else None
+        return await self._dialer.dial(
+            host,
+            check.registered_from,
+            lambda address: _ask(check, address, port, check.tls_server_name or host, context),
+        )
+
+
+class TlsContexts:
+    """The contexts for the targets of checks, each made when it is first needed."""
+
+    def __init__(self) -> None:
+        self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
+
+    async def of(self, check: Check) -> ssl.SSLContext:
+        key = (check.tls_skip_verify, check.kind == "grpc")
+        context = self._contexts.get(key)
+        if context is None:
+            # Reading the system's certificates takes tens of milliseconds, so a thread does it.
+            made = await asyncio.to_thread(ssl.create_default_context)
+            context = self._contexts.setdefault(key, made)
+            if check.tls_skip_verify:
+                context.check_hostname = False
+                context.verify_mode = ssl.CERT_NONE
+            if check.kind == "grpc":
+                context.set_alpn_protocols([grpc_probe.ALPN])
+        return context
+
+
+class _ProbeConnection(asyncio.Protocol):
+    """Sends a request, and passes the answer to a reader until the result is known."""
+
+    def __init__(self, request: bytes, reader: AnswerReader | None) -> None:
+        self._request = request
+        self._reader = reader
+        self.found: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        if self._request:
+            transport.write(self._request)  # type: ignore[attr-defined]
+
+    def data_received(self, data: bytes) -> None:
+        if self._reader is not None and not self.found.done():
+            found = self._reader.feed(data)
+            if found is not None:
+                self.found.set_result(found)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.found.done():
+            return
+        if isinstance(exc, OSError):
+            self.found.set_exception(exc)
+        elif self._reader is not None:
+            self.found.set_result(self._reader.end())
+        else:
+            self.found.cancel()
+
+
+async def _ask(
+    check: Check, address: str, port: int, server_name: str, context: ssl.SSLContext | None
+) -> ProbeResult:
+    request = b""
+    reader: AnswerReader | None = None
+    if check.kind == "http":
+        request, reader = http_probe.request_of(check), http_probe.HttpAnswer(check)
+    elif check.kind == "grpc":
+        request, reader = grpc_probe.request_of(check), grpc_probe.GrpcAnswer(check)
+    talk = _ProbeConnection(request, reader)
+    transport: asyncio.Transport | None = None
+    try:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            lambda: talk,
+            address,
+            port,
+            ssl=context,
+            server_hostname=server_name if context is not None else None,
+        )
+        if reader is None:
+            return ProbeResult("passing", f"TCP connect {check.target}: Success")
+        return await talk.found
+    finally:
+        if transport is not None:
+            transport.abort()
+        if talk.found.done():
+            with contextlib.suppress(BaseException):
+                talk.found.exception()
+
+
+def where(check: Check) -> tuple[str, int, bool]:
+    """The host and the port of a target, and whether to use TLS."""
+    if check.kind == "http":
+        url = urlsplit(check.target)
+        is_tls = url.scheme == "https"
+        return url.hostname or "localhost", url.port or (443 if is_tls else 80), is_tls
+    host, _, port = check.target.partition("/")[0].rpartition(":")
+    return host.strip("[]") or "localhost", int(port), check.tls
+
+
+def _head(check: Check) -> str:
+    if check.kind == "http":
+        return http_probe.shown(check)
+    return f"{'TCP connect' if check.kind == 'tcp' else 'gRPC check'} {check.target}"
+
+
+def _words(error: Exception) -> str:
+    number = getattr(error, "errno", None) or 0
+    if isinstance(error, ssl.SSLError) or number <= 0:
+        return str(error)[:500] or type(error).__name__
+    return os.strerror(number).lower()

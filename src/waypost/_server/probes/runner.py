@@ -1,0 +1,472 @@
+"""Runs this node's share of the health checks, and reports what changes.
+
+Every node knows all checks and runs some of them (``assignment``).  A result is proposed to the log
+only if it changes the status of the check, after enough results in a row (``schedule``).  Results
+that confirm the known status cost the log nothing, and neither do repeated reports of a TTL check.
+
+A probe that contradicts the known status is soon repeated.  If a probe is not answered soon, a
+second one starts beside it.  Two failures in a row are therefore needed, and still a failure is
+known within the interval plus the timeout.  A new target has one interval in which it may be
+missing.
+
+A node that is cut off goes on probing and proposes nothing.  Programs may then find no node that
+takes their reports.  When the node hears a majority again, every TTL therefore starts anew.
+
+A limited number of probes run at once, in two lanes.  A target that is known to be critical and
+used its whole timeout goes to the second lane until it answers.  Targets that hang therefore wait
+for each other, and delay no other check.
+"""
+
+import asyncio
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from random import Random
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.commands import Command, Outcome, ReapCheck, ReportCheck, encode_part
+from waypost._protocol.health_checks import CheckKey, CheckState, NodeName
+from waypost._server.probes.alias import result_of_alias, target_of
+from waypost._server.probes.assignment import from_outside, owner_of, required_node
+from waypost._server.probes.probe import Probes
+from waypost._server.probes.probe_result import ProbeResult
+from waypost._server.probes.roster import Roster, RosterEntry
+from waypost._server.probes.schedule import appears_in_s, judge, needs_second, next_s, second_s
+from waypost._server.registry.node import Node
+from waypost.errors import Unavailable, WaypostError
+from waypost.model import ServiceName
+
+log = logging.getLogger("waypost.health_checks")
+
+TICK_S: Final = 0.25
+SCAN_S_MIN: Final = 0.002
+SCAN_SHARE: Final = 20
+"""Between two scans, this many times the duration of a scan must pass."""
+HEARD_NS: Final = 2_000_000_000
+"""A member that was silent for longer loses its share of the checks."""
+SLOTS: Final = (2_048, 512)
+"""Probes at once in each lane; fewer if the process may open only few files."""
+STARTS_PER_S: Final = 1_000
+RETRY_S: Final = 1.0
+RENEW_TTL: Final = "check-heard"
+"""The call for a TTL check that was reported at another node; the body is the check's key."""
+
+_decode_key = msgspec.msgpack.Decoder(tuple[str, str, str, str]).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class _Lane:
+    """Limits how many probes run at once; the others wait in order."""
+
+    def __init__(self, slots: int) -> None:
+        self.free = slots
+        self.waiting: deque[RosterEntry] = deque()
+
+
+class CheckRunner:
+    """Runs this node's share of the checks."""
+
+    def __init__(
+        self, node: Node, probes: Probes, *, slots: tuple[int, int] = SLOTS, files: int = 1 << 20
+    ) -> None:
+        """``files`` is how many files this process may open."""
+        self._node = node
+        self._probes = probes
+        self._random = Random()  # for jitter only
+        self._loop = asyncio.get_running_loop()
+        self._roster = Roster()
+        self._aliases: dict[ServiceName, set[RosterEntry]] = {}
+        """The alias checks that this node runs, by the service that they follow."""
+        self._members: tuple[NodeName, ...] = (node.name,)
+        self._living: tuple[NodeName, ...] = (node.name,)
+        first, second = (max(1, min(most, files // 8)) for most in slots)
+        self._lanes = (_Lane(first), _Lane(second))
+        self._tasks: set[asyncio.Task[None]] = set()  # includes probes of removed checks
+        self._scan_timer: asyncio.TimerHandle | None = None
+        self._scan_duration_s = 0.0
+        self._tick: asyncio.TimerHandle | None = None
+        self._unlisten: Callable[[], None] = lambda: None
+        self._is_cut_off = False
+        self._reconnected_s = 0.0
+        """When a majority was last heard again."""
+        self._has_warned = False
+        """Whether the log says that a check was not probed; the first one stands for all."""
+        self.probed = 0
+        self.mine = 0
+
+    def start(self) -> None:
+        """Run checks from now on; this costs next to nothing while there are none."""
+        node = self._node
+        node.check_events.local_checks = self
+        node.check_events.listeners.append(self._changed)
+        self._unlisten = lambda: node.check_events.listeners.remove(self._changed)
+        if node.peers is not None:
+            node.peers.serve(RENEW_TTL, self._on_renewal)
+        self._scan(is_first=True)
+        self._on_tick()
+
+    async def stop(self) -> None:
+        self._unlisten()
+        self._node.check_events.local_checks = None
+        for timer in (self._tick, self._scan_timer):
+            if timer is not None:
+                timer.cancel()
+        for entry in self._roster.entries.values():
+            self._stop_check(entry)
+        for lane in self._lanes:
+            lane.waiting.clear()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    # Which checks this node runs
+
+    def _changed(self, revision: int, services: Sequence[str]) -> None:  # noqa: ARG002
+        self.update_aliases(services)
+        if self._scan_timer is None:
+            delay_s = max(SCAN_S_MIN, SCAN_SHARE * self._scan_duration_s)
+            self._scan_timer = self._loop.call_later(delay_s, self._scan)
+
+    def _on_tick(self) -> None:
+        self._tick = self._loop.call_later(TICK_S, self._on_tick)
+        living = self._live_members()
+        if living != self._living:
+            self._living = living
+            for entry in self._roster.entries.values():
+                self._assign(entry)
+        if self._is_cut_off and not self._node.is_cut_off:
+            self._reconnected_s = self._loop.time()
+            for entry in self._roster.entries.values():
+                self._renew(entry)
+        self._is_cut_off = self._node.is_cut_off
+
+    def _live_members(self) -> tuple[str, ...]:
+        node = self._node
+        try:
+            members = node.engine.status.members
+        except WaypostError:
+            return self._living
+        peers = node.peers
+        self._members = members
+        if peers is None:  # this engine lists only live members
+            return members or (node.name,)
+        now = node.clock()
+        return tuple(
+            name for name in members if name == node.name or now - peers.heard_ns(name) < HEARD_NS
+        )
+
+    def _scan(self, *, is_first: bool = False) -> None:
+        self._scan_timer = None
+        began_s = time.perf_counter()
+        changes = self._roster.scan(self._node.catalog.checks)
+        for entry in changes.removed:
+            self._stop_check(entry)
+        for entry in changes.redefined:
+            self._stop_check(entry)
+            interval_s = entry.state.check.interval_ms / 1000
+            entry.appears_by_s = 0.0 if is_first else self._loop.time() + interval_s
+            self._assign(entry)
+        for entry in changes.updated:
+            if entry.is_mine:
+                self._arm_reaping(entry)
+        self._scan_duration_s = time.perf_counter() - began_s
+
+    def _assign(self, entry: RosterEntry) -> None:
+        # Other nodes do not know the address of a node, so its own checks wait until it is back.
+        nodes = self._members if entry.key[2] else self._living
+        owner = self._best_node(entry, nodes) or owner_of(entry.seed, self._living)
+        is_mine = owner == self._node.name
+        if is_mine and not entry.is_mine:
+            entry.is_mine = True
+            self.mine += 1
+            entry.streak = 0
+            check = entry.state.check
+            if check.kind == "ttl":
+                self._renew(entry)
+                entry.timer = self._loop.call_at(entry.due_s, self._on_ttl_timer, entry)
+            elif check.kind != "manual":
+                if check.kind == "alias":
+                    entry.follows, _ = target_of(check)
+                    self._aliases.setdefault(entry.follows, set()).add(entry)
+                spread_s = min(check.interval_ms / 1000, 0.1 + self.mine / STARTS_PER_S)
+                self._probe_in(entry, self._random.random() * spread_s)
+            self._arm_reaping(entry)
+        elif entry.is_mine and not is_mine:
+            self._stop_check(entry)
+
+    def _best_node(self, entry: RosterEntry, nodes: Sequence[NodeName]) -> NodeName:
+        """The node among these that should run the check; empty if any of them can."""
+        check = entry.state.check
+        machine = required_node(self._node.catalog, entry.key, check)
+        return machine if check.runs_on or machine in nodes else ""
+
+    def _stop_check(self, entry: RosterEntry) -> None:
+        if entry.follows:
+            self._aliases[entry.follows].discard(entry)
+            entry.follows = ""
+        self.mine -= entry.is_mine
+        entry.is_mine = False
+        for timer in (entry.timer, entry.second, entry.reap):
+            if timer is not None:
+                timer.cancel()
+        entry.timer = entry.second = entry.reap = None
+        entry.cancel_probes()
+
+    # Probing
+
+    def _probe_in(self, entry: RosterEntry, delay_s: float) -> None:
+        if entry.timer is not None:
+            entry.timer.cancel()
+        entry.timer = self._loop.call_later(delay_s, self._probe_now, entry)
+
+    def _probe_now(self, entry: RosterEntry) -> None:
+        if not entry.is_mine:
+            return
+        if entry.probes or entry.is_waiting:  # the last probe is not over yet
+            entry.is_late = True
+            return
+        entry.is_late = False
+        check = entry.state.check
+        # Never later than the interval, and a little random, so that checks spread out.
+        self._probe_in(entry, next_s(check, self._random.random()))
+        if check.kind == "alias":
+            entry.is_late = entry.is_proposing
+            self._take_result(entry, result_of_alias(self._node.catalog, entry.state), is_sure=True)
+            return
+        lane = self._lanes[entry.is_slow and entry.state.status == "critical"]
+        if lane.free:
+            self._begin(entry, lane)
+        else:
+            entry.is_waiting = True
+            lane.waiting.append(entry)
+
+    def _begin(self, entry: RosterEntry, lane: _Lane) -> None:
+        entry.is_waiting = False
+        if not entry.is_mine:
+            return
+        entry.began_s = self._loop.time()
+        if needs_second(entry.state, entry.streak):
+            delay_s = second_s(entry.state.check)
+            entry.second = self._loop.call_later(delay_s, self._begin_second, entry, lane)
+        self._probe(entry, lane)
+
+    def _begin_second(self, entry: RosterEntry, lane: _Lane) -> None:
+        """The first probe has not been answered: start a second one if there is a free slot."""
+        entry.second = None
+        if lane.free:
+            self._probe(entry, lane)
+
+    def _probe(self, entry: RosterEntry, lane: _Lane) -> None:
+        lane.free -= 1
+        task = self._loop.create_task(self._run(entry))
+        entry.probes.add(task)
+        self._tasks.add(task)
+        task.add_done_callback(partial(self._ended, entry, lane))
+
+    def _ended(self, entry: RosterEntry, lane: _Lane, task: "asyncio.Task[None]") -> None:
+        entry.probes.discard(task)
+        self._tasks.discard(task)
+        lane.free += 1
+        while lane.free and lane.waiting:
+            self._begin(lane.waiting.popleft(), lane)
+        if entry.is_late:
+            self._probe_now(entry)
+
+    async def _run(self, entry: RosterEntry) -> None:
+        check = asked = entry.state.check
+        if self._best_node(entry, self._members) not in ("", self._node.name):
+            asked = from_outside(self._node.catalog, entry.key, check)
+        try:
+            result = await self._probes.probe(asked)
+        except Exception as error:
+            log.exception("a probe of %s failed unexpectedly", entry.key)
+            result = ProbeResult("critical", f"the probe failed: {error}")
+        self.probed += 1
+        entry.is_slow = result.is_slow
+        if entry.second is not None:  # the first probe was answered, so the second is not needed
+            entry.second.cancel()
+            entry.second = None
+        this = asyncio.current_task()
+        assert this is not None
+        entry.probes.discard(this)
+        if asked is not check and (result.is_refused or result.is_forbidden):
+            return
+        # A check of an earlier version does not say where it came from.
+        is_unknown = result.is_busy or (result.is_forbidden and not check.registered_from)
+        if is_unknown and entry.state.output and not entry.appears_by_s:
+            self._keep_status(entry, result)
+            return
+        if entry.is_mine and entry.state.check is check:
+            if result.status == entry.state.status:
+                entry.cancel_probes()
+            self._take_result(entry, result, is_sure=False)
+
+    def _keep_status(self, entry: RosterEntry, result: ProbeResult) -> None:
+        level = logging.DEBUG if self._has_warned else logging.WARNING
+        log.log(level, "%s keeps its status, unprobed: %s", entry.key, result.output)
+        self._has_warned = True
+
+    def _take_result(self, entry: RosterEntry, result: ProbeResult, *, is_sure: bool) -> None:
+        state = self._state(entry)
+        if state is None or entry.is_proposing:
+            return
+        check = state.check
+        is_first = not state.output or entry.appears_by_s > 0
+        left_s = entry.appears_by_s - self._loop.time()
+        if left_s > 0 and result.status == "critical" and not is_sure:
+            if not state.output and state.status == "critical":  # so that people see the reason
+                self._propose(entry, result)
+            self._probe_in(entry, appears_in_s(check, left_s))
+            return
+        entry.appears_by_s = 0.0
+        is_other, entry.streak = judge(check, state.status, result.status, entry.streak)
+        if is_first or is_other or (is_sure and result.status != state.status):
+            self._propose(entry, result)
+        elif abs(entry.streak) == 1 and check.kind != "alias" and not entry.probes:
+            # The result contradicts the known status: probe again soon, not after a whole interval.
+            since_s = self._loop.time() - entry.began_s
+            self._probe_in(entry, max(0.0, second_s(check) - since_s))
+
+    def update_aliases(self, services: Iterable[ServiceName]) -> None:
+        """Update the alias checks that follow these services."""
+        if self._aliases:
+            for service in services:
+                for entry in self._aliases.get(service, ()):
+                    self._probe_in(entry, 0)
+
+    # TTL
+
+    def reported(self, keys: Mapping[CheckKey, bool]) -> None:
+        """An entry of the log reported these checks, or (True) registered them again."""
+        for key, is_again in keys.items():
+            entry = self._roster.entries.get(key)
+            if entry is None or not entry.is_mine:
+                continue
+            check = entry.state.check
+            if check.kind == "ttl":
+                self._renew(entry)
+            elif is_again and check.kind != "manual":
+                state = self._state(entry)  # the roster's copy is as old as the last scan
+                if state is not None and state.status == "critical":
+                    # Its program was started again and may not listen yet.
+                    entry.appears_by_s = self._loop.time() + check.interval_ms / 1000
+                    self._probe_in(entry, 0)
+
+    async def renew_ttl(self, state: CheckState) -> bool:
+        """Renew a TTL check whose status is the same; False if its owner did not hear of it."""
+        key = (state.service, state.id, state.node, state.check.id)
+        if self._renew_own_ttl(key):
+            return True
+        entry, peers = self._roster.entries.get(key), self._node.peers
+        if entry is None or peers is None:
+            return False
+        try:
+            return bool(
+                await peers.call(owner_of(entry.seed, self._living), RENEW_TTL, _encode(key))
+            )
+        except Unavailable:
+            return False
+
+    async def _on_renewal(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+        return b"\x01" if self._renew_own_ttl(_decode_key(body)) else b""
+
+    def _renew_own_ttl(self, key: CheckKey) -> bool:
+        entry = self._roster.entries.get(key)
+        if entry is None or not entry.is_mine or self._node.is_cut_off:
+            return False
+        state = self._state(entry)
+        if state is None or state.status == "critical" or entry.is_proposing:
+            return False  # it may have just expired, so the report must go through the log
+        self._renew(entry)
+        return True
+
+    def _renew(self, entry: RosterEntry) -> None:
+        entry.due_s = self._loop.time() + entry.state.check.ttl_ms / 1000
+
+    def _on_ttl_timer(self, entry: RosterEntry) -> None:
+        """The timer of a TTL check went off; if the check was renewed meanwhile, set it again."""
+        now_s = self._loop.time()
+        late_s = now_s - entry.due_s
+        state = self._state(entry)
+        if late_s >= TICK_S and state is not None and state.status != "critical":
+            # This node was stalled, so reports may still wait in its sockets.
+            entry.due_s = now_s + min(late_s, RETRY_S)
+        elif late_s >= 0:
+            if state is not None and state.status != "critical" and not entry.is_proposing:
+                ttl_s = state.check.ttl_ms / 1000
+                last = f" (last: {state.output})" if state.output else ""
+                why = f"TTL expired: nothing was reported for {ttl_s:g} s{last}"
+                self._propose(entry, ProbeResult("critical", why))
+            entry.due_s = now_s + max(RETRY_S / 20, min(RETRY_S, entry.state.check.ttl_ms / 1000))
+        entry.timer = self._loop.call_at(max(entry.due_s, now_s + 0.001), self._on_ttl_timer, entry)
+
+    # Proposals
+
+    def _arm_reaping(self, entry: RosterEntry) -> None:
+        state = entry.state
+        after_ms = state.check.deregister_after_ms
+        if entry.reap is not None:
+            entry.reap.cancel()
+            entry.reap = None
+        if after_ms and state.service and state.status == "critical":
+            gone_ms = self._node.catalog.now_ms - state.since_ms
+            delay_s = max(0, after_ms - gone_ms) / 1000
+            entry.reap = self._loop.call_later(delay_s, self._reap, entry)
+
+    def _reap(self, entry: RosterEntry) -> None:
+        state = self._state(entry)
+        if state is None or state.status != "critical":
+            return
+        entry.reap = self._loop.call_later(RETRY_S, self._reap, entry)  # tries again if this fails
+        check = state.check
+        may_recover_s = max(check.ttl_ms, check.interval_ms + check.timeout_ms) / 1000
+        if self._loop.time() < self._reconnected_s + may_recover_s:
+            return  # until then no report of its recovery could arrive
+        self._offer(entry, ReapCheck(state.service, state.id, state.check.id, state.since_ms))
+
+    def _propose(self, entry: RosterEntry, result: ProbeResult) -> None:
+        service, instance_id, node, check_id = entry.key
+        self._offer(
+            entry, ReportCheck(service, instance_id, node, check_id, result.status, result.output)
+        )
+
+    def _offer(self, entry: RosterEntry, command: Command) -> None:
+        if self._is_cut_off or self._node.is_cut_off:
+            return
+        try:
+            self._node.admit("register")
+        except WaypostError as error:
+            log.debug("%s: %s", entry.key, error)
+            return
+        entry.is_proposing = True
+        self._node.offer(
+            encode_part([command]), [command], _ProposedOpinion(entry, self._probe_in), 0
+        )
+
+    def _state(self, entry: RosterEntry) -> CheckState | None:
+        service, instance_id, node, check_id = entry.key
+        return self._node.catalog.checks.find((service, instance_id), node, check_id)
+
+
+class _ProposedOpinion:
+    """Receives the outcome of a proposal; after that, the next result may be proposed."""
+
+    __slots__ = ("_entry", "_probe_in")
+
+    def __init__(self, entry: RosterEntry, probe_in: Callable[[RosterEntry, float], None]) -> None:
+        self._entry = entry
+        self._probe_in = probe_in
+
+    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        self._entry.is_proposing = False
+        self._entry.streak = 0
+        if self._entry.follows and self._entry.is_late:
+            self._probe_in(self._entry, 0)
+
+    def failed(self, ticket: int, error: WaypostError) -> None:  # noqa: ARG002
+        self._entry.is_proposing = False
+        log.debug("%s: not committed: %s", self._entry.key, error)

@@ -1,0 +1,1 @@
+"""Authentication, authorization, connection limits and the audit log."""

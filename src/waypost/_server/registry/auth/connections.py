@@ -1,0 +1,277 @@
+"""The clients that are connected to a node, at any door: how they came, and who they are.
+
+Every door asks here, so these rules stand once:
+
+- Once the registry is secured, a token that came in clear from another machine is not used.
+- Once it is enforced, other machines are served by TLS alone.
+- A connection counts against its identity, and against its network until it has shown one.
+
+While the registry is mixed, this also knows whom an enforcement would lock out.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
+
+from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS
+from waypost._protocol.ip import is_loopback
+from waypost._server.registry.auth.limits import Limits, Usage
+from waypost._server.registry.auth.principals import Caller, caller_of
+from waypost._server.transport.allowed_addresses import network_of
+from waypost.errors import Denied, Unauthenticated, WaypostError
+
+if TYPE_CHECKING:
+    from waypost._server.registry.node import Node
+
+log = logging.getLogger("waypost.node")
+
+NATIVE: Final = "native"
+RECENT_S: Final = 70
+"""Clients that poll have no connection in between.  Prometheus, the slowest, asks once a minute."""
+_RECENT_MAX: Final = 4_096
+_SHOWN_MAX: Final = 20
+
+
+class Visitor:
+    """One connection of a client."""
+
+    __slots__ = (
+        "_all",
+        "_usage",
+        "address",
+        "caller",
+        "door",
+        "flaw",
+        "is_exposed",
+        "is_relayed",
+        "transport",
+    )
+
+    def __init__(self, visitors: "Visitors", door: str, address: str, *, is_exposed: bool) -> None:
+        self._all = visitors
+        self._usage: Usage | None = None
+        self.door = door
+        self.address = address
+        self.is_exposed = is_exposed
+        """Whether others on the network can read what it sends."""
+        self.is_relayed = False
+        """Whether it asks on behalf of somebody else, as a proxy does."""
+        self.transport: asyncio.BaseTransport | None = None
+        self.caller: Caller | None = None
+        self.flaw = ""
+        """Why an enforced registry would refuse it; empty if it would not."""
+
+    def identify(self, token: str, proofs: Sequence[bytes] = ()) -> Caller | None:
+        """Find out for whom it asks, by a token or by what its certificate or login stands for.
+
+        None means nobody, who needs no permission.  Raises ``Unauthenticated``, ``Denied`` for what
+        should have come by TLS, and ``Overloaded`` for one connection too many.
+        """
+        caller = self._find_caller(token, proofs)
+        if caller is not None:
+            caller.door, caller.address = self.door, caller.address or self.address
+            caller.usage = self._all.usage_of(caller, self.address)
+            self._count_for(caller.usage)
+        before, self.caller = self.caller, caller
+        if caller is not None and (before is None or before.identity is not caller.identity):
+            self.note("log-in")
+        self.flaw = "without a token" if caller is None else "without TLS" * self.is_exposed
+        if self.flaw and self.door != NATIVE:
+            self._all.remember(self)
+        return caller
+
+    def _find_caller(self, token: str, proofs: Sequence[bytes]) -> Caller | None:
+        node = self._all.node
+        known = [each for each in proofs if each in node.catalog.identities.by_proof]
+        is_local = not self.is_relayed and is_loopback(self.address)
+        try:
+            if proofs and not token:
+                caller: Caller | None = Caller(node, (known or proofs)[0])
+            else:
+                caller = caller_of(node, token, is_local=is_local)
+        except Unauthenticated:
+            self.require_tls(None)
+            if self.door == NATIVE or node.catalog.identities.is_enforced:
+                raise
+            return None  # other people's clients often still have a token of their former registry
+        self.require_tls(caller)
+        return caller
+
+    def require_tls(self, caller: Caller | None) -> None:
+        """Raise ``Denied`` if it came in clear, and may not."""
+        node = self._all.node
+        if not self.is_exposed or (mode := node.catalog.mode) == "open":
+            return
+        remedy = self._all.ways_to_tls.get(self.door)
+        if remedy is None and not node.fingerprint:
+            return  # a node in memory that was started with --insecure has no other way
+        if caller is not None and caller.has_token:
+            self._all.exposed(caller, self.address)
+        elif mode == "mixed":
+            return
+        # It is not sent on: a client would follow, and go on sending its token in clear first.
+        raise Denied(
+            "this registry asks everybody for a token, and takes it from other machines by TLS "
+            "alone: " + (remedy or "use the whole line that 'waypost allow' printed, with its '#'")
+        )
+
+    def count_as_stranger(self) -> None:
+        """Count it for its network until it says who it is; raises ``Overloaded``."""
+        if self._all.node.catalog.identities.is_enforced:
+            self._count_for(self._all.usage_of(None, self.address))
+
+    def _count_for(self, usage: Usage | None) -> None:
+        if usage is self._usage or (usage is not None and self not in self._all.present):
+            return
+        if usage is not None:
+            usage.take("connections", min(usage.limits.connections, self._all.node.files.max // 2))
+        if self._usage is not None:
+            self._usage.give_back("connections")
+        self._usage = usage
+
+    def note(self, what: str, about: str = "", *, by: str = "") -> None:
+        """Tell the audit trail of something that does not go through the log."""
+        trail = self._all.node.audit_trail
+        if trail is not None:
+            by = by or (ANYONE if self.caller is None else self.caller.identity.name)
+            trail.saw(by, what, self.door, self.address, about)
+
+    def note_refusal(self, error: WaypostError) -> None:
+        """Tell the audit trail that it was not let in."""
+        self.note("refused", f"{self.address}: {error.code}", by=ANYONE)
+
+    def leave(self) -> None:
+        """Its connection has ended."""
+        self._count_for(None)
+        self._all.present.discard(self)
+
+
+class Visitors:
+    """All visitors of one node."""
+
+    def __init__(self, node: "Node") -> None:
+        self.node = node
+        self.limits = Limits()
+        self.present: set[Visitor] = set()
+        self.ways_to_tls: dict[str, str] = {}
+        """For each door with a port for TLS, what a client must do to use it."""
+        self._by_identity: dict[str, Usage] = {}
+        self._by_network: WeakValueDictionary[str, Usage] = WeakValueDictionary()
+        self._recent: dict[tuple[str, str, str], int] = {}
+        self._exposed: dict[str, tuple[Caller, str]] = {}
+
+    def enter(self, door: str, address: str, *, is_exposed: bool = False) -> Visitor:
+        """Count a new connection, until it says ``leave``."""
+        visitor = Visitor(self, door, address, is_exposed=is_exposed)
+        self.present.add(visitor)
+        return visitor
+
+    def enter_by(self, door: str, transport: asyncio.BaseTransport) -> Visitor:
+        """The same for a connection of this event loop."""
+        theirs, ours = (_host(transport.get_extra_info(end)) for end in ("peername", "sockname"))
+        is_near = theirs == ours or is_loopback(theirs)
+        is_plain = transport.get_extra_info("ssl_object") is None
+        visitor = self.enter(door, theirs, is_exposed=is_plain and not is_near)
+        visitor.transport = transport
+        return visitor
+
+    def usage_of(self, caller: Caller | None, address: str) -> Usage | None:
+        """What somebody's requests count against; None for an admin."""
+        if caller is None or not caller.has_token:
+            who = network_of(address)
+            return self._by_network.get(who) or self._by_network.setdefault(who, self._new(who))
+        if caller.identity.grants.admin:
+            return None
+        who = caller.identity.name
+        return self._by_identity.get(who) or self._by_identity.setdefault(who, self._new(who))
+
+    def _new(self, who: str) -> Usage:
+        return Usage(who, self.limits, self.node.clock)
+
+    def remember(self, visitor: Visitor) -> None:
+        """Keep a visitor with a flaw in mind for a while: it will probably come again."""
+        key = visitor.address, visitor.door, visitor.flaw
+        self._recent.pop(key, None)
+        self._recent[key] = self.node.clock()
+        if len(self._recent) > _RECENT_MAX:
+            del self._recent[next(iter(self._recent))]
+
+    def exposed(self, caller: Caller, address: str) -> None:
+        """Warn of a token that came in clear, until it ends."""
+        name = caller.identity.name
+        if name not in self._exposed:
+            log.warning("%s", _exposure(name, address))
+        self._exposed[name] = caller, address
+
+    def unsecured(self, flaw: str = "") -> list[str]:
+        """Who still comes without a token or without TLS, or only with the given flaw."""
+        counts = Counter((v.address, v.door, v.flaw) for v in self.present if v.flaw)
+        since_ns = self.node.clock() - RECENT_S * 1_000_000_000
+        recent = {key for key, at_ns in self._recent.items() if at_ns > since_ns}
+        return _first(
+            [
+                f"{key[0]} comes to {self.node.name} by {key[1]} {key[2]} "
+                + (f"({counts[key]} connected)" if key in counts else f"(in the last {RECENT_S} s)")
+                for key in sorted(recent | set(counts))
+                if flaw in ("", key[2]) and not self._is_let_in(*key)
+            ]
+        )
+
+    def _is_let_in(self, address: str, _: str, flaw: str) -> bool:
+        """Whether an admin has said that such clients need no token."""
+        names = self.node.catalog.identities.by_name
+        return flaw == "without a token" and is_loopback(address) and LOCAL in names
+
+    def warnings(self) -> list[str]:
+        """What an operator should do about clients and their tokens."""
+        node = self.node
+        found = []
+        if node.catalog.mode == "mixed":
+            found = [f"{each}: give it a line of 'waypost allow'" for each in self.unsecured()]
+        for name, (caller, address) in self._exposed.items():
+            with contextlib.suppress(Unauthenticated):
+                caller.refresh()
+                found.append(_exposure(name, address))
+        if node.keys.previous is not None:
+            found.append(self._rotation())
+        return found + _first(
+            [
+                f"the token of {name!r} ends in {left_ms / 3_600_000:.0f} h: run 'waypost rotate "
+                f"{name}' if it is still needed"
+                for name, left_ms in node.tokens_left_ms().items()
+                if left_ms < WARN_OF_END_MS
+            ]
+        )
+
+    def _rotation(self) -> str:
+        outdated = {
+            f"{ANYONE if each.caller is None else each.caller.identity.name} at {each.address}"
+            for each in self.present
+            if each.transport is not None and self.node.keys.is_outdated(each.transport)
+        }
+        who = ", ".join(_first(sorted(outdated))) or "no native client of this node"
+        return (
+            f"the previous fingerprint still works, and is used by {who}: when all have "
+            f"#{self.node.keys.fingerprint}, run 'waypost cluster rotate --finish'"
+        )
+
+
+def _host(end: tuple[str, int] | str | None) -> str:
+    """The host at one end of a connection; a unix socket has a path or nothing there."""
+    return end[0] if isinstance(end, tuple) else "127.0.0.1" if end is not None else ""
+
+
+def _first(lines: list[str]) -> list[str]:
+    more = len(lines) - _SHOWN_MAX
+    return lines if more <= 0 else [*lines[:_SHOWN_MAX], f"and {more} more"]
+
+
+def _exposure(name: str, address: str) -> str:
+    return (
+        f"a token of {name!r} was sent in clear by {address}, and may have been read on its way: "
+        f"'waypost rotate {name} --old 0s' makes another one"
+    )

@@ -1,0 +1,110 @@
+"""What one node has seen of consensus: its roles, its votes, and now and then the way of a write.
+
+It only looks on, so nothing here can change what is agreed.
+"""
+
+from bisect import bisect_left
+from collections import deque
+from time import monotonic
+from typing import Final, Literal
+
+import msgspec
+
+from waypost._consensus.core.messages import Promise
+from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
+from waypost._consensus.epochs.step import MemberStatus
+
+SAMPLE_S: Final = 1.0
+SYNC_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
+EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "write"]
+
+
+class AgreementEvent(msgspec.Struct, omit_defaults=True):
+    """Something that a node has done."""
+
+    time_ms: float
+    """Of the node's monotonic clock; in an answer, Unix time."""
+    node: str
+    kind: EventKind
+    """It has ``lost`` its leader, ``stands`` for election, ``votes`` for the other, ``leads``,
+    ``follows`` the other, ``waits`` for a leader, or has sent a ``write`` to all members."""
+    round: int
+    """The term of Raft, or the ballot number of Paxos."""
+    other: str = ""
+    index: int = 0
+    """The entry of a write."""
+    on_disk_ms: dict[str, float] = {}
+    """How much later the leader knew that each member had it on disk."""
+    committed_ms: float | None = None
+    id: str = ""
+    """The same in every answer."""
+
+
+class AgreementTrace:
+    def __init__(self, nid: int, name: str) -> None:
+        self._nid, self._name = nid, name
+        self.events: deque[AgreementEvent] = deque(maxlen=60)
+        self.writes: deque[AgreementEvent] = deque(maxlen=60)
+        self.following: AgreementEvent | None = None
+        """The write that is on its way."""
+        self.elections = 0
+        self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
+        self._led: object = None
+
+    def synced(self, seconds: float) -> None:
+        self.syncs[bisect_left(SYNC_BUCKETS_S, seconds)] += 1
+
+    def moved(self, status: MemberStatus) -> None:
+        self.following = None
+        if status.leader:
+            self.elections += self._led not in (None, (status.leader, status.ballot.round))
+            self._led = status.leader, status.ballot.round
+            self._note(status, "leads" if status.leader == self._nid else "follows", status.leader)
+        elif status.role == "candidate":
+            self._note(status, "stands")
+        elif not self.events or self.events[-1].kind in ("leads", "follows"):
+            self._note(status, "waits")
+
+    def peer_ended(self, nid: int, status: MemberStatus) -> None:
+        if nid == status.leader:
+            self._note(status, "lost", nid)
+
+    def sent(self, messages: tuple[tuple[int, PeerMessage], ...], status: MemberStatus) -> None:
+        for nid, each in messages:
+            if (
+                type(each) is InEpoch
+                and type(vote := each.message) is Promise
+                and vote.ok
+                and not vote.pre
+            ):
+                self._note(status, "votes", nid, vote.ballot.round)
+
+    def proposed(self, index: int, status: MemberStatus) -> None:
+        """The leader writes an entry."""
+        now_ms = monotonic() * 1000
+        if not self.writes or now_ms - self.writes[-1].time_ms > SAMPLE_S * 1000:
+            self.following = AgreementEvent(
+                now_ms, self._name, "write", status.ballot.round, index=index
+            )
+            self.writes.append(self.following)
+
+    def progressed(self, write: AgreementEvent, status: MemberStatus) -> None:
+        after_ms, members = round(monotonic() * 1000 - write.time_ms, 2), status.epoch.members
+        for nid, index in (*status.matches, (self._nid, status.durable)):
+            if index >= write.index and nid in members:
+                write.on_disk_ms.setdefault(members[nid].name, after_ms)
+        if write.committed_ms is None and status.commit >= write.index:
+            write.committed_ms = after_ms
+        if write.committed_ms is not None and (
+            len(write.on_disk_ms) == len(members) or after_ms > 500
+        ):
+            self.following = None
+
+    def _note(self, status: MemberStatus, kind: EventKind, nid: int = 0, number: int = 0) -> None:
+        other = status.epoch.members[nid].name if nid in status.epoch.members else ""
+        event = AgreementEvent(
+            monotonic() * 1000, self._name, kind, number or status.ballot.round, other
+        )
+        last = self.events[-1] if self.events else None
+        if last is None or (last.kind, last.round, last.other) != (kind, event.round, other):
+            self.events.append(event)

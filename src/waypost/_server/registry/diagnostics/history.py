@@ -1,0 +1,129 @@
+"""What has happened to instances, and how a service was at some moment.
+
+Times are those of the leader's wall clock, which each entry of the log has.  So every member gives
+the same answer.
+"""
+
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.json_views import InstanceView, instance_view
+from waypost._protocol.wire import Inspect
+from waypost._server.catalog.history import EntryChanges, History
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.chunking import in_pieces
+from waypost.errors import Invalid, TooOld
+from waypost.model import ChangeKind, InstanceId, Record, Revision, ServiceName
+
+LIMIT_MAX: Final = 1_000
+NOW_MS: Final = 1 << 53
+"""Stands for the present, whatever any clock says."""
+
+
+class PastChange(msgspec.Struct, frozen=True):
+    """One change of an instance."""
+
+    revision: Revision
+    time_ms: int
+    """Unix time."""
+    kind: ChangeKind
+    door: str
+    """Empty if the registry has made the change itself, as when a lease ends."""
+    by: str
+    """The identity.  Like ``address``, it is told only to those who may operate the service."""
+    address: str
+    instance: InstanceView
+    """As it was afterwards; its ``why`` has the reason."""
+
+
+class PastChanges(msgspec.Struct, frozen=True):
+    """Changes, the newest first."""
+
+    changes: list[PastChange]
+    before: Revision = 0
+    """Ask with this for the older ones; 0 if there are none."""
+    is_complete: bool = True
+    """False if the history no longer reaches back as far as was asked."""
+
+
+class PastService(msgspec.Struct, frozen=True):
+    """The instances of a service at some moment."""
+
+    records: list[Record]
+    uncertain: list[InstanceId]
+    """They were there, but their state is forgotten: they are shown as after their next change."""
+
+
+async def changes_of(
+    history: History,
+    ask: Inspect,
+    shows: Callable[[str], bool],
+    shows_author: Callable[[str], bool],
+) -> PastChanges:
+    """The changes of one revision stay together, so there may be more than ``ask.limit``."""
+    if not 0 < ask.limit <= LIMIT_MAX:
+        raise Invalid(
+            f"limit: {ask.limit} is outside 1 to {LIMIT_MAX}: ask for the rest with 'before'",
+            field="limit",
+        )
+    found: list[PastChange] = []
+    async for entry in in_pieces(
+        history.backwards(ask.service, ask.before or history.revision + 1)
+    ):
+        if _time_ms(entry) < ask.time_ms:
+            return PastChanges(found)
+        for service, kind, author, row in reversed(entry.changes):
+            if ask.service in ("", service) and shows(service):
+                view = instance_view(unpack(row))
+                who = (author.name, author.address) if shows_author(service) else ("", "")
+                if ask.id in ("", view.id):
+                    found.append(
+                        PastChange(entry.revision, _time_ms(entry), kind, author.door, *who, view)
+                    )
+        if len(found) >= ask.limit:
+            return PastChanges(found, entry.revision)
+    return PastChanges(found, is_complete=_begins_ms(history) <= ask.time_ms)
+
+
+async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> PastService:
+    """Undo the changes since then.  Raises ``TooOld`` if some of them are forgotten."""
+    if time_ms >= NOW_MS:
+        return PastService(list(catalog.records(service)), [])
+    if time_ms < (begins_ms := _begins_ms(catalog.history)):
+        begins = datetime.fromtimestamp(begins_ms / 1000, UTC)
+        raise TooOld(f"at: the history begins at {begins:%F %T} UTC: ask for a later time")
+    records = {record.instance.id: record for record in catalog.records(service)}
+    uncertain: set[InstanceId] = set()
+    async for at_ms, kind, row in in_pieces(_rows(catalog.history, service)):
+        record = unpack(row)
+        instance_id, is_later = record.instance.id, at_ms > time_ms
+        if not (is_later or uncertain):
+            break
+        if is_later or instance_id in uncertain:
+            records[instance_id] = record
+            uncertain.discard(instance_id)
+            if kind == ("up" if is_later else "down"):
+                del records[instance_id]
+            elif is_later:
+                uncertain.add(instance_id)
+    return PastService(list(records.values()), sorted(uncertain))
+
+
+def _rows(history: History, service: ServiceName) -> Iterator[tuple[int, ChangeKind, Row]]:
+    for entry in history.backwards(service, history.revision + 1):
+        for name, kind, _, row in reversed(entry.changes):
+            if name == service:
+                yield _time_ms(entry), kind, row
+
+
+def _time_ms(entry: EntryChanges) -> int:
+    return entry.wall_ms or entry.at_ms
+
+
+def _begins_ms(history: History) -> int:
+    """From when on nothing is forgotten."""
+    return history.floor and next(map(_time_ms, history.entries()), history.floor_ms)

@@ -1,0 +1,95 @@
+"""Asks all nodes what only each of them knows.  It needs no leader, so it works in an outage."""
+
+import asyncio
+from contextlib import suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Final, Literal
+
+import msgspec
+
+from waypost._server.registry.diagnostics.consensus_trace import AgreementEvent
+from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
+from waypost.errors import WaypostError
+
+if TYPE_CHECKING:
+    from waypost._server.registry.node import Node
+
+REPORT: Final = "report on itself"
+WAIT_S: Final = 0.3
+Topic = Literal["state", "agreement", "dependencies", "calls"]
+
+
+class NodeReport(msgspec.Struct, omit_defaults=True):
+    name: str
+    role: str
+    trouble: str
+    round: int
+    on_disk: int
+    committed: int
+    clock_ms: float
+    missing: list[str] = []
+    """See ``Consumers.missing``."""
+    events: list[AgreementEvent] = []
+    dependencies: list[Dependency] = []
+    calls: list[SampledCall] = []
+
+
+def own_report(node: "Node", topic: Topic, service: str) -> NodeReport:
+    engine, status = node.engine, node.engine.member_status
+    report = NodeReport(
+        node.name,
+        engine.status.role,
+        node.trouble,
+        status.ballot.round,
+        status.durable,
+        status.commit,
+        monotonic() * 1000,
+    )
+    match topic:
+        case "state":
+            report.missing = missing_services(node)
+        case "agreement":
+            report.events = [*engine.trace.events, *engine.trace.writes]
+        case "dependencies":
+            report.dependencies = node.consumers.dependencies()
+        case "calls":
+            report.calls = node.consumers.samples(service)
+    return report
+
+
+def missing_services(node: "Node") -> list[str]:
+    return node.consumers.missing(node.whole_catalog, node.wall_ms())
+
+
+async def answer_peer(node: "Node", _: int, body: bytes) -> bytes:
+    return msgspec.msgpack.encode(
+        own_report(node, *msgspec.msgpack.decode(body, type=tuple[Topic, str]))
+    )
+
+
+async def gather_reports(node: "Node", topic: Topic, service: str = "") -> list[NodeReport]:
+    """The reports of all nodes that answer in time.  Their events get this node's Unix time."""
+    peers, to_unix_ms = node.peers, node.wall_ms() - monotonic() * 1000
+
+    async def ask(name: str) -> NodeReport | None:
+        asked_s = monotonic()
+        with suppress(TimeoutError, WaypostError):
+            if peers is None or name == node.name:
+                report = own_report(node, topic, service)
+            else:
+                async with asyncio.timeout(WAIT_S):
+                    body = await peers.call(name, REPORT, msgspec.msgpack.encode((topic, service)))
+                report = msgspec.msgpack.decode(body, type=NodeReport)
+            # As in NTP, the other clock is taken to have been read halfway.
+            shift_ms = to_unix_ms + (asked_s + monotonic()) * 500 - report.clock_ms
+            report.events = [
+                msgspec.structs.replace(
+                    each, time_ms=each.time_ms + shift_ms, id=f"{name} {each.time_ms}"
+                )
+                for each in report.events
+            ]
+            return report
+        return None
+
+    names = [node.name] if peers is None else [each.name for each in peers.members()]
+    return list(filter(None, await asyncio.gather(*map(ask, names))))

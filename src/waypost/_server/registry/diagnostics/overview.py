@@ -1,0 +1,204 @@
+"""The questions of people, each answered with no more than its caller may see."""
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from waypost._protocol import wire
+from waypost._protocol.queries import select
+from waypost._server.registry.auth.principals import CALLER, require_request
+from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.diagnostics import history as past
+from waypost._server.registry.diagnostics.consensus_trace import AgreementEvent
+from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
+from waypost._server.registry.diagnostics.node_reports import NodeReport, gather_reports
+from waypost._server.registry.reads.response_cache import ServiceHealth
+from waypost.model import Query, Revision
+
+if TYPE_CHECKING:
+    from waypost._server.registry.node import Node
+
+_SILENT_MS: Final = 1_000
+
+
+class MemberHealth(msgspec.Struct, frozen=True):
+    """A node of the cluster."""
+
+    name: str
+    role: str
+    """``leader``, ``follower``, ``candidate``, ``learner``, ``member`` (on an etcd) or ``away``."""
+    votes: bool
+    round: int = 0
+    lag: int | None = None
+    """How many committed entries are not on its disk yet; None if it has not said."""
+    trouble: str = ""
+
+
+class Overview(msgspec.Struct, frozen=True):
+    """How the registry and its services are now."""
+
+    status: wire.NodeStatus
+    members: list[MemberHealth]
+    """Only for an admin."""
+    quorum: int
+    """How many members must be up; 0 on an etcd."""
+    down: int
+    """How many of the matching services have no pickable instance."""
+    degraded: int
+    matching: int
+    services: list[ServiceHealth]
+    """The worst first."""
+
+
+class Agreement(msgspec.Struct, frozen=True):
+    """The latest elections, and a sample of the latest writes, in order of time."""
+
+    members: list[MemberHealth]
+    events: list[AgreementEvent]
+
+
+class Graph(msgspec.Struct, frozen=True):
+    """Who watches whom."""
+
+    dependencies: list[Dependency]
+    services: list[ServiceHealth]
+
+
+class SampledCalls(msgspec.Struct, frozen=True):
+    """Picks of consumers.  Asking for them makes the consumers tell of their next ones."""
+
+    calls: list[SampledCall]
+
+
+def _may_operate(service: str) -> bool:
+    caller = CALLER.get()
+    return caller is None or not caller.is_limited or caller.may_operate(service)
+
+
+class Insight:
+    def __init__(self, node: "Node") -> None:
+        """``node`` shows only what the caller may see."""
+        self._node = node
+        self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
+        """The latest filter.  A page asks with the same one every second."""
+
+    async def history(self, ask: wire.Inspect) -> past.PastChanges:
+        self._require(ask.service)
+        node = self._node
+        return await past.changes_of(
+            node.whole_catalog.history, ask, node.catalog.shows, _may_operate
+        )
+
+    async def service_at(self, service: str, time_ms: int) -> past.PastService:
+        self._require(service)
+        return await past.service_at(self._node.whole_catalog, service, time_ms)
+
+    def _require(self, service: str) -> None:
+        self._node.admit("list")
+        if service:
+            require_request(wire.RESOLVE, "see the history of", service)
+
+    async def overview(
+        self, status: wire.NodeStatus, limit: int, name: str = "", query: Query | None = None
+    ) -> Overview:
+        """A service counts if it has ``name`` in its own, and an instance that meets ``query``."""
+        reports = await gather_reports(self._node, "state")
+        missing = {each for report in reports for each in report.missing}
+        services = await self.worst_first(missing, name, query) if limit else []
+        down = sum(not each.pickable for each in services)
+        degraded = sum(0 < each.pickable < each.instances for each in services)
+        caller = CALLER.get()
+        is_admin = caller is None or not caller.is_limited or caller.identity.grants.admin
+        members = self._members(reports) if is_admin else []
+        quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
+        return Overview(status, members, quorum, down, degraded, len(services), services[:limit])
+
+    async def worst_first(
+        self, missing: set[str], name: str = "", query: Query | None = None
+    ) -> list[ServiceHealth]:
+        catalog, part = self._node.catalog, name.lower()
+        names = [*filter(catalog.shows, sorted(missing)), *catalog.service_names()]
+        names = [each for each in dict.fromkeys(names) if part in each]
+        kept = self._node.service_healths
+        async for each in in_pieces([each for each in names if each not in kept]):
+            _ = kept[each]
+        if query is not None:
+            names = await self._matching(names, query)
+        found = [kept[each] for each in names]
+        return sorted(
+            found, key=lambda s: (s.pickable / (s.instances or 1), "warning" not in s.by_health)
+        )
+
+    async def _matching(self, names: list[str], query: Query) -> list[str]:
+        catalog = self._node.whole_catalog
+        known = self._matched[1] if self._matched[0] == query else {}
+        known = {name: known.get(name, (None, False)) for name in names}
+        async for name in in_pieces(
+            [each for each in names if known[each][0] != catalog.service_revision(each)]
+        ):
+            known[name] = (
+                catalog.service_revision(name),
+                bool(select(list(catalog.records(name)), query)),
+            )
+        self._matched = query, known
+        return [name for name in names if known[name][1]]
+
+    def _members(self, reports: list[NodeReport]) -> list[MemberHealth]:
+        node, by_name = self._node, {report.name: report for report in reports}
+        newest = max((report.committed for report in reports), default=0)
+        known: dict[str, tuple[str, bool]] = dict.fromkeys(
+            node.engine.status.members, ("member", True)
+        )
+        for each in node.peers.members() if node.peers else ():
+            known[each.name] = each.role if 0 <= each.heard_ms < _SILENT_MS else "away", each.votes
+        members: list[MemberHealth] = []
+        for name, (role, votes) in known.items():
+            if (report := by_name.get(name)) is None:
+                members.append(MemberHealth(name, role, votes))
+            else:
+                own = "candidate" if report.role == "pre" else report.role
+                members.append(
+                    MemberHealth(
+                        name,
+                        own,
+                        votes,
+                        report.round,
+                        max(0, newest - report.on_disk),
+                        report.trouble,
+                    )
+                )
+        return members
+
+    async def agreement(self) -> Agreement:
+        require_request(wire.CLUSTER, "see how the members agree")
+        reports = await gather_reports(self._node, "agreement")
+        events = [event for report in reports for event in report.events]
+        return Agreement(self._members(reports), sorted(events, key=lambda event: event.time_ms))
+
+    async def graph(self) -> Graph:
+        """Like who has changed a service, who watches it is for those who may operate it."""
+        counts, shows = Counter[tuple[str, str]](), self._node.catalog.shows
+        for report in await gather_reports(self._node, "dependencies"):
+            for each in report.dependencies:
+                if _may_operate(each.service):
+                    counts[each.consumer if shows(each.consumer) else "?", each.service] += (
+                        each.processes
+                    )
+        names = sorted({name for pair in counts for name in pair if shows(name)})
+        services = [self._node.service_healths[name] async for name in in_pieces(names)]
+        return Graph([Dependency(*pair, count) for pair, count in sorted(counts.items())], services)
+
+    async def calls(self, service: str) -> SampledCalls:
+        if not _may_operate(service):
+            require_request(wire.CLUSTER, "see the calls of", service)
+        reports, shows = (
+            await gather_reports(self._node, "calls", service),
+            self._node.catalog.shows,
+        )
+        calls = [
+            call if shows(call.consumer) else msgspec.structs.replace(call, consumer="?")
+            for report in reports
+            for call in report.calls
+        ]
+        return SampledCalls(sorted(calls, key=lambda call: call.age_ms))

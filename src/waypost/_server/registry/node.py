@@ -1,0 +1,594 @@
+"""One node: the catalog, the log under it, and everything between the two.
+
+A door offers a write with ``offer``.  If this node may append to the log, the write joins the open
+batch, which is appended as soon as no earlier batch is on its way to the disk.  Otherwise the write
+is forwarded to the leader.  The engine hands back each entry once it is committed.  The replica
+then applies the entry and answers its client, the encoded answers of the changed services are
+dropped, and the watchers are told.  All of this runs on one event loop; only the disk has a thread
+of its own.
+
+Invariant: doors see the catalog between two entries, never in the middle of one.
+"""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final, cast
+
+from waypost import __version__
+from waypost._consensus.core.contract import FOREVER
+from waypost._protocol.identities import IMPLIED, WITHOUT_TOKEN, grants_text
+from waypost._protocol.wire import NodeStatus, resolved_head
+from waypost._server.catalog import speedups
+from waypost._server.catalog.sessions import Session
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.catalog.state import Catalog
+from waypost._server.pki.node_keys import NodeKeys
+from waypost._server.registry.auth.audit_log import AuditTrail
+from waypost._server.registry.auth.connections import Visitors
+from waypost._server.registry.diagnostics.consumers import Consumers
+from waypost._server.registry.engine import Engine
+from waypost._server.registry.load_rounds import LoadRounds
+from waypost._server.registry.peer_interfaces import PeerNodes
+from waypost._server.registry.reads.check_listeners import CheckEvents
+from waypost._server.registry.reads.key_waits import KeyWaits
+from waypost._server.registry.reads.linearizable import LinearizableReads
+from waypost._server.registry.reads.response_cache import EncodedAnswers, ServiceHealths
+from waypost._server.registry.reads.watches import Watches
+from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
+from waypost._server.registry.sessions.liveness import Liveness
+from waypost._server.registry.writes.admission import Admission, Kind
+from waypost._server.registry.writes.pending import AwaitedWrites
+from waypost._server.registry.writes.queue import WriteQueue
+from waypost._server.registry.writes.replica import Replica
+from waypost._server.transport.fd_limits import Files
+from waypost.errors import CutOff, ReadOnly, TooStale, Unavailable, WaypostError
+from waypost.model import Attachment, Revision, Source
+
+if TYPE_CHECKING:
+    from waypost._server.registry.sites.all_sites import Sites
+
+log = logging.getLogger("waypost.node")
+
+
+TICK_S: Final = 0.05
+STALL_S: Final = 0.5
+"""If a tick comes later than this, the event loop was stalled and could hear nobody."""
+KEYS_BYTES_MAX: Final = 256 << 20
+AGE_UNKNOWN_MS: Final = 2**53 - 1
+CUT_OFF_MS: Final = 2_000
+"""A node that has not heard a majority for longer than this is cut off: the others may act without
+it."""
+MAJORITY_WAIT_S: Final = 0.5
+"""How long a node that was stalled gets to read what arrived in the meantime."""
+BOOKMARK_NS: Final = 10_000_000_000
+REBALANCE_NS: Final = 1_000_000_000
+"""How often the nodes compare how many clients they have."""
+
+
+class Node:
+    """One node with its catalog, its sessions and its watches."""
+
+    is_expirer = False
+    """On an etcd, where nobody leads: whether this node does what only one node should."""
+
+    def __init__(
+        self,
+        name: str,
+        cluster: str,
+        catalog: Catalog,
+        *,
+        data_dir: str = "",
+        clock: Callable[[], int] = time.monotonic_ns,
+        wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        keys: NodeKeys | None = None,
+    ) -> None:
+        self.name, self.cluster = name, cluster
+        self.clock = clock
+        self.wall_ms = wall_ms
+        self.catalog = catalog
+        self.replica = Replica(catalog)
+        self.answers = EncodedAnswers(catalog)
+        self.watches, self.load_rounds, self.consumers = Watches(catalog), LoadRounds(), Consumers()
+        self.key_waits = KeyWaits()
+        self.keys_bytes_max = KEYS_BYTES_MAX
+        self.runs_scripts = False
+        """Whether programs on this machine may register checks that run scripts here."""
+        self.founds_secured = False
+        """Whether the first entry of its log has to secure the registry."""
+        self.waits_until_secured = False
+        """Whether clients must wait until the registry is secured (``registry.securing``)."""
+        self._loop = asyncio.get_running_loop()
+        self.writes = WriteQueue(self.replica, clock, wall_ms, self._loop)
+        self.offer = self.writes.offer
+        """Queue a write; see ``WriteQueue.offer``."""
+        self.awaited = AwaitedWrites()
+        self._reads = LinearizableReads(self._start_read, self._loop)
+        self.on_move: Callable[[], None] = lambda: None
+        """Tells the clients of this node to move to another one."""
+        self.on_rebalance: Callable[[list[str]], None] = lambda _: None
+        """Tells some clients to move, one to each of these addresses."""
+        self.on_new_access: list[Callable[[], None]] = []
+        """Called after each change of an identity, and of whether grants are enforced."""
+        self.on_status: list[Callable[[], list[str]]] = []
+        """Tell what an operator should do soon."""
+        self.check_events = CheckEvents()
+        self.peers: PeerNodes | None = None
+        """The other nodes of the cluster; None if no node can join this one."""
+        self.sites: Sites | None = None
+        self._liveness = Liveness(self)
+        self.sessions = self._liveness.sessions
+        self.connections = 0
+        self.files = Files()
+        self.native_addresses: tuple[str, ...] = ()
+        """Where clients reach each member of the cluster; empty for a cluster of one."""
+        self._data_dir = data_dir
+        self.admission = Admission()
+        self._engine: Engine | None = None
+        self._is_leaving = self.is_stopping = False
+        self.keys = keys or NodeKeys("", name)
+        self._own_operator_key = secrets.token_bytes()
+        self.visitors = Visitors(self)
+        self.address = ""
+        """Where other machines reach its native port."""
+        self.http_port = self.https_port = 0
+        self.has_users_certificate = False
+        self.audit_trail: AuditTrail | None = None
+        """None for a node without a data directory."""
+        self._failure: WaypostError | None = None
+        self._fresh_ns = 0
+        self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
+        self._ticked_s = 0.0
+        self._bookmarked_ns = self._rebalanced_ns = self._started_ns = clock()
+        self._timer: asyncio.TimerHandle | None = None
+        self.commands_applied = self.stalls = 0
+
+    # Start and stop
+
+    def start(self, engine: Engine) -> None:
+        """Start serving on this log, with a full lease for each session of this node."""
+        self._engine = engine
+        self.changed()
+        self._liveness.reconcile(self.clock())
+        self._ticked_s = self._loop.time()
+        self._timer = self._loop.call_later(TICK_S, self._on_timer)
+
+    def changed(self) -> None:
+        """The leader changed: send the waiting writes where they can be taken now."""
+        engine = self._engine
+        if engine is None:
+            return
+        self.native_addresses = engine.status.addresses
+        if self.writes.changed(engine):
+            self._liveness.leads(self.clock())
+
+    async def hand_over(self) -> None:
+        """Let another node lead before a planned stop, so that the cluster needs no election.
+
+        From now on, no client is sent to this node.
+        """
+        self._is_leaving = True
+        if self.peers is not None:
+            with contextlib.suppress(WaypostError):
+                await self.peers.hand_over()
+
+    async def stop(self) -> None:
+        """Refuse new requests, finish the writes that were appended, and close the log."""
+        self.is_stopping = True
+        self.load_rounds.close()
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._engine is not None:
+            self.writes.flush()
+            if self.peers is not None:
+                await self.peers.close()
+            await self._engine.stop()
+        if self.audit_trail is not None:
+            await asyncio.to_thread(self.audit_trail.close)
+        going = Unavailable("the node is stopping: ask another node, or wait until it is back")
+        self.writes.refuse_all(going)
+        self._reads.refuse_all(going)
+
+    # The path of a write
+
+    def admit(self, kind: Kind) -> None:
+        """Raise an error unless this node can take a request of this kind now."""
+        if self.is_stopping:
+            raise Unavailable("the node is stopping: ask another node, or wait until it is back")
+        if self._failure is not None:
+            raise ReadOnly(
+                "this node has stopped after a failure, which its log explains, and takes no "
+                "writes: restart it; acknowledged writes are kept"
+            )
+        commands, size = self.writes.waiting()
+        self.admission.admit(kind, commands, size)
+
+    def committed(self, index: int, payload: bytes | memoryview, token: int) -> None:
+        """Apply a committed entry, answer its clients, and tell the watchers."""
+        applied = self.replica.committed(index, payload, token)
+        self.commands_applied += sum(map(len, applied.outcomes))
+        if applied.changed:
+            self.answers.forget(applied.changed)
+            if self.sites is not None:
+                self.sites.changed(self.sites.own_name, applied.changed)
+            self.consumers.note_emptied(applied, self.catalog)
+            self.watches.publish(applied.entry)
+        self.check_events.applied(index, applied, self.catalog)
+        self._liveness.applied(applied)
+        if applied.touched is not None:
+            self.key_waits.publish(applied.touched)
+        if applied.attributed and self.audit_trail is not None:
+            self.audit_trail.applied(index, applied)
+        if applied.has_new_access:
+            self._tell_of_new_access()
+
+    def refused(self, token: int, error: WaypostError, *, is_certain: bool = False) -> None:
+        """A write or a read failed; unless ``is_certain``, the write may still be applied."""
+        if token < 0:
+            self._reads.refused(token, error)
+        else:
+            self.writes.refused(token, error, is_certain=is_certain)
+
+    def caught_up(self, token: int) -> None:
+        """Everything that the reads under ``token`` must see has been applied."""
+        self._reads.caught_up(token)
+
+    def _start_read(self, token: int) -> None:
+        self.engine.barrier(token)
+
+    def ended(self, error: WaypostError) -> None:
+        """The log failed for good: refuse everything that waits, and everything that comes."""
+        self._failure = error
+        self.writes.refuse_all(error)
+        self._reads.refuse_all(error)
+
+    def settled(self) -> None:
+        """The engine can take the next batch."""
+        self.writes.settled()
+
+    def dump(self) -> tuple[int, Iterator[bytes]]:
+        """Return the revision and the encoded state, for a snapshot."""
+        return self.catalog.revision, dump(self.catalog)
+
+    def load(self, chunks: Iterator[bytes]) -> Catalog:
+        """Decode the state of a snapshot; this may run on another thread."""
+        return load(chunks)
+
+    def restored(self, catalog: Catalog) -> None:
+        """Go on from a snapshot of another node, and bring every watcher up to it."""
+        before, self.catalog = self.catalog, catalog
+        if self.sites is not None:
+            names = {*before.services.by_name, *catalog.services.by_name}
+            self.sites.changed(self.sites.own_name, names)
+        self.replica.catalog = catalog
+        self.answers.replace(catalog)
+        self.watches.replace(catalog)
+        self.check_events.restored(catalog)
+        self.key_waits.wake_all()
+        self._tell_of_new_access()
+        self._liveness.reconcile(self.clock())
+        self.settled()
+
+    def _tell_of_new_access(self) -> None:
+        for listener in self.on_new_access:
+            listener()
+
+    # Access
+
+    @property
+    def fingerprint(self) -> str:
+        """By which clients know this registry; empty without a secret to prove it by."""
+        return self.keys.fingerprint
+
+    @property
+    def certificate(self) -> bytes:
+        """The registry's, as PEM; empty without a secret."""
+        return b"" if self.keys.present is None else self.keys.present.certificate
+
+    @property
+    def operator_keys(self) -> list[bytes]:
+        """The keys that tokens of operators are made with; the first is for new ones."""
+        if self.keys.present is not None:
+            return [self.keys.present.operator_key]
+        given = [] if self.keys.given is None else [self.keys.given.operator_key]
+        return [self._own_operator_key, *given]
+
+    def left_ms(self, until_ms: int) -> int:
+        """How long it is until a moment of cluster time, but at least 1; 0 stands for never."""
+        return until_ms and max(1, until_ms - self.writes.cluster_ms(self.clock()))
+
+    def tokens_left_ms(self) -> dict[str, int]:
+        """How long the last token works, for each identity whose tokens all end."""
+        table = self.catalog.identities
+        return {
+            name: self.left_ms(max(proof.until_ms for proof in identity.proofs))
+            for name, identity in (table.by_name.items() if table.next_end_ms else ())
+            if identity.proofs and all(proof.until_ms for proof in identity.proofs)
+        }
+
+    def _without_token(self) -> list[str]:
+        table = self.catalog.identities
+        found = [table.by_name.get(name) or IMPLIED.get(name) for name in WITHOUT_TOKEN]
+        texts = [f"{each.name} may {grants_text(each.grants)}" for each in found if each]
+        return texts if table.is_enforced else []
+
+    # Freshness
+
+    @property
+    def leases_expired(self) -> int:
+        return self._liveness.expired
+
+    @property
+    def service_healths(self) -> ServiceHealths:
+        """Of all services, also for a caller who may see only some."""
+        return self.answers.healths
+
+    @property
+    def across_sites(self) -> "Node":
+        """This node for reading by name, with spill-over to other sites if there are any."""
+        return self if self.sites is None else cast("Node", self.sites.merged())
+
+    @property
+    def whole_catalog(self) -> Catalog:
+        """The catalog, also for a caller who sees only a part of it: for what he may do."""
+        return self.catalog
+
+    @property
+    def revision(self) -> Revision:
+        """The revision of this node's catalog."""
+        return self.catalog.revision
+
+    @property
+    def age_ms(self) -> int:
+        """An upper bound of how far this node may be behind what a majority has committed."""
+        fresh_ns = FOREVER if self._engine is None else self._engine.fresh_ns
+        if fresh_ns == FOREVER:
+            return 0
+        # The state never goes back, so it stays this fresh when a new epoch begins.
+        self._fresh_ns = max(self._fresh_ns, fresh_ns)
+        if self._fresh_ns == 0:
+            return AGE_UNKNOWN_MS
+        return max(0, self.clock() - self._fresh_ns) // 1_000_000
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this node has heard no majority for a while.  Every door decides by this alone.
+
+        A node that is cut off confirms no renewal, because the other nodes may have ended the
+        lease.  It ends no lease either, because clients cannot renew where there is no majority.
+        """
+        return self.age_ms > CUT_OFF_MS
+
+    def barrier(self) -> "asyncio.Future[None]":
+        """Wait until everything that was committed before this call has been applied here."""
+        asked_ns = self.clock()
+
+        def note_freshness(done: "asyncio.Future[None]") -> None:
+            if not done.cancelled() and done.exception() is None:
+                self._fresh_ns = max(self._fresh_ns, asked_ns)
+
+        barrier = self._reads.barrier()
+        barrier.add_done_callback(note_freshness)
+        return barrier
+
+    async def require_majority(self) -> None:
+        """Raise ``CutOff`` if this node cannot confirm anything for the whole cluster."""
+        if not self.is_cut_off:
+            return
+        with contextlib.suppress(TimeoutError, Unavailable):
+            async with asyncio.timeout(MAJORITY_WAIT_S):
+                await self.barrier()
+                return
+        raise CutOff(
+            f"{self._silence}, so it cannot confirm this: ask another node; no lease ends while "
+            "there is no majority"
+        )
+
+    @property
+    def is_blank(self) -> bool:
+        """Whether this node holds no data and has not heard yet whether there is any."""
+        return self.catalog.revision == 0 and self.age_ms == AGE_UNKNOWN_MS
+
+    @property
+    def _silence(self) -> str:
+        age_ms = self.age_ms
+        since = "since it started" if age_ms == AGE_UNKNOWN_MS else f"for {age_ms / 1000:.0f} s"
+        return f"{self.name} has heard no majority of the members {since}"
+
+    @property
+    def source(self) -> Source:
+        """Whether answers come from the leader or from a follower."""
+        return "leader" if self.writes.leads else "follower"
+
+    def resolved_head(self) -> bytes:
+        """The first fields of an encoded ``Resolved``: those that differ from answer to answer."""
+        revision, age_ms, head = self._head
+        now_ms = self.age_ms
+        if revision != self.catalog.revision or age_ms != now_ms:
+            revision = self.catalog.revision
+            head = resolved_head(revision, now_ms, self.source)
+            self._head = (revision, now_ms, head)
+        return head
+
+    def require_fresh(self, max_stale_ms: int, min_revision: Revision) -> None:
+        """Raise ``TooStale`` unless this node's state meets both bounds."""
+        if 0 <= max_stale_ms < self.age_ms:
+            raise TooStale(
+                f"{_shown_age(self.age_ms)}, and the request "
+                f"allows at most {max_stale_ms} ms: ask the leader, or allow more"
+            )
+        if min_revision > self.catalog.revision:
+            raise TooStale(
+                f"this node is at revision {self.catalog.revision}, and {min_revision} has been "
+                "seen elsewhere: ask again in a moment, or another node"
+            )
+
+    # Liveness
+
+    def own_session(
+        self,
+        session: str,
+        attachment: Attachment,
+        ttl_ms: int,
+        grace_ms: int,
+        connection: SessionConnection | None,
+    ) -> OwnedSession:
+        """Watch over a session that was attached to this node."""
+        return self.sessions.attached(
+            session,
+            attachment,
+            ttl_ms=ttl_ms,
+            grace_ms=grace_ms,
+            connection=connection,
+            now_ns=self.clock(),
+        )
+
+    def owned(self, session: str) -> OwnedSession | None:
+        """Return a session if this node owns it and no other node has taken it over."""
+        held, known = self.sessions.find(session), self.catalog.sessions.find(session)
+        if held is None or known is None or known.attachment != held.attachment:
+            return None
+        return None if held.is_expiring else held
+
+    def sessions_of(self, name: str) -> list[Session]:
+        """The sessions that the node of this name owns."""
+        return list(self.catalog.sessions.of_node(name))
+
+    def now_ns(self) -> int:
+        """The time of this node's clock."""
+        return self.clock()
+
+    def heard_ns(self, name: str) -> int:
+        """When this node last heard another one; 0 if it never did."""
+        return 0 if self.peers is None else self.peers.heard_ns(name)
+
+    def move_clients(self) -> None:
+        """Tell the clients of this node to move to another one."""
+        self.on_move()
+
+    def tick(self) -> None:
+        """Do everything that is due."""
+        now = self.clock()
+        if self.engine.fresh_ns == FOREVER:
+            self._fresh_ns = now  # if peers join, it stays this fresh until they are heard
+        self._liveness.tick(now)
+        self.writes.tick(now)
+        if self.audit_trail is not None:
+            self.audit_trail.tick()
+        is_due = now - self._rebalanced_ns >= REBALANCE_NS
+        if is_due and self.peers is not None and self.is_ready()[0]:
+            self._rebalanced_ns = now
+            self.on_rebalance(self.peers.share_clients(self.connections))
+        if now - self._bookmarked_ns >= BOOKMARK_NS:
+            self._bookmarked_ns = now
+            self.watches.bookmark()
+
+    def stop_timer(self) -> None:
+        """Stop the timer: a test that moves the clock itself calls ``tick``, too."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _on_timer(self) -> None:
+        # A test may replace ``clock``, so only the time of the event loop shows a stall.
+        now_s = self._loop.time()
+        late_s = now_s - self._ticked_s - TICK_S
+        if late_s > STALL_S:
+            self.stalls += 1
+            log.warning("stalled for %.1f s; every lease is extended by this time", late_s)
+            self._liveness.stalled(int(late_s * 1e9), self.clock())
+        self._ticked_s = now_s
+        self.tick()
+        if not self.is_stopping:
+            self._timer = self._loop.call_later(TICK_S, self._on_timer)
+
+    # Status
+
+    def is_ready(self) -> tuple[bool, str]:
+        """Whether this node takes writes, and the reason if it does not."""
+        if self._engine is None:
+            return False, "starting"
+        if self._is_leaving or self.is_stopping:
+            return False, "stopping"
+        if self.is_cut_off:
+            if self.peers is not None and self.peers.removal:
+                return False, f"{self.peers.removal}: stop it, and erase its data directory"
+            unheard = "" if self.catalog.mode == "open" else ", revoked tokens may still read"
+            return False, f"{self._silence}: writes fail{unheard}, and reads may be out of date"
+        status = self._engine.status
+        if not status.leader and status.role != "member":  # on an etcd every node writes
+            return False, "no leader"
+        if not status.writable:
+            return False, "the disk is full or failing: reads only"
+        return True, "ready"
+
+    @property
+    def trouble(self) -> str:
+        """Why this node takes no writes, for people; empty while it does."""
+        is_ready, why = self.is_ready()
+        return "" if is_ready else why
+
+    @property
+    def leader(self) -> str:
+        """The name of the leader as this node knows it; empty if there is none.
+
+        On an etcd every node writes and none leads, so this is the node itself.  A node that is cut
+        off knows no leader.
+        """
+        if self.is_cut_off:
+            return ""
+        status = self.engine.status
+        return self.name if status.role == "member" else status.leader
+
+    def status(self, *, names_clients: bool = True) -> NodeStatus:
+        tellers = [*self.on_status, self.visitors.warnings] if names_clients else self.on_status
+        engine = self.engine.status
+        trouble = self.trouble
+        return NodeStatus(
+            node=self.name,
+            version=__version__,
+            cluster=self.cluster,
+            engine=engine.engine,
+            role=engine.role,
+            leader="" if self.is_cut_off else engine.leader,
+            epoch=engine.epoch,
+            revision=self.catalog.revision,
+            durable=engine.durable,
+            writable=not trouble,
+            uptime_s=round((self.clock() - self._started_ns) / 1e9, 3),
+            services=len(self.catalog.services),
+            instances=self.catalog.services.instance_count,
+            sessions=len(self.sessions),
+            connections=self.connections,
+            watchers=len(self.watches),
+            members=list(engine.members),
+            data_dir=self._data_dir,
+            released=engine.released,
+            age_ms=self.age_ms,
+            trouble=trouble,
+            warnings=[text for tell in tellers for text in tell()],
+            mode=self.catalog.mode,
+            wall_ms=self.wall_ms(),
+            https_port=self.https_port,
+            http_port=self.http_port,
+            has_users_certificate=self.has_users_certificate,
+            without_token=self._without_token(),
+            build=speedups.BUILD,
+            site=self.sites.own_name if self.sites else "",
+            sites=[site.status() for site in self.sites.others.values()] if self.sites else [],
+        )
+
+    @property
+    def engine(self) -> Engine:
+        """The log under this node; raises ``ReadOnly`` until it is open."""
+        if self._engine is None:
+            raise ReadOnly("the node is starting: try again in a moment")
+        return self._engine
+
+
+def _shown_age(age_ms: int) -> str:
+    if age_ms == AGE_UNKNOWN_MS:
+        return "this node has not heard from a leader yet, so the age of its data is unknown"
+    return f"this node's data may be {age_ms} ms old"

@@ -1,0 +1,196 @@
+"""The verbs for health checks and nodes, which ``NodeRegistry`` offers to every door.
+
+Limits are checked here, too, for doors that do not check them.  ``on_checks`` reports every change
+of a check, even if only its output changed.  A watch reports only what that changed of an instance.
+"""
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Literal
+
+from msgspec import structs
+
+from waypost._protocol.commands import (
+    CheckCommand,
+    Command,
+    DropCheck,
+    DropNode,
+    PutCheck,
+    PutNode,
+    ReportCheck,
+)
+from waypost._protocol.health_checks import (
+    DIALLED_KINDS,
+    Check,
+    CheckState,
+    CheckStatus,
+    NodeEntry,
+    NodeName,
+    cut_output,
+    validate_check,
+    validate_check_id,
+    validate_check_owner,
+    validate_node,
+    validate_node_name,
+)
+from waypost._protocol.wire import Outcomes
+from waypost._server.registry.auth.principals import CALLER, Caller, require
+from waypost._server.registry.node import Node
+from waypost._server.registry.reads.check_listeners import CheckListener
+from waypost._server.registry.writes.errors import unwrap
+from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
+from waypost.model import InstanceId, Revision, ServiceName
+
+Write = Callable[[list[Command]], Awaitable[Outcomes]]
+
+
+class CheckVerbs:
+    def __init__(self, node: Node, write: Write, allowed: AllowedAddresses) -> None:
+        self._node = node
+        self._write = write
+        self._allowed = allowed
+
+    def checks_from(
+        self, client: str, checks: Iterable[Check], caller: Caller | None = None
+    ) -> tuple[Check, ...]:
+        """Record in checks that a client at this address defined them.
+
+        Every door calls this, because a client could write anything there.  ``client`` is empty
+        if it sent them on behalf of somebody else.
+        """
+        caller = caller or CALLER.get()
+        is_trusted = caller is not None and caller.may_operate("")
+        host = ANYWHERE if is_trusted else self._allowed.registered_from(client)
+        return tuple(
+            structs.replace(check, registered_from=host if check.kind in DIALLED_KINDS else "")
+            for check in checks
+        )
+
+    async def put_check(
+        self,
+        service: ServiceName,
+        instance_id: InstanceId,
+        check: Check,
+        *,
+        node: NodeName = "",
+        status: CheckStatus | Literal[""] = "",
+        output: str = "",
+    ) -> Revision:
+        """Add or replace a check of an instance or, if both names are empty, of a node.
+
+        Without a status, a known check keeps its own and a new one is critical.
+        """
+        return await self._one(
+            PutCheck(service, instance_id, node, check, status, cut_output(output))
+        )
+
+    async def drop_check(
+        self, service: ServiceName, instance_id: InstanceId, check_id: str
+    ) -> Revision:
+        """Remove a check of an instance."""
+        return await self._one(DropCheck(service, instance_id, "", check_id))
+
+    async def report_check(
+        self,
+        service: ServiceName,
+        instance_id: InstanceId,
+        check_id: str,
+        status: CheckStatus,
+        output: str = "",
+        *,
+        node: NodeName = "",
+    ) -> Revision:
+        """Report the result of a check.
+
+        A TTL check whose report says nothing new is renewed without an entry in the log.
+        """
+        output = cut_output(output)
+        command = ReportCheck(service, instance_id, node, check_id, status, output)
+        require(command)
+        await self._node.require_majority()
+        local_checks = self._node.check_events.local_checks
+        state = self._node.catalog.checks.find((service, instance_id), node, check_id)
+        if (
+            state is not None
+            and state.check.kind == "ttl"
+            and (state.status, state.output) == (status, output)
+            and local_checks is not None
+            and await local_checks.renew_ttl(state)
+        ):
+            return self._node.revision
+        return await self._one(command)
+
+    async def put_node(self, entry: NodeEntry) -> Revision:
+        """Register a node, or replace its entry."""
+        return await self._one(PutNode(entry))
+
+    async def drop_node(self, node: NodeName) -> Revision:
+        """Remove a node and its checks; the instances on it stay."""
+        return await self._one(DropNode(node))
+
+    async def _one(self, command: CheckCommand) -> Revision:
+        validate_check_command(command)
+        done = await self._write([command])
+        unwrap(done.outcomes[0])
+        return done.revision
+
+    # Reads
+
+    def checks(self, service: ServiceName, instance_id: InstanceId) -> tuple[CheckState, ...]:
+        """An instance's own checks, ordered by id; ``node_checks`` has those of its node."""
+        return self._node.catalog.checks.own((service, instance_id))
+
+    def node_checks(self, node: NodeName) -> tuple[CheckState, ...]:
+        """The checks of a node, ordered by id."""
+        return self._node.catalog.checks.of_node(node)
+
+    def nodes(self) -> list[NodeEntry]:
+        """The nodes that were registered explicitly, ordered by name."""
+        entries = self._node.catalog.nodes.entries
+        return [entries[name] for name in sorted(entries)]
+
+    def node(self, name: NodeName) -> NodeEntry | None:
+        """Return a node that was registered explicitly, or None."""
+        return self._node.catalog.nodes.entries.get(name)
+
+    def on_node(self, name: NodeName) -> list[tuple[ServiceName, InstanceId]]:
+        """The instances on a node, registered or not, ordered by service and id."""
+        return self._node.catalog.nodes.on(name)
+
+    def checks_revision(self, service: ServiceName = "") -> Revision:
+        """When a check of a service, or the entry or a check of one of its nodes, last changed.
+
+        An empty name stands for all checks.  Returns 0 if none changed since the service exists.
+        """
+        checks = self._node.catalog.checks
+        return checks.revisions.get(service, 0) if service else checks.revision
+
+    def nodes_revision(self) -> Revision:
+        """When the entry of any node last changed."""
+        return self._node.catalog.nodes.revision
+
+    def on_checks(self, listener: CheckListener) -> Callable[[], None]:
+        """Call ``listener(revision, services)`` for each entry that changed a check or a node.
+
+        An empty service name stands for a node itself.  Call the returned function to stop.
+        """
+        listeners = self._node.check_events.listeners
+        listeners.append(listener)
+        return lambda: listeners.remove(listener)
+
+
+def validate_check_command(command: CheckCommand, scripts_on: NodeName = "") -> None:
+    """Raise ``Invalid`` if anything in a command about a check or a node exceeds its limits.
+
+    A script is refused unless it is to run on the node ``scripts_on``.
+    """
+    match command:
+        case PutCheck():
+            validate_check_owner(command.service, command.id, command.node)
+            validate_check(command.check, scripts_on)
+        case DropCheck() | ReportCheck():
+            validate_check_owner(command.service, command.id, command.node)
+            validate_check_id(command.check_id)
+        case PutNode():
+            validate_node(command.entry)
+        case DropNode():
+            validate_node_name(command.node)

@@ -1,0 +1,220 @@
+"""The verbs of an admin: who may do what, and how far the registry is secured.
+
+While the registry is open and has no admin, everybody is one: that is how the first is made.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from waypost._protocol.commands import (
+    AddProof,
+    Command,
+    FinishRotation,
+    PutIdentity,
+    PutInvite,
+    Reopen,
+    RevokeIdentity,
+    Secure,
+    SetAccess,
+)
+from waypost._protocol.identities import (
+    IMPLIED,
+    WITHOUT_TOKEN,
+    Grants,
+    Identity,
+    validate_grants,
+    validate_identity_name,
+)
+from waypost._protocol.wire import AccessAsk, AccessState, IdentityView
+from waypost._server.registry.auth.audit_log import time_text
+from waypost._server.registry.auth.principals import CALLER, OperatorCaller
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.checks import Write
+from waypost._server.registry.peer_interfaces import PeerSecurity
+from waypost._server.registry.writes.errors import unwrap
+from waypost.errors import Denied, Invalid, Rejected
+
+INVITE_MS: Final = 3_600_000
+
+
+class IdentityVerbs:
+    """Who may do what, as one node offers it to its doors."""
+
+    def __init__(self, node: Node, write: Write) -> None:
+        self._node = node
+        self._write = write
+
+    async def ask(self, ask: AccessAsk) -> AccessState:
+        """Do what is asked, and tell how it is then."""
+        self._require_admin()
+        node, caller = self._node, CALLER.get()
+        await node.barrier()
+        if caller is not None:
+            caller.refresh()
+        self._require_admin()  # this node may have been behind
+        outcome, sent_to = 0, list[str]()
+        match ask.verb:
+            case "list":
+                pass
+            case "secure":
+                sent_to = await self._secure(ask)
+            case "enforce":
+                await self._enforce(ask)
+            case "open":
+                await self._step_back()
+            case "invite" | "rotate-secret" | "finish-rotation":
+                sent_to = await self._change_trust(ask)
+            case "allow" | "rotate" | "revoke":
+                outcome = await self._commit(_command_of(ask, has_operators=bool(node.fingerprint)))
+        table = node.catalog.identities
+        known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
+        left_ms = node.tokens_left_ms()
+        views = [
+            self._view(each, left_ms.get(name, -1))
+            for name, each in sorted(known.items())
+            if ask.name in ("", name)
+        ]
+        return AccessState(
+            table.is_enforced,
+            views,
+            0 if _ends_implied(ask) else outcome,
+            node.fingerprint,
+            node.catalog.mode,
+            sent_to,
+            node.native_addresses or tuple(filter(None, [node.address])),
+        )
+
+    def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:
+        """Whole lines of the audit trail of this node, from so long ago on."""
+        self._require_admin()
+        trail = self._node.audit_trail
+        if trail is None:
+            raise Rejected(
+                f"{self._node.name} has no data directory, and so no audit trail: ask another node"
+            )
+        since = time_text(max(0, self._node.wall_ms() - ago_ms))
+        return trail.sightings(since) if of_this_node else trail.lines(since)
+
+    # From open to enforced, and back
+
+    async def _secure(self, ask: AccessAsk) -> list[str]:
+        security = self._security()
+        if not ask.anyway:
+            _refuse_lockout(await security.unsecured_clients("without TLS"))
+        return await security.secure(may_send=ask.sends_secret)
+
+    async def _enforce(self, ask: AccessAsk) -> None:
+        node = self._node
+        if node.peers is not None and not node.catalog.identities.is_enforced:
+            if node.catalog.mode == "mixed" and not ask.anyway:
+                _refuse_lockout(await node.peers.security.unsecured_clients(""))
+            if not node.fingerprint or node.catalog.trust.is_reopened:
+                raise Rejected(
+                    "its nodes still believe anybody who says that he is a node: run 'waypost "
+                    "secure' first"
+                )
+        if not ask.anyway and node.engine.status.engine == "etcd":
+            await node.engine.require_private_log()
+        await self._commit(SetAccess(True, has_operators=bool(node.fingerprint)))
+
+    async def _step_back(self) -> None:
+        node = self._node
+        if not node.fingerprint:
+            await self._commit(SetAccess(False))
+            return
+        _require_operator("make a registry less secure")
+        if node.catalog.mode == "enforced":
+            await self._commit(SetAccess(False), Secure(node.fingerprint))
+        else:
+            await self._commit(Reopen())
+
+    # The secret of the cluster
+
+    async def _change_trust(self, ask: AccessAsk) -> list[str]:
+        security = self._security()
+        if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
+            raise Rejected(
+                "secret: the nodes of this registry need none: run 'waypost secure' first"
+            )
+        if self._node.catalog.mode == "open":  # where anybody can make himself an admin
+            _require_operator("hand out the secret of an open registry")
+        if ask.verb == "rotate-secret":
+            return await security.rotate(ask.secret, ask.without, ask.learners)
+        if ask.verb == "invite":
+            await self._commit(PutInvite(ask.sha256, ask.name, INVITE_MS))
+        else:
+            await self._commit(FinishRotation())
+        return []
+
+    def _security(self) -> PeerSecurity:
+        if self._node.peers is None:
+            raise Rejected(
+                "this node has no data directory, so it cannot keep a secret or hand one on: start "
+                "it with --data-dir, or with --secret-file"
+            )
+        return self._node.peers.security
+
+    async def _commit(self, *commands: Command) -> int:
+        done = await self._write(list(commands))
+        return max(map(unwrap, done.outcomes))
+
+    def _require_admin(self) -> None:
+        caller, catalog = CALLER.get(), self._node.catalog
+        if caller is not None and caller.identity.grants.admin:
+            return
+        if catalog.identities.has_admin or catalog.mode != "open":
+            raise Denied(
+                "identities: only an admin may see and change who may do what: use the token of "
+                "one, --secret-file FILE, or --data-dir DIR on the machine of a node"
+            )
+
+    def _view(self, identity: Identity, left_ms: int) -> IdentityView:
+        instances = self._node.catalog.owners.total_of(identity.name).instances
+        return IdentityView(
+            identity.name, identity.grants, len(identity.proofs), left_ms, instances
+        )
+
+
+def _require_operator(what: str) -> None:
+    if not isinstance(CALLER.get(), OperatorCaller):
+        raise Denied(
+            f"no token may {what}: use --secret-file FILE, or --data-dir DIR on the machine of a "
+            "node"
+        )
+
+
+def _refuse_lockout(clients: list[str]) -> None:
+    if clients:
+        raise Rejected(
+            f"this would lock clients out: {'; '.join(clients)}: give them their lines first, or "
+            "say --anyway"
+        )
+
+
+def _ends_implied(ask: AccessAsk) -> bool:
+    """Whether it ends an identity that would be there again if it was only forgotten."""
+    return ask.verb == "revoke" and ask.name in IMPLIED
+
+
+def _command_of(ask: AccessAsk, *, has_operators: bool) -> Command:
+    """The command that does what is asked for; raises ``Invalid``."""
+    validate_identity_name(ask.name)
+    if _ends_implied(ask):
+        return PutIdentity(ask.name, Grants(), b"", replaces=True)
+    if ask.verb == "revoke":
+        return RevokeIdentity(ask.name, has_operators)
+    if len(ask.sha256) not in (0, 32) or (ask.name in WITHOUT_TOKEN and ask.sha256):
+        raise Invalid(
+            f"sha256: {len(ask.sha256)} bytes: send the SHA-256 of the token, and none for "
+            f"{' and '.join(map(repr, WITHOUT_TOKEN))}",
+            field="sha256",
+        )
+    if ask.ms < 0:
+        raise Invalid("ms: a token cannot end in the past", field="ms")
+    if ask.verb == "rotate":
+        if not ask.sha256:
+            raise Invalid("sha256: a new token is needed", field="sha256")
+        return AddProof(ask.name, ask.sha256, ask.ms)
+    if ask.name in WITHOUT_TOKEN and ask.grants.admin:
+        raise Invalid("admin: whoever has no token cannot be one", field="admin")
+    return PutIdentity(ask.name, validate_grants(ask.grants), ask.sha256, ask.ms, ask.replaces)

@@ -1,0 +1,310 @@
+"""The verbs for keys, lock sessions, transactions and events; ``verbs`` has those for services.
+
+The limit for the size of all keys is checked here, against what this node has applied.  Writes that
+are on their way may exceed it by as much as admission lets through.
+
+The lease of a lock session is a session of the registry without a connection.  The node at which it
+was opened watches over it.  Other nodes pass renewals on to that node, and take the session over if
+that node is lost.
+"""
+
+import secrets
+import uuid
+from collections.abc import Iterable
+from typing import Final, assert_never
+
+from waypost._protocol.commands import (
+    Attach,
+    CheckKey,
+    CloseLockSession,
+    Command,
+    Detach,
+    DropKey,
+    FireEvent,
+    OnCheck,
+    OnNode,
+    OnService,
+    OpenLockSession,
+    Operation,
+    PutKey,
+    ReadKey,
+    Transact,
+)
+from waypost._protocol.health_checks import (
+    validate_check,
+    validate_check_id,
+    validate_node,
+    validate_node_name,
+)
+from waypost._server.catalog.keys import KEY_BYTES_MAX, PAIR_BYTES, VALUE_BYTES_MAX
+from waypost._server.catalog.lock_sessions import (
+    LEASE_TTLS,
+    LockSession,
+    session_of,
+    unknown_lock_session,
+)
+from waypost._server.catalog.permissions import lock_session_id_of
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.transactions import (
+    OPERATIONS_MAX,
+    Transacted,
+    decode_transacted,
+    is_read,
+    rehearse,
+)
+from waypost._server.registry.auth.principals import CALLER, require
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.checks import Write
+from waypost._server.registry.reads.key_waits import KeyWaits
+from waypost._server.registry.writes.errors import unwrap
+from waypost.errors import Invalid, Rejected, Unavailable, UnknownHolder, UnknownSession
+from waypost.model import Attachment, Revision, validate_instance
+
+PAYLOAD_BYTES_MAX: Final = 512
+"""Limit for the payload of an event."""
+_EVENT_TEXT_CHARS_MAX: Final = 512
+_LOCK_SESSION_CHARS_MAX: Final = 2_048
+
+
+class Full(Rejected):
+    """The keys take as much space as they may."""
+
+
+class KeyVerbs:
+    """The verbs for keys as one node offers them to its doors."""
+
+    def __init__(self, node: Node, write: Write) -> None:
+        self._node = node
+        self._write = write
+
+    @property
+    def catalog(self) -> Catalog:
+        """This node's state: read it before the event loop goes on."""
+        return self._node.catalog
+
+    @property
+    def waits(self) -> KeyWaits:
+        """The requests that wait for a change."""
+        return self._node.key_waits
+
+    # Keys
+
+    async def put(self, command: PutKey) -> tuple[Revision, bool]:
+        """Set a key; False if a condition did not hold."""
+        self._validate_put(command)
+        return await self._done(command)
+
+    async def drop(self, command: DropKey) -> tuple[Revision, bool]:
+        """Remove a key, or all keys with a prefix; False if a condition did not hold."""
+        _validate_key(command.key, may_be_empty=command.is_prefix)
+        return await self._done(command)
+
+    async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
+        """Do all of the operations or none; if all of them only read, this node answers."""
+        _validate_operations(operations)
+        require(Transact(operations))
+        for operation in operations:
+            if isinstance(operation, PutKey):
+                self._validate_put(operation)
+        if all(is_read(each) for each in operations):
+            return self._node.catalog.revision, rehearse(self._node.whole_catalog, operations)
+        puts = [each for each in operations if isinstance(each, PutKey)]
+        self._require_room(puts)
+        done = await self._write([Transact(operations)])
+        (outcome,) = done.outcomes
+        if isinstance(outcome, bytes):
+            return done.revision, decode_transacted(outcome)
+        unwrap(outcome)
+        raise AssertionError("a transaction yields what came of it")
+
+    def rehearse(self, operations: list[Operation]) -> Transacted:
+        """Return what a transaction would do in this node's state, without doing it."""
+        _validate_operations(operations)
+        require(Transact(operations))
+        return rehearse(self._node.whole_catalog, operations)
+
+    # Lock sessions
+
+    async def open(self, asked: OpenLockSession) -> tuple[Revision, str]:
+        """Open a lock session as ``asked`` says, and return its new id."""
+        texts = (asked.name, asked.node, *asked.node_checks, *asked.service_checks)
+        if sum(map(len, texts)) > _LOCK_SESSION_CHARS_MAX:
+            raise Invalid(
+                f"holder: its name, node and checks have {sum(map(len, texts))} characters, at "
+                f"most {_LOCK_SESSION_CHARS_MAX} are kept: name fewer checks",
+                field="holder",
+            )
+        lock_session_id = _new_lock_session_id()
+        commands: list[Command] = []
+        session, lease_ms, node = session_of(lock_session_id), LEASE_TTLS * asked.ttl_ms, self._node
+        if lease_ms:
+            commands.append(Attach(session, node.name, lease_ms, lease_ms))
+        commands.append(
+            OpenLockSession(
+                lock_session_id,
+                asked.name,
+                asked.node,
+                asked.ttl_ms,
+                asked.behavior,
+                asked.lock_delay_ms,
+                asked.node_checks,
+                asked.service_checks,
+            )
+        )
+        done = await self._write(commands)
+        if lease_ms:  # this session exists even if the lock session was refused; then it expires
+            node.own_session(
+                session, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None
+            )
+        unwrap(done.outcomes[-1])
+        return done.revision, lock_session_id
+
+    async def close(self, lock_session_id: str) -> Revision:
+        """End a lock session, if it is open."""
+        done = await self._write([CloseLockSession(lock_session_id)])
+        self._node.sessions.ended(session_of(lock_session_id))
+        return done.revision
+
+    async def renew(self, lock_session_id: str) -> LockSession:
+        """Give a lock session a full lease from now on, or raise ``UnknownHolder``."""
+        require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
+        await self._node.require_majority()
+        lock_session = self.catalog.lock_sessions.find(lock_session_id)
+        if lock_session is None:  # it may have just been opened at another node
+            await self._node.barrier()
+            lock_session = self._open_one(lock_session_id)
+        if lock_session.ttl_ms:
+            await self._renew(lock_session)
+            self._open_one(lock_session_id)
+        return lock_session
+
+    async def _renew(self, lock_session: LockSession) -> None:
+        node, session_id = self._node, session_of(lock_session.id)
+        held = node.owned(session_id)
+        if held is not None:
+            node.sessions.renewed(held, node.clock())
+        session, lease_ms = node.catalog.sessions.find(session_id), LEASE_TTLS * lock_session.ttl_ms
+        if session is None:
+            return
+        if session.ttl_ms == lease_ms:  # an older version gave shorter leases
+            if held is not None:
+                return
+            if session.node != node.name and node.peers is not None:
+                try:
+                    await node.peers.call_owner(session.node, session_id)
+                except (Unavailable, UnknownSession):
+                    pass  # that node is lost or is ending the session: own it here
+                else:
+                    return
+        done = await self._write([Attach(session_id, node.name, lease_ms, lease_ms)])
+        if self.catalog.lock_sessions.find(lock_session.id) is None:
+            await self._write([Detach(session_id)])  # the lock session had ended
+            return
+        node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
+
+    def _open_one(self, lock_session_id: str) -> LockSession:
+        lock_session = self.catalog.lock_sessions.find(lock_session_id)
+        if lock_session is None:
+            raise UnknownHolder(unknown_lock_session(lock_session_id).message)
+        return lock_session
+
+    # Events
+
+    async def fire(self, event: FireEvent) -> Revision:
+        """Publish an event."""
+        if len(event.payload) > PAYLOAD_BYTES_MAX:
+            raise Invalid(
+                f"payload: {len(event.payload)} bytes, at most {PAYLOAD_BYTES_MAX} are allowed: "
+                "send a reference to the data instead",
+                field="payload",
+            )
+        for name in ("name", "node", "service", "tag"):
+            if len(getattr(event, name)) > _EVENT_TEXT_CHARS_MAX:
+                raise Invalid(f"{name}: longer than {_EVENT_TEXT_CHARS_MAX} characters", field=name)
+        done = await self._write([event])
+        unwrap(done.outcomes[0])
+        return done.revision
+
+    # Shared parts
+
+    async def _done(self, command: PutKey | DropKey) -> tuple[Revision, bool]:
+        done = await self._write([command])
+        return done.revision, unwrap(done.outcomes[0]) == 1
+
+    def _validate_put(self, command: PutKey) -> None:
+        _validate_key(command.key)
+        if len(command.value) > VALUE_BYTES_MAX:
+            raise Invalid(
+                f"value: {len(command.value)} bytes, at most {VALUE_BYTES_MAX} are kept under a "
+                "key: use several keys",
+                field="value",
+            )
+        self._require_room([command])
+
+    def _require_room(self, puts: Iterable[PutKey]) -> None:
+        """Refuse writes that need more space than is left; replacing a value is always possible."""
+        limit, keys = self._node.keys_bytes_max, self.catalog.keys
+        grows = 0
+        for put in puts:
+            before = keys.find(put.key)
+            if before is None:
+                grows += len(put.key.encode()) + len(put.value) + PAIR_BYTES
+            else:
+                grows += len(put.value) - len(before.value)
+        if grows > 0 and keys.size + grows > limit:
+            raise Full(
+                f"keys: they take {keys.size >> 10} KiB, and may take {limit >> 10}: remove some, "
+                "or start every node with a larger --keys-max"
+            )
+
+
+def _new_lock_session_id() -> str:
+    """Draw an id, which only the caller of this task can use if he has an identity."""
+    caller = CALLER.get()
+    if caller is None:
+        return str(uuid.uuid4())
+    return lock_session_id_of(caller.identity.name, secrets.token_bytes(10))
+
+
+def _validate_operations(operations: list[Operation]) -> None:
+    """Raise ``Invalid`` if there are too many operations or one exceeds its limits."""
+    if len(operations) > OPERATIONS_MAX:
+        raise Invalid(
+            f"operations: {len(operations)}, at most {OPERATIONS_MAX} are done at once: send "
+            "several transactions",
+            field="operations",
+        )
+    for operation in operations:
+        _validate_operation(operation)
+
+
+def _validate_operation(operation: Operation) -> None:
+    """Raise ``Invalid`` if the operation exceeds its limits, apart from the size of a value."""
+    match operation:
+        case PutKey() | CheckKey():
+            _validate_key(operation.key)
+        case DropKey() | ReadKey():
+            _validate_key(operation.key, may_be_empty=operation.is_prefix)
+        case OnNode():
+            validate_node(operation.entry)
+        case OnService():
+            validate_node_name(operation.node)
+            if operation.instance is not None:
+                validate_instance(operation.instance)
+        case OnCheck():
+            validate_node_name(operation.node)
+            validate_check_id(operation.check.id)
+            if operation.verb == "set":
+                validate_check(operation.check)
+        case _:
+            assert_never(operation)
+
+
+def _validate_key(key: str, *, may_be_empty: bool = False) -> None:
+    if not key and not may_be_empty:
+        raise Invalid("key: empty: name one", field="key")
+    if len(key.encode()) > KEY_BYTES_MAX:
+        raise Invalid(
+            f"key: {len(key.encode())} bytes, at most {KEY_BYTES_MAX} are taken: shorten it",
+            field="key",
+        )

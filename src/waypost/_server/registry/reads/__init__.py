@@ -1,0 +1,1 @@
+"""The read path: cached responses, linearizable reads and watches."""

@@ -1,0 +1,277 @@
+"""Sends every change of a service to its watchers, each once and in order.
+
+The changes that one entry makes to a service form a ``Burst``.  Each door encodes it once, however
+many watchers it has.  A watcher whose buffer is full gets nothing until it can take more.  It then
+gets the latest change of each instance that it missed, or a snapshot if that is shorter.  The
+server therefore keeps one revision for each watcher and no queue.
+
+A watcher may confirm what it has applied.  A drain waits until every watcher of the service has
+confirmed its revision.
+
+A watcher that comes from another node may be ahead of this node's catalog.  It gets nothing that it
+knows already, and never an older state.
+
+Invariant: a watcher that is not lagging has been sent everything up to the catalog's revision.
+"""
+
+import asyncio
+from collections.abc import Collection
+from typing import Any, Final, Protocol
+
+from msgspec.structs import replace
+
+from waypost._server.catalog.history import EntryChanges
+from waypost._server.catalog.rows import Records
+from waypost._server.catalog.state import Catalog
+from waypost.model import Change
+
+ALL: Final = ""
+"""The service name of a watch that sees every service."""
+
+
+class Burst:
+    """The changes that one log entry made to what somebody watches."""
+
+    __slots__ = ("changes", "encoded", "revision")
+
+    def __init__(self, revision: int, changes: list[Change]) -> None:
+        self.revision = revision
+        self.changes = changes
+        self.encoded: dict[str, Any] = {}
+
+    def anonymous(self) -> "Burst":
+        """The same without who made the changes."""
+        return Burst(self.revision, [replace(c, by="") if c.by else c for c in self.changes])
+
+
+class Reader(Protocol):
+    """A door's side of a watch."""
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether its buffer is full; it gets nothing more until it calls ``catch_up``."""
+        ...
+
+    def send_snapshot(self, revision: int, records: Records) -> None:
+        """Send every instance, as of ``revision``."""
+        ...
+
+    def send_burst(self, burst: Burst) -> None:
+        """Send what changed, up to and including ``burst.revision``."""
+        ...
+
+    def send_bookmark(self, revision: int) -> None:
+        """Say that nothing else changed up to ``revision``."""
+        ...
+
+
+class Watcher:
+    """One watch, and how far its reader has come."""
+
+    __slots__ = ("confirms", "is_lagging", "only", "reader", "seen", "sees_by", "sent", "service")
+
+    def __init__(self, service: str, reader: Reader, *, confirms: bool, sees_by: bool) -> None:
+        self.sees_by = sees_by
+        """Whether it may know who made a change."""
+        self.service = service
+        self.only: Collection[str] = ()
+        """The services that its snapshots have, if it watches all for the sake of a few."""
+        self.reader = reader
+        self.confirms = confirms
+        """Whether it confirms what it has applied; otherwise what it was sent counts as applied."""
+        self.sent = 0
+        self.seen = 0
+        self.is_lagging = False
+
+
+class _Barrier:
+    __slots__ = ("done", "revision", "waiting")
+
+    def __init__(self, revision: int, waiting: set[Watcher], done: "asyncio.Future[None]") -> None:
+        self.revision = revision
+        self.waiting = waiting
+        self.done = done
+
+
+class Watches:
+    """The watches at this node."""
+
+    def __init__(self, catalog: Catalog) -> None:
+        self._catalog = catalog
+        self._by_service: dict[str, dict[Watcher, None]] = {}
+        self._barriers: list[_Barrier] = []
+        self.coalesced = 0
+        """How often a slow reader got the latest state instead of each change."""
+
+    def __len__(self) -> int:
+        return sum(map(len, self._by_service.values()))
+
+    def begin(
+        self,
+        service: str,
+        reader: Reader,
+        since: int,
+        *,
+        confirms: bool,
+        may_be_ahead: bool = False,
+        sees_by: bool = False,
+        only: Collection[str] = (),
+    ) -> Watcher:
+        """Start a watch: bring the reader up to the catalog's revision, and then send each change.
+
+        Set ``may_be_ahead`` if ``since`` may come from another node with the same data.
+        """
+        watcher = Watcher(service, reader, confirms=confirms, sees_by=sees_by)
+        watcher.only = only
+        self._by_service.setdefault(service, {})[watcher] = None
+        if since > self._catalog.revision and may_be_ahead:
+            watcher.sent = since
+            reader.send_bookmark(since)
+        elif 0 < since <= self._catalog.revision:
+            watcher.sent = watcher.seen = since
+            self._bring_up(watcher)
+        else:  # a revision that does not exist yet comes from before a restore, or from other data
+            self._send_snapshot(watcher)
+        return watcher
+
+    def replace(self, catalog: Catalog) -> None:
+        """Bring every watcher up to a catalog that has replaced this one."""
+        self._catalog = catalog
+        for watcher in [each for watchers in self._by_service.values() for each in watchers]:
+            if watcher.reader.is_slow:
+                watcher.is_lagging = True
+            else:
+                watcher.is_lagging = False
+                self._bring_up(watcher)
+
+    def end(self, watcher: Watcher) -> None:
+        """Stop a watch; doing so twice has no effect."""
+        watchers = self._by_service.get(watcher.service)
+        if watchers is not None:
+            watchers.pop(watcher, None)
+            if not watchers:
+                del self._by_service[watcher.service]
+        for barrier in self._barriers:
+            barrier.waiting.discard(watcher)
+        self._release()
+
+    def publish(self, entry: EntryChanges) -> None:
+        """Send the changes of an entry to their watchers.  What nobody watches is not decoded."""
+        by_service = self._by_service
+        if not by_service:
+            return
+        watched = entry.unpacked(None if ALL in by_service else by_service)
+        changed: dict[str, list[Change]] = {}
+        for change in watched:
+            changed.setdefault(change.record.instance.service, []).append(change)
+        for service, changes in (changed | {ALL: watched}).items():
+            if changes and service in by_service:
+                self._tell(by_service[service], Burst(entry.revision, changes))
+
+    def _tell(self, watchers: dict[Watcher, None], burst: Burst) -> None:
+        anonymous = burst.anonymous()
+        for watcher in watchers:
+            reader = watcher.reader
+            if watcher.is_lagging or reader.is_slow:
+                watcher.is_lagging = True
+            elif watcher.sent < burst.revision:
+                reader.send_burst(burst if watcher.sees_by else anonymous)
+                watcher.sent = burst.revision
+
+    def catch_up(self, watcher: Watcher) -> None:
+        """Send a watcher what it missed, because its reader can take more."""
+        if watcher.is_lagging:
+            watcher.is_lagging = False
+            self.coalesced += 1
+            self._bring_up(watcher)
+            if not watcher.confirms:
+                self.confirmed(watcher, watcher.sent)
+
+    def bookmark(self) -> None:
+        """Tell every idle watcher how far it is up to date, so that it can resume from there."""
+        revision = self._catalog.revision
+        for watchers in self._by_service.values():
+            for watcher in watchers:
+                if not watcher.is_lagging and not watcher.reader.is_slow:
+                    watcher.sent = max(watcher.sent, revision)
+                    watcher.reader.send_bookmark(watcher.sent)
+
+    def confirmed(self, watcher: Watcher, revision: int) -> None:
+        """The reader has applied everything up to ``revision``."""
+        watcher.seen = max(watcher.seen, revision)
+        if self._barriers:
+            for barrier in self._barriers:
+                if watcher.seen >= barrier.revision:
+                    barrier.waiting.discard(watcher)
+            self._release()
+
+    async def all_seen(self, service: str, revision: int, timeout_s: float) -> tuple[int, int]:
+        """Wait until every watcher of the service has applied ``revision``.
+
+        Returns how many watchers there are, and how many had not confirmed when time was up.
+        """
+        watchers = [*self._by_service.get(service, ()), *self._by_service.get(ALL, ())]
+        waiting = {w for w in watchers if (w.seen if w.confirms else w.sent) < revision}
+        if not waiting:
+            return len(watchers), 0
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        barrier = _Barrier(revision, waiting, done)
+        self._barriers.append(barrier)
+        try:
+            async with asyncio.timeout(timeout_s):
+                await done
+        except TimeoutError:
+            pass
+        finally:
+            if barrier in self._barriers:
+                self._barriers.remove(barrier)
+        return len(watchers), len(barrier.waiting)
+
+    def _bring_up(self, watcher: Watcher) -> None:
+        if watcher.sent > self._catalog.revision:
+            return
+        if watcher.service == ALL:
+            changes = self._catalog.history.since_all(watcher.sent)
+        else:
+            changes = self._catalog.since(watcher.service, watcher.sent)
+        if changes is None:
+            self._send_snapshot(watcher)
+            return
+        latest = _coalesced(changes)
+        if len(latest) > 64 and len(latest) > self._size(watcher.service):
+            self._send_snapshot(watcher)
+            return
+        watcher.sent = self._catalog.revision
+        if latest:
+            burst = Burst(watcher.sent, latest)
+            watcher.reader.send_burst(burst if watcher.sees_by else burst.anonymous())
+        else:
+            watcher.reader.send_bookmark(watcher.sent)
+
+    def _send_snapshot(self, watcher: Watcher) -> None:
+        watcher.sent = self._catalog.revision
+        by_name = self._catalog.services.by_name
+        names = sorted(watcher.only or by_name) if watcher.service == ALL else [watcher.service]
+        rows = {name: list(by_name[name].rows.values()) for name in names if name in by_name}
+        watcher.reader.send_snapshot(watcher.sent, Records(rows))
+
+    def _size(self, service: str) -> int:
+        if service == ALL:
+            return self._catalog.services.instance_count
+        return len(self._catalog.service(service) or ())
+
+    def _release(self) -> None:
+        for barrier in list(self._barriers):
+            if not barrier.waiting and not barrier.done.done():
+                barrier.done.set_result(None)
+
+
+def _coalesced(changes: list[Change]) -> list[Change]:
+    """The latest change of each instance, in the order in which they were made."""
+    latest: dict[tuple[str, str], Change] = {}
+    for change in changes:
+        instance = change.record.instance
+        key = (instance.service, instance.id)
+        latest.pop(key, None)
+        latest[key] = change
+    return list(latest.values())

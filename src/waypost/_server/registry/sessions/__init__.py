@@ -1,0 +1,1 @@
+"""Session leases and liveness."""

@@ -1,0 +1,186 @@
+"""Decides which sessions are alive: those of this node and, as the leader, those of lost nodes.
+
+Each node watches over the sessions that are attached to it (``session_leases``).  The leader ends
+the sessions of nodes that it no longer hears (``lost_nodes``).
+
+A node that is cut off ends no lease.  It tells its clients to move, because other nodes may still
+reach a majority.  When it hears a majority again, every session gets a full lease, since its client
+may have found no node to renew it.
+"""
+
+import logging
+from typing import Final, Protocol
+
+from waypost._protocol.commands import (
+    Command,
+    EndProofs,
+    Expire,
+    Outcome,
+    Suspect,
+    Sweep,
+    encode_part,
+)
+from waypost._server.catalog.sessions import Session
+from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.registry.sessions.leases import OwnedSessions
+from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
+from waypost._server.registry.writes.queue import WriteQueue
+from waypost.errors import WaypostError
+
+log = logging.getLogger("waypost.node")
+
+SWEEP_NS: Final = 1_000_000_000
+MOVE_NS: Final = 2_000_000_000
+"""How often a node that is cut off tells its clients to move."""
+STARTING_NS: Final = 8_000_000_000
+"""After a power cut all nodes start at the same time, and clients cannot move before that."""
+
+
+class SessionOwner(Protocol):
+    """What this module needs of its node."""
+
+    @property
+    def name(self) -> str:
+        """The node's name in the catalog."""
+        ...
+
+    @property
+    def catalog(self) -> Catalog: ...
+
+    @property
+    def writes(self) -> WriteQueue: ...
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this node has heard no majority for a while."""
+        ...
+
+    @property
+    def is_stopping(self) -> bool: ...
+
+    def now_ns(self) -> int:
+        """The time of this node's clock."""
+        ...
+
+    def heard_ns(self, name: str) -> int:
+        """When this node last heard another one; 0 if it never did."""
+        ...
+
+    def move_clients(self) -> None: ...
+
+
+class Liveness:
+    """The sessions that one node decides on."""
+
+    def __init__(self, node: SessionOwner) -> None:
+        self.sessions = OwnedSessions(node.name, self._propose)
+        self._node = node
+        self.expired = 0
+        """How many sessions this node has ended."""
+        owners = NodeSessions(self._owner_names, self._sessions_of, node.heard_ns)
+        self._lost_nodes = LostNodes(node.name, owners, self._propose)
+        self._was_cut_off = False
+        self._moved_ns = node.now_ns() + STARTING_NS
+        """When the clients were last told to move, since this node was cut off."""
+        self._swept_ns = self._ended_ns = 0
+
+    def leads(self, now_ns: int) -> None:
+        """This node has begun to lead."""
+        self._lost_nodes.begin(now_ns)
+
+    def reconcile(self, now_ns: int) -> None:
+        """Own exactly the sessions that the catalog assigns to this node."""
+        catalog, name = self._node.catalog, self._node.name
+        self.sessions.reconcile(catalog.sessions.find, self._sessions_of(name), now_ns)
+
+    def applied(self, applied: Applied) -> None:
+        """Look at the sessions that an entry of the log changed."""
+        self.sessions.changed(applied.reattached)
+        for record, by in applied.superseded:
+            self.sessions.superseded(record, by)
+
+    def stalled(self, for_ns: int, now_ns: int) -> None:
+        """Extend every lease, because this node was stalled and could hear nobody."""
+        # It could not hear the majority either, which does not mean that it is cut off.
+        self._moved_ns = max(self._moved_ns, now_ns)
+        self.sessions.stalled(for_ns, now_ns)
+        self._lost_nodes.stalled(for_ns)
+
+    def tick(self, now_ns: int) -> None:
+        """Do everything that is due."""
+        catalog, writes = self._node.catalog, self._node.writes
+        self.sessions.reconcile_changed(catalog.sessions.find, now_ns)
+        if self._node.is_cut_off:
+            self._was_cut_off = True
+            self._move_clients(now_ns)
+            return
+        if self._was_cut_off:
+            self._was_cut_off = False
+            self.sessions.renew_all(catalog.sessions.find, now_ns)
+            self._lost_nodes.begin(now_ns)
+        self._moved_ns = 0
+        self.sessions.tick(now_ns)
+        if writes.leads:
+            if writes.leader_nid:
+                self._lost_nodes.tick(now_ns)
+            if catalog.services.orphan_count and now_ns - self._swept_ns >= SWEEP_NS:
+                self._swept_ns = now_ns
+                self._propose(Sweep())
+            end_ms = catalog.identities.next_end_ms
+            if (
+                end_ms
+                and now_ns - self._ended_ns >= SWEEP_NS
+                and end_ms <= writes.cluster_ms(now_ns)
+            ):
+                self._ended_ns = now_ns
+                self._propose(EndProofs())
+
+    def _move_clients(self, now_ns: int) -> None:
+        if now_ns - self._moved_ns >= MOVE_NS:
+            self._moved_ns = now_ns
+            log.warning("this node hears no majority: it tells its clients to move")
+            self._node.move_clients()
+
+    def _owner_names(self) -> list[str]:
+        return self._node.catalog.sessions.nodes
+
+    def _sessions_of(self, name: str) -> list[Session]:
+        return list(self._node.catalog.sessions.of_node(name))
+
+    def _propose(self, command: Command) -> None:
+        if self._node.is_cut_off and isinstance(command, Expire | Suspect):
+            # The client may have disconnected because it was told to move.
+            self.sessions.check_again(command.session, self._node.now_ns())
+            return
+        self._node.writes.offer(
+            encode_part([command]), [command], _ProposedExpiry(self, command), 0
+        )
+
+    def committed(self, command: Command) -> None:
+        """A command that this node proposed has been applied."""
+        if isinstance(command, Expire):
+            self.sessions.expired(command.session, command.attachment)
+            self.expired += 1
+
+    def failed(self, command: Command, error: WaypostError) -> None:
+        """A command that this node proposed was not committed, or its outcome is unknown."""
+        if isinstance(command, Expire | Suspect):
+            self.sessions.check_again(command.session, self._node.now_ns())
+        if not self._node.is_stopping:
+            log.warning("%s was not committed: %s", type(command).__name__, error)
+
+
+class _ProposedExpiry:
+    """Receives the outcome of a command that the node itself proposed."""
+
+    __slots__ = ("_command", "_liveness")
+
+    def __init__(self, liveness: Liveness, command: Command) -> None:
+        self._liveness = liveness
+        self._command = command
+
+    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        self._liveness.committed(self._command)
+
+    def failed(self, ticket: int, error: WaypostError) -> None:  # noqa: ARG002
+        self._liveness.failed(self._command, error)

@@ -1,0 +1,157 @@
+"""Decides which instances of which sites a name stands for.
+
+``orders`` stands for the instances here.  While none of them is pickable, it spills over to all
+sites that have the best there is (``_rank``), so a call that fails at one site can be tried at
+another.  ``orders.b`` stands for those at site b, unless a service is really called so.
+
+Invariant: a kept ``Lookup`` equals what would be found now.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._server.catalog.rows import pack, unpack
+from waypost._server.catalog.services import ServiceEntry
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.sites.site import Site
+from waypost.model import (
+    AS_OF_KEY,
+    AT_SITE,
+    ServiceName,
+    dotted_name,
+    is_pickable,
+    resolvable,
+    written_name,
+)
+
+_PICKABLE, _SUSPECT, _LAST_KNOWN, _UNUSABLE, _ABSENT = range(5)
+
+
+class Lookup(msgspec.Struct, frozen=True):
+    """What a name stands for."""
+
+    service: ServiceName
+    """Without the site."""
+    instances: ServiceEntry | None
+    sites: Sequence[Site]
+    """The other sites that the answer rests on."""
+    includes_here: bool
+    is_plain: bool
+    """Whether it is what the name would stand for without any other site."""
+    version: int
+    """Grows with each change.  It means nothing to another node."""
+
+
+class Lookups:
+    """The names of one node."""
+
+    def __init__(
+        self,
+        here: Callable[[], Catalog],
+        own_name: str,
+        sites: dict[str, Site],
+        always: Collection[str] = (),
+    ) -> None:
+        """The sites in ``always`` are included even if this one has pickable instances."""
+        self._here = here
+        self._own_name = own_name
+        self.sites = sites
+        self._always = always
+        self._kept: dict[ServiceName, Lookup] = {}
+        self.version = 0
+
+    def find(self, name: ServiceName) -> Lookup:
+        found = self._kept.get(name)
+        if found is None:
+            found = self._find(name)
+            if found.instances:  # there is no limit to unknown names
+                self._kept[name] = found
+        return found
+
+    def forget(self, names: Iterable[ServiceName]) -> None:
+        self.version += 1
+        for name in names:
+            self._kept.pop(name, None)
+
+    def _find(self, name: ServiceName) -> Lookup:
+        local = self._here().services.by_name
+        here = local.get(name)
+        sites = [site for site in self.sites.values() if site.catalog.service(name)]
+        if not here and not sites:
+            service, site_name = _split(name)
+            if service and site_name == self._own_name:
+                return Lookup(service, local.get(service), (), True, False, self.version)
+            if service and (site := self.sites.get(site_name)):
+                there = _merged(service, None, [site], [site])
+                return Lookup(service, there, [site], False, False, self.version)
+        best = _spills_to(name, here, sites) if sites else []
+        chosen = [site for site in sites if site in best or site.name in self._always]
+        instances = _merged(name, here, sites, chosen) if chosen else here
+        return Lookup(name, instances, chosen, True, not chosen, self.version)
+
+
+def _split(name: ServiceName) -> tuple[ServiceName, str]:
+    """The service and the site that a name may stand for: the reverse of ``names_at``."""
+    service, _, site = dotted_name(name).rpartition(AT_SITE if AT_SITE in name else ".")
+    service = written_name(service)
+    return (service, site) if name in names_at(service, site) else ("", "")
+
+
+def names_at(service: ServiceName, site: str) -> set[ServiceName]:
+    """All names that may stand for a service at one site."""
+    dotted = {written_name(f"{each}.{site}") for each in (service, dotted_name(service))}
+    return {*dotted, service + AT_SITE + site}
+
+
+def _spills_to(name: ServiceName, here: ServiceEntry | None, sites: list[Site]) -> list[Site]:
+    own = _rank(here, is_current=True)
+    if own == _PICKABLE:
+        return []
+    ranks = {
+        site: _rank(site.catalog.services.by_name[name], is_current=not site.trouble)
+        for site in sites
+    }
+    best = min(ranks.values())
+    return [site for site in sites if ranks[site] == best < own]
+
+
+def _rank(service: ServiceEntry | None, *, is_current: bool) -> int:
+    """How good the best instance is; less is better."""
+    if service is None:
+        return _ABSENT
+    if any(map(is_pickable, map(unpack, service.rows.values()))):
+        return _PICKABLE if is_current else _LAST_KNOWN
+    if resolvable(service.values()):
+        return _SUSPECT if is_current else _LAST_KNOWN
+    return _UNUSABLE
+
+
+def _merged(
+    name: ServiceName, here: ServiceEntry | None, sites: list[Site], chosen: list[Site]
+) -> ServiceEntry | None:
+    """Put the instances of the chosen sites together.  An id that is taken gets ``@SITE``.
+
+    A site that is not chosen takes its ids, too.  Otherwise they would pass to another site when
+    its link fails, and a retry would take that site's instance for the one that it has just tried.
+    """
+    merged = ServiceEntry(name) if here is None else here.copy()
+    taken = set(merged)
+    for site in sites:
+        there = site.catalog.services.by_name.get(name)
+        as_of = {AS_OF_KEY: str(site.as_of_ms)} if site.trouble else {}
+        for own_id, row in there.rows.items() if there else ():
+            free_id = own_id
+            while free_id in taken:
+                free_id += f"@{site.name}"
+            taken.add(free_id)
+            if site not in chosen:
+                continue
+            if as_of or free_id != own_id:
+                record = unpack(row)
+                instance = replace(record.instance, id=free_id, meta=record.instance.meta | as_of)
+                merged.rows[free_id] = pack(replace(record, instance=instance))
+            else:
+                merged.rows[free_id] = row
+    return merged or None

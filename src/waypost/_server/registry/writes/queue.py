@@ -1,0 +1,224 @@
+"""Queues writes: in the open batch if this node may append to the log, otherwise for the leader.
+
+The open batch is appended as soon as no earlier one is on its way to the disk; until then it
+grows.  When the leader changes, the waiting writes move with it.  A write that is certainly not in
+the log is offered again.  One that may be in the log is offered again only if it has an origin,
+because then it takes effect once.
+
+Invariant: every offered write gets exactly one ``answered`` or ``failed``.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from waypost._protocol.commands import Origin, commands_of
+from waypost._server.catalog import speedups
+from waypost._server.registry.engine import OrderedLog
+from waypost._server.registry.timers import Timers
+from waypost._server.registry.writes.cluster_time import ClusterTime
+from waypost._server.registry.writes.forwarding import Forwarding, RemoteOwner
+from waypost._server.registry.writes.replica import Commands, Owner, Proposal, Replica
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import FORWARD, FORWARDED, Forward
+from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
+
+RETRY_S: Final = 0.005
+FORWARDED_BYTES_MAX: Final = 32 << 20
+"""If more than this waits at the leader, it refuses the writes of other nodes."""
+
+
+class WriteQueue:
+    """The writes of one node that have not been answered yet."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        clock: Callable[[], int],
+        wall_ms: Callable[[], int],
+        timers: Timers,
+    ) -> None:
+        self.forwarding = Forwarding(_no_connection, clock)
+        self.failure: WaypostError | None = None
+        """Why this node takes no more writes."""
+        self.leads = False
+        self.leader_nid = 0
+        self._replica = replica
+        self._clock = clock
+        self._wall_ms = wall_ms
+        self._log: OrderedLog | None = None
+        self._time: ClusterTime | None = None
+        self._is_flush_due = False
+        self._is_retry_due = False
+        self._timers = timers
+
+    def waiting(self) -> tuple[int, int]:
+        """How many commands and bytes have not been answered yet."""
+        replica, forwarding = self._replica, self.forwarding
+        return (
+            replica.waiting_commands + forwarding.waiting_commands,
+            replica.waiting_bytes + forwarding.waiting_bytes,
+        )
+
+    def offer(
+        self,
+        part: bytes,
+        commands: Commands,
+        owner: Owner,
+        ticket: int,
+        origin: Origin | None = None,
+        door: str = "",
+    ) -> None:
+        """Queue a write, whose outcome ``owner`` is told; ``part`` is the encoded ``commands``.
+
+        A write with an origin takes effect once, however often and wherever it is offered.
+        """
+        if self.failure is not None:
+            owner.failed(ticket, self.failure)
+            return
+        if self.leads:
+            self._replica.offer(part, commands, owner, ticket, origin, door)
+        else:
+            self.forwarding.offer(part, commands, owner, ticket, origin, door)
+        if not self._is_flush_due:
+            self.flush_soon()
+
+    def flush_soon(self) -> None:
+        """Append or forward what waits at the end of this turn of the event loop."""
+        log = self._log
+        if self._is_flush_due or log is None:
+            return
+        if self.leads:
+            is_due = not log.is_busy and self._replica.has_open_batch
+        else:
+            is_due = self.forwarding.has_open
+        if is_due:
+            self._is_flush_due = True
+            self._timers.call_soon(self.flush)
+
+    def flush(self) -> None:
+        """Append or forward what waits, if that is possible."""
+        self._is_flush_due = False
+        log = self._log
+        if log is None:
+            return
+        if not self.leads:
+            self.forwarding.flush(self.leader_nid)
+        elif self._replica.has_open_batch and not log.is_busy:
+            token, payload = self._replica.seal(self.cluster_ms(self._clock()), self._wall_ms())
+            log.append(payload, token)
+
+    def cluster_ms(self, now_ns: int) -> int:
+        """The cluster time, which continues from the highest stamp that was applied here."""
+        applied_ms = self._replica.catalog.now_ms
+        if self._time is None or applied_ms > self._time.stamp(now_ns):
+            self._time = ClusterTime(applied_ms or self._wall_ms(), now_ns)
+        return self._time.stamp(now_ns)
+
+    def changed(self, log: OrderedLog) -> bool:
+        """Move the waiting writes to where they can be taken; True if this node begins to lead."""
+        self._log = log
+        replica, forwarding = self._replica, self.forwarding
+        before = self.leads, self.leader_nid
+        led, self.leads = self.leads, log.can_append
+        leader = log.leader_nid
+        # On an etcd every node writes and none leads.  A former leader is still up, and answers the
+        # writes that were forwarded to it.
+        every_node_appends = self.leads and not leader
+        if led and not self.leads and replica.has_open_batch:
+            forwarding.take_back(replica.take_open())
+        if leader != self.leader_nid:
+            self.leader_nid = leader
+            if not every_node_appends:
+                forwarding.leader_lost(but=leader)
+        if self.leads and not led:
+            self._time = None
+        if self.leads and forwarding.has_waiting:
+            waiting = forwarding.take_open() if every_node_appends else forwarding.take_all()
+            for item in waiting.items:
+                replica.offer(*item)
+        self.flush_soon()
+        return self.leads and leader != 0 and before != (True, leader)
+
+    def settled(self) -> None:
+        """The engine can take the next batch."""
+        self.forwarding.applied(self._replica.catalog.revision)
+        if not self._is_flush_due:
+            self.flush_soon()
+
+    def tick(self, now_ns: int) -> None:
+        """Give up writes that have waited too long for a leader."""
+        self.forwarding.tick(now_ns, 0 if self.leads else self.leader_nid)
+
+    def refused(self, token: int, error: WaypostError, *, is_certain: bool) -> None:
+        """The log refused the batch ``token``; unless ``is_certain``, it may still be applied."""
+        is_for_another = type(error) is (Unavailable if is_certain else TimedOut)
+        if self.failure is None and is_for_another:
+            self._retry_later(self._replica.take_back(token), error, is_certain=is_certain)
+        else:
+            self._replica.refused(token, error)
+
+    def _retry_later(self, proposal: Proposal, error: WaypostError, *, is_certain: bool) -> None:
+        """Send the writes to the present leader if they may be repeated, and fail the others."""
+        repeatable = Proposal()
+        for item in proposal.items:
+            _, _, owner, ticket, origin, _ = item
+            if isinstance(owner, RemoteOwner) or not (is_certain or origin is not None):
+                owner.failed(ticket, error)
+            else:
+                repeatable.items.append(item)
+        if repeatable.items:
+            self.forwarding.take_back(repeatable)
+            # One timer for all refused batches.  With one timer each, every timer would send all
+            # waiting writes, whose refusals would start yet more timers.
+            if not self._is_retry_due:
+                self._is_retry_due = True
+                self._timers.call_later(RETRY_S, self._retry)
+
+    def _retry(self) -> None:
+        self._is_retry_due = False
+        if self._log is not None and self.failure is None:
+            self.changed(self._log)
+
+    def take(self, src: int, kind: int, body: bytes) -> None:
+        """Handle a frame of another node: writes that it forwards, or the outcome of ours."""
+        forwarding, replica = self.forwarding, self._replica
+        if kind == FORWARD:
+            self._take_forward(src, peer_frames.decode_forward(body))
+        elif kind == FORWARDED:
+            revision = replica.catalog.revision
+            forwarding.forwarded(peer_frames.decode_forwarded(body), revision)
+        else:
+            forwarding.forward_failed(peer_frames.decode_forward_failed(body))
+
+    def _take_forward(self, src: int, message: Forward) -> None:
+        """Put writes that another node forwarded into the open batch, or refuse them."""
+        owner = RemoteOwner(self.forwarding.send, src, message.token, len(message.parts))
+        waiting_bytes = self._replica.waiting_bytes
+        if self._log is None or not self._log.can_append:
+            owner.failed(0, Unavailable("this node does not lead"))
+            return
+        if waiting_bytes > FORWARDED_BYTES_MAX:
+            why = f"{waiting_bytes >> 10} KiB of writes wait at the leader: retry in a moment"
+            owner.failed(0, Overloaded(why))
+            return
+        origins = message.origins or [None] * len(message.parts)
+        doors = message.doors or [""] * len(message.parts)
+        commands = list(map(self._read, message.parts))
+        writes = list(zip(message.parts, commands, origins, doors, strict=True))
+        for number, (part, its_commands, origin, door) in enumerate(writes):
+            self.offer(part, its_commands, owner, number, origin, door)
+
+    def _read(self, part: bytes) -> Commands:
+        """Raise an error for bytes that are no commands: in the log they would stop every node."""
+        count = speedups.extension.count(part) if self._replica.catalog.is_compiled else 0
+        return range(count) if count else commands_of(part)
+
+    def refuse_all(self, error: WaypostError) -> None:
+        """Fail everything that waits, and everything that comes."""
+        self.failure = error
+        self._replica.refuse_all(error)
+        self.forwarding.refuse_all(error)
+
+
+def _no_connection(nid: int, kind: int, body: bytes) -> bool:  # noqa: ARG001
+    return False

@@ -1,0 +1,294 @@
+"""A Consul, by blocking queries.  Copies are external services on the node ``waypost-sync``.
+
+Consul has no watch of all instances.  Four blocking queries tell that anything has changed, and
+then each service is asked for its index.  Blocking on each service would not work: an address may
+have 200 connections, and those of a sync that has ended count until their wait is over.
+
+Source: https://developer.hashicorp.com/consul/api-docs (catalog, health, blocking queries).
+"""
+
+import asyncio
+import re
+from collections.abc import Callable
+from typing import Final
+from urllib.parse import quote, urlencode
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._server.sync.entries import MARK, SideEntry, digest, flat_meta, read_instance
+from waypost._server.sync.http_backend import HttpSide, paced, refusal
+from waypost._server.sync.location import Location
+from waypost._server.sync.pipelining import PipelinedAnswer, get_each
+from waypost.errors import Invalid, Unauthenticated, Unavailable
+from waypost.model import NO_PORT, Health
+
+NODE: Final = "waypost-sync"
+WAIT_S: Final = 20
+"""Short, because it is how a Consul that has fallen silent is noticed."""
+PAUSE_S: Final = 0.25
+_INDEX: Final = "X-Consul-Index"
+_SERVICES: Final = "catalog/services"
+_TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
+_NO_NODE: Final = {"filter": f'Node == "{NODE}:none"'}
+_NO_TAG: Final = {"tag": f"{NODE}:none"}
+"""These match nothing, so an answer has only its index.  Consul applies a tag before it looks up
+nodes and checks, which saves it most of the work."""
+_MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
+_NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
+_ODD_NAME: Final = "the name of its service cannot be part of a URL's path"
+_NOT_IN_KEY: Final = re.compile(r"[^A-Za-z0-9_-]|(?<=^consul)-")
+
+
+class _Weights(msgspec.Struct, frozen=True, rename="pascal", gc=False):
+    passing: int = 1
+    warning: int = 1
+
+
+class _Locality(msgspec.Struct, frozen=True, rename="pascal", gc=False):
+    zone: str = ""
+
+
+class _Node(msgspec.Struct, frozen=True, rename="pascal", gc=False):
+    node: str
+    address: str = ""
+    locality: _Locality | None = None
+
+
+class _Service(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True, gc=False):
+    id: str = msgspec.field(name="ID")
+    service: str
+    address: str = ""
+    port: int = 0
+    tags: tuple[str, ...] | None = None
+    meta: dict[str, str] | None = None
+    weights: _Weights | None = None
+    locality: _Locality | None = None
+    kind: str = ""
+
+
+class _Check(msgspec.Struct, frozen=True, rename="pascal", gc=False):
+    id: str = msgspec.field(name="CheckID")
+    status: str
+    notes: str = ""
+
+
+class _Row(msgspec.Struct, frozen=True, rename="pascal", gc=False):
+    node: _Node
+    service: _Service
+    checks: tuple[_Check, ...] | None = None
+
+
+_decode_rows = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_decode_row = msgspec.json.Decoder(_Row).decode
+_decode_names = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+
+
+class _Known(msgspec.Struct, frozen=True):
+    """A service as it was last read."""
+
+    index: str = ""
+    entries: dict[int, SideEntry] = {}
+    """By the hash of their JSON: after one change, the other rows need not be decoded again."""
+
+
+class ConsulSide(HttpSide):
+    def __init__(self, location: Location) -> None:
+        super().__init__(location)
+        self._scope = {"dc": location.options["dc"]} if "dc" in location.options else {}
+        self._known: dict[str, _Known] = {}
+        self._answers: dict[str, tuple[str, bytes]] = {}
+        """The latest index and body of each blocking query."""
+
+    async def watch(self) -> None:
+        if token := self.location.token():
+            self.headers["X-Consul-Token"] = token
+        self.headers["Accept-Encoding"] = "identity"  # compressing takes Consul longer than sending
+        await self._require_sight()
+        self._known, has_changed = {}, asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            for path, query in {_SERVICES: {}, **dict.fromkeys(_TABLES, _NO_NODE)}.items():
+                self._answers[path] = await self._get(path, query)
+                tasks.create_task(self._block_on(path, query, has_changed))
+            while True:
+                has_changed.clear()
+                await paced(self._read_changes)
+                await has_changed.wait()
+
+    async def _require_sight(self) -> None:
+        """Consul refuses no list.  It leaves out what is not allowed, and then looks empty."""
+        _, nodes = await self._get("catalog/nodes", {})
+        if not _decode_rows(nodes):  # it always has those of its servers
+            raise Unauthenticated(
+                "it shows no node, and so no instance: name a token file, with an ACL token that "
+                "may read services and nodes"
+            )
+
+    async def _block_on(self, path: str, query: dict[str, str], has_changed: asyncio.Event) -> None:
+        while True:
+            index, _ = self._answers[path]
+            waiting = {"index": index, "wait": f"{WAIT_S}s"}
+            self._answers[path] = await self._get(path, query | waiting)
+            if self._answers[path][0] != index:
+                has_changed.set()
+            await asyncio.sleep(PAUSE_S)
+
+    async def _read_changes(self) -> None:
+        names, old, new = self._names(), list[SideEntry](), list[SideEntry]()
+        for name in self._known.keys() - names:
+            old += self._known.pop(name).entries.values()
+
+        def note_index(name: str, index: str, _: bytearray) -> None:
+            if index != self._known[name].index:
+                due.append(name)
+
+        def take(name: str, index: str, body: bytearray) -> None:
+            before = self._known.get(name, _Known()).entries
+            now = self._entries_of(name, body, before)
+            self._known[name] = _Known(index, now)
+            old.extend(before[key] for key in before.keys() - now.keys())
+            new.extend(now[key] for key in now.keys() - before.keys())
+
+        due = list(names - self._known.keys())
+        await self._get_services(list(self._known), _NO_TAG, note_index)
+        await self._get_services(due, {}, take)
+        if not self.is_current:
+            self.show_all(new)
+        elif old or new:
+            self.show(old, new)
+
+    def _names(self) -> set[str]:
+        # Consul lists each spelling of a name, and answers for all of them together.
+        names = {name.lower(): name for name in sorted(_decode_names(self._answers[_SERVICES][1]))}
+        names.pop("consul", None)
+        for name in list(filter(_NOT_IN_PATH.search, names)):
+            self.unreadable[names.pop(name)] = _ODD_NAME
+        return set(names.values())
+
+    async def _get_services(
+        self, names: list[str], query: dict[str, str], take: Callable[[str, str, bytearray], None]
+    ) -> None:
+        """Give ``take`` the name, the index and the body of each."""
+
+        def take_answer(number: int, answer: PipelinedAnswer) -> None:
+            if answer.status != 200:
+                raise refusal("GET", f"/{paths[number]}", answer.status, answer.body)
+            take(names[number], answer.headers[_INDEX.lower().encode()].decode(), answer.body)
+
+        ending = urlencode(self._scope | query)
+        paths = [f"v1/health/service/{quote(name, safe='')}?{ending}" for name in names]
+        await get_each(self._http.base_url, self._tls, self.headers, paths, take_answer)
+
+    def _entries_of(
+        self, name: str, body: bytearray, before: dict[int, SideEntry]
+    ) -> dict[int, SideEntry]:
+        entries: dict[int, SideEntry] = {}
+        for text in _decode_rows(body):
+            key = hash(bytes(text))
+            if key in before:
+                entries[key] = before[key]
+                continue
+            with self.reading(name):
+                row = _decode_row(text)
+                if row.service.kind in ("", "typical"):  # proxies are of no use outside the mesh
+                    entries[key] = _entry_of(row)
+        return entries
+
+    async def _get(self, path: str, query: dict[str, str]) -> tuple[str, bytes]:
+        answer = await self.ask("GET", f"/v1/{path}", params=self._scope | query)
+        if _INDEX not in answer.headers:
+            raise Unavailable("it does not answer like a Consul: check the address")
+        denies = answer.headers.get("X-Consul-Default-Acl-Policy") == "deny"
+        if denies and "X-Consul-Token" not in self.headers and answer.content.strip() == b"{}":
+            # Consul 1.14 does not refuse such a request, but lists no service.
+            raise Unauthenticated("it shows nothing without an ACL token: name a token file")
+        return answer.headers[_INDEX], answer.content
+
+    def stored(self, copy: SideEntry) -> SideEntry:
+        if copy.instance.service == "consul":
+            raise Invalid("Consul keeps the name 'consul' for its own servers")
+        if _NOT_IN_PATH.search(copy.instance.service):
+            raise Invalid(_ODD_NAME)
+        return _entry_of(_Row(_Node(NODE), _service_of(copy), (_check_of(copy),)))
+
+    async def put(self, copy: SideEntry) -> None:
+        service, check = _service_of(copy), msgspec.to_builtins(_check_of(copy))
+        body: dict[str, object] = {
+            "Node": NODE,
+            "Address": "127.0.0.1",  # a node needs one, and each service has its own
+            "Service": msgspec.to_builtins(service),
+            "Check": check | {"Name": f"Health in {copy.path[0]}", "ServiceID": service.id},
+        }
+        await self._change("register", body)
+
+    async def delete(self, entry: SideEntry) -> None:
+        node, service_id = entry.key.split("\n", 1)
+        await self._change("deregister", {"Node": node, "ServiceID": service_id})
+
+    async def _change(self, verb: str, body: dict[str, object]) -> None:
+        datacenter = {"Datacenter": self._scope.get("dc", "")}
+        await self.ask("PUT", f"/v1/catalog/{verb}", json=body | datacenter)
+
+
+def _entry_of(row: _Row) -> SideEntry:
+    service, node, meta = row.service, row.node, row.service.meta or {}
+    is_copy = node.node == NODE and MARK in meta
+    instance = read_instance(
+        service.service,
+        service.id.rpartition("~")[2] if is_copy else f"{service.id}@{node.node}",
+        service.address or node.address,
+        service.port or NO_PORT,
+        meta,
+    )
+    weight, locality = instance.weight, service.locality or node.locality
+    # 1 is also what Consul shows if no weight was given.
+    if (
+        service.weights
+        and service.weights.passing != _whole(weight)
+        and service.weights.passing > 1
+    ):
+        weight = float(service.weights.passing)
+    elif weight is None:
+        weight = 1.0
+    zone = (locality.zone if locality else "") or instance.zone
+    instance = replace(instance, weight=weight, zone=zone, tags=service.tags or ())
+    key = f"{node.node}\n{service.id}"
+    return SideEntry(key, instance, _health_of(row.checks or ()), service.service)
+
+
+def _health_of(checks: tuple[_Check, ...]) -> Health:
+    failing = [check for check in checks if check.status != "passing"]
+    if not failing:
+        return "passing"
+    if any(check.id.startswith(_MAINTENANCE) or check.notes == "draining" for check in failing):
+        return "draining"
+    return "warning" if all(check.status == "warning" for check in failing) else "critical"
+
+
+def _whole(weight: float | None) -> int:
+    return max(1, round(weight or 1))
+
+
+def _id_of(copy: SideEntry) -> str:
+    """Unique on the node, even though Consul compares ids without regard to case."""
+    name = copy.instance.service
+    return f"{name if copy.key.islower() else digest(name + copy.key)}~{copy.key}"
+
+
+def _service_of(copy: SideEntry) -> _Service:
+    instance = copy.instance
+    weight = _whole(instance.weight)
+    rest = replace(instance, tags=(), weight=None if weight == instance.weight else instance.weight)
+    return _Service(
+        _id_of(copy),
+        copy.written_service,
+        instance.host,
+        instance.port,
+        instance.tags,
+        {_NOT_IN_KEY.sub("_", key): value for key, value in sorted(flat_meta(rest).items())},
+        _Weights(weight),
+    )
+
+
+def _check_of(copy: SideEntry) -> _Check:
+    return _Check(_id_of(copy), copy.health if copy.is_pickable else "critical", copy.health)

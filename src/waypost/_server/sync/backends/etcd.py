@@ -1,0 +1,200 @@
+"""An etcd, by one watch of a prefix, in the key layout of gRPC, go-zero or Dynamo.
+
+    grpc      SERVICE/ID                  {"Addr": "host:port", "Metadata": ...}
+    go-zero   SERVICE/LEASE               host:port
+    dynamo    v1/instances/NAMESPACE/COMPONENT/ENDPOINT/ID
+                                          {"transport": {"tcp": "host:port/..."}, ...}
+
+Their clients call every address that they find, so only healthy instances get a key.
+
+Sources: etcd's ``client/v3/naming/endpoints``; go-zero's ``core/discov``; ai-dynamo-runtime 1.6.
+"""
+
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient, load_grpc
+from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.sync.backend import SingleWrites
+from waypost._server.sync.entries import (
+    ID_KEY,
+    MARK,
+    SideEntry,
+    address_of,
+    digest,
+    flat_meta,
+    read_instance,
+    split_address,
+)
+from waypost._server.sync.location import Location
+from waypost.errors import Invalid, Rejected
+from waypost.model import Instance
+
+KEYS_PER_PAGE: Final = 2_000
+_DYNAMO: Final = "dynamo"
+"""The key in meta for a worker's record, which has more than its address."""
+_decode_object = msgspec.json.Decoder(dict[str, Any]).decode
+
+
+class _Endpoint(msgspec.Struct, frozen=True, rename="pascal"):
+    addr: str
+    metadata: dict[str, Any] | list[Any] | str | float | bool | None = None
+    op: int = 0
+
+
+class _WorkerAddress(msgspec.Struct, frozen=True):
+    tcp: str
+
+
+class _Worker(msgspec.Struct, frozen=True):
+    instance_id: int
+    transport: _WorkerAddress
+    waypost: dict[str, str] = {}
+
+
+class EtcdSide(SingleWrites):
+    def __init__(self, location: Location) -> None:
+        super().__init__(location)
+        load_grpc()
+        location.login()
+        layout = location.layout(*_LAYOUTS)
+        self._decode, self._encode = _LAYOUTS[layout]
+        prefix = location.path[1:] or ("v1/instances" if layout == "dynamo" else "")
+        self._prefix = prefix and f"{prefix}/"
+        self._client: EtcdClient
+
+    async def follow(self) -> None:
+        urls, (user, password) = self.location.urls, self.location.login()
+        first = self.attempts % len(urls)
+        files = {name: self.location.options.get(name, "") for name in ("ca", "cert", "key")}
+        self._client = EtcdClient(
+            EtcdSettings(
+                endpoints=urls[first:] + urls[:first], user=user, password=password, **files
+            )
+        )
+        try:
+            await self._watch()
+        finally:
+            self._client.close()
+
+    async def _watch(self) -> None:
+        prefix = self._prefix.encode()
+        start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")  # "0" follows "/"
+        known: dict[bytes, list[SideEntry]] = {}
+        self._known = known
+        after, revision = start, 0
+        while True:
+            request = rpc.range_request(after, end, limit=KEYS_PER_PAGE, revision=revision)
+            page = await self._client.range(request)
+            revision = revision or page.header.revision
+            known |= {each.key: self._read(each) for each in page.kvs}
+            if not page.more:
+                break
+            after = page.kvs[-1].key + b"\0"
+        self.show_all(entry for entries in known.values() for entry in entries)
+        async for answer in self._client.watch(rpc.watch_request(start, end, revision + 1)):
+            for event in answer.events:
+                key = event.kv.key
+                old = known.pop(key, [])
+                if event.is_delete:
+                    self.unreadable.pop(key.decode(errors="replace"), None)
+                else:
+                    known[key] = self._read(event.kv)
+                self.show(old, known.get(key, []))
+
+    def _read(self, pair: rpc.KeyValue) -> list[SideEntry]:
+        entries: list[SideEntry] = []
+        with self.reading(pair.key.decode(errors="replace")):
+            entries.append(self._entry_of(pair.key.decode().removeprefix(self._prefix), pair.value))
+        return entries
+
+    def _entry_of(self, key: str, value: bytes) -> SideEntry:
+        name, _, last = key.rpartition("/")
+        return SideEntry(key, self._decode(name, last, value), spelling=name)
+
+    def stored(self, copy: SideEntry) -> SideEntry | None:
+        return self._entry_of(*self._encode(copy)) if copy.is_pickable else None
+
+    async def put(self, copy: SideEntry) -> None:
+        key, value = self._encode(copy)
+        if self._known.get((self._prefix + key).encode()) == []:
+            raise Rejected("its key holds something else")
+        await self._change(rpc.put((self._prefix + key).encode(), value))
+
+    async def delete(self, entry: SideEntry) -> None:
+        await self._change(rpc.delete((self._prefix + entry.key).encode()))
+
+    async def _change(self, operation: bytes) -> None:
+        try:
+            await self._client.txn([], [operation])
+        except Invalid as error:
+            raise Rejected(error.message) from None
+
+
+def _from_grpc(name: str, last: str, value: bytes) -> Instance:
+    if not value.lstrip().startswith(b"{"):
+        raise Invalid("its value is not JSON: for plain addresses, add ?layout=go-zero to the URL")
+    endpoint = msgspec.json.decode(value, type=_Endpoint)
+    meta = endpoint.metadata
+    if isinstance(meta, str):
+        with suppress(msgspec.DecodeError):
+            meta = _decode_object(meta)
+    if not isinstance(meta, dict):
+        meta = {} if meta is None else {"metadata": meta}
+    return read_instance(name, last, *split_address(endpoint.addr), meta)
+
+
+def _to_grpc(copy: SideEntry) -> tuple[str, bytes]:
+    instance = copy.instance
+    # Metadata is written as a text, because grpc-go needs a value that Go can compare.
+    endpoint = _Endpoint(address_of(instance), msgspec.json.encode(flat_meta(instance)).decode())
+    return f"{copy.spelling or instance.shown_service}/{instance.id}", msgspec.json.encode(endpoint)
+
+
+def _from_go_zero(name: str, last: str, value: bytes) -> Instance:
+    instance_id, _, path = last.partition(f";{MARK}=")
+    host, port = split_address(value.decode())
+    return read_instance(name, instance_id, host, port, {MARK: path} if path else {})
+
+
+def _to_go_zero(copy: SideEntry) -> tuple[str, bytes]:
+    instance = copy.instance
+    key = f"{copy.written_service}/{instance.id};{MARK}={instance.meta[MARK]}"
+    return key, address_of(instance).encode()
+
+
+def _from_dynamo(name: str, last: str, value: bytes) -> Instance:
+    worker, record = msgspec.json.decode(value, type=_Worker), _decode_object(value)
+    record.pop("waypost", None)
+    host, port = split_address(worker.transport.tcp.removeprefix("tcp://").partition("/")[0])
+    meta = {**worker.waypost, _DYNAMO: record}
+    return read_instance(name.replace("/", "."), last, host, port, meta)
+
+
+def _to_dynamo(copy: SideEntry) -> tuple[str, bytes]:
+    instance = copy.instance
+    parts = copy.spelling.split("/") if copy.spelling else instance.shown_service.split(".")
+    if len(parts) != 3:
+        raise Invalid("Dynamo needs a service that is called NAMESPACE.COMPONENT.ENDPOINT")
+    meta, path = flat_meta(instance) | {ID_KEY: instance.id}, "/".join(parts)
+    number = int(digest(instance.id), 16) >> 1
+    record: dict[str, Any] = {
+        "type": "Endpoint",
+        **dict(zip(("namespace", "component", "endpoint"), parts, strict=True)),
+        "instance_id": number,
+        "transport": {"tcp": f"{address_of(instance)}/{number:x}/{path}"},
+    }
+    value = msgspec.json.encode(
+        record | _decode_object(meta.pop(_DYNAMO, "{}")) | {"waypost": meta}
+    )
+    return f"{path}/{msgspec.json.decode(value, type=_Worker).instance_id:x}", value
+
+
+_LAYOUTS: Final = {
+    "grpc": (_from_grpc, _to_grpc),
+    "go-zero": (_from_go_zero, _to_go_zero),
+    "dynamo": (_from_dynamo, _to_dynamo),
+}

@@ -1,0 +1,108 @@
+"""A Eureka, by polling.  Instances are translated as at the Eureka door.
+
+Copies have a lease of a week, so that they outlive the sync.  They are renewed all the same: Eureka
+expects a heartbeat from each instance, and evicts nobody while too many are missing.
+
+Source: https://github.com/Netflix/eureka/wiki/Eureka-REST-operations
+"""
+
+import asyncio
+import base64
+import re
+import time
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._server.interop.eureka import bodies
+from waypost._server.interop.eureka.names import app_of
+from waypost._server.sync.entries import SideEntry, flat_meta, read_tags, read_weight
+from waypost._server.sync.http_backend import HttpSide, paced
+from waypost.errors import Invalid
+from waypost.model import Record
+
+LEASE_S: Final = 7 * 24 * 3600
+_NOT_IN_XML_NAME: Final = re.compile(r"^(?=[0-9.-])|[^A-Za-z0-9_.-]")
+"""Keys of metadata become the names of elements for the clients that read XML."""
+
+
+class _Application(msgspec.Struct, frozen=True):
+    instance: list[bodies.Fields] | bodies.Fields = []
+
+
+class _Applications(msgspec.Struct, frozen=True):
+    application: list[_Application] | _Application = []
+    """Older servers leave out the list around a single element."""
+
+
+class _Answer(msgspec.Struct, frozen=True):
+    applications: _Applications
+
+
+class EurekaSide(HttpSide):
+    root = "/eureka"
+    lag_s = 35.0  # it answers from a cache that it refreshes every 30 s
+
+    async def watch(self) -> None:
+        if token := self.location.token():
+            basic = f"Basic {base64.b64encode(token.encode()).decode()}"
+            self.headers["Authorization"] = basic if ":" in token else f"Bearer {token}"
+        self._last_read: bytes | None = None
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.keep_renewing(self._renew, bodies.RENEWAL_S))
+            while True:
+                await paced(self._read)
+
+    async def _read(self) -> None:
+        content = (await self.ask("GET", "/apps")).content
+        if content == self._last_read:
+            return
+        self._last_read = content
+        apps = msgspec.json.decode(content, type=_Answer).applications.application
+        entries: list[SideEntry] = []
+        self.unreadable.clear()
+        for app in apps if isinstance(apps, list) else [apps]:
+            for fields in app.instance if isinstance(app.instance, list) else [app.instance]:
+                with self.reading(f"{fields.get('app')}/{fields.get('instanceId')}"):
+                    entries.append(_entry_of(fields))
+        self.show_all(entries)
+
+    async def _renew(self, entry: SideEntry) -> None:
+        await self.ask("PUT", _path_of(entry))
+
+    def stored(self, copy: SideEntry) -> SideEntry:
+        if "/" in app_of(copy.instance.service):
+            raise Invalid("the name of an application cannot have a slash")
+        return _entry_of(_fields_of(copy))
+
+    async def put(self, copy: SideEntry) -> None:
+        # Eureka keeps whichever registration has the later time.
+        fields = _fields_of(copy) | {"lastDirtyTimestamp": str(time.time_ns() // 1_000_000)}
+        await self.ask("POST", _path_of(copy).rpartition("/")[0], json={"instance": fields})
+
+    async def delete(self, entry: SideEntry) -> None:
+        await self.ask("DELETE", _path_of(entry), accept=(404,))
+
+
+def _path_of(entry: SideEntry) -> str:
+    return f"/apps/{quote(app_of(entry.instance.service), safe='')}/{quote(entry.key, safe='')}"
+
+
+def _entry_of(fields: bodies.Fields) -> SideEntry:
+    info = replace(bodies.read_info(fields), dirty_ms=0, duration_s=bodies.DURATION_S)
+    instance = bodies.instance_of(info)
+    instance = replace(instance, weight=read_weight(instance.meta), tags=read_tags(instance.meta))
+    return SideEntry(info.instance_id, instance, bodies.health_of(info.status)[0])
+
+
+def _fields_of(copy: SideEntry) -> bodies.Fields:
+    instance = replace(copy.instance, meta=flat_meta(copy.instance))
+    record = Record(instance, copy.health, 0, "", False, "", 0)
+    status = bodies.status_of(record, is_resolvable=copy.is_pickable)
+    if status == "OUT_OF_SERVICE":  # a registration can neither set that after UP nor end it
+        status = "DOWN"
+    info = bodies.info_of_record(record, status=status, override="UNKNOWN", ttl_ms=0)
+    metadata = {_NOT_IN_XML_NAME.sub("_", key): text for key, text in sorted(info.metadata.items())}
+    return bodies.fields_of(replace(info, duration_s=LEASE_S, metadata=metadata))

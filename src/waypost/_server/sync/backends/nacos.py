@@ -1,0 +1,252 @@
+"""One namespace of a Nacos, by polling its HTTP API.  Names are translated as at the Nacos door.
+
+Copies are ephemeral, because a service cannot have instances of both kinds.  They are renewed by
+registering them again: a heartbeat would make them healthy.
+
+Source: https://nacos.io/en/docs/v1/open-api/ and, since 3.2 no longer has that, the admin API of 3.
+"""
+
+import asyncio
+import itertools
+import re
+import time
+from collections.abc import Sequence
+from typing import Final, Generic, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from waypost._server.interop.nacos.instances import Host, health_of, host_of, instance_of
+from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, NacosName, name_of, read_name
+from waypost._server.sync.backend import for_each
+from waypost._server.sync.entries import ID_KEY, MARK, SideEntry, address_of, flat_meta, read_tags
+from waypost._server.sync.http_backend import HttpSide, paced
+from waypost._server.sync.location import Location
+from waypost._server.sync.reconciler import SyncStep
+from waypost.errors import Invalid, Rejected, Unauthenticated
+from waypost.model import NACOS_NAME_KEY, Record, dotted_name
+
+RENEW_S: Final = 30.0
+"""Nacos forgets a client that has been silent for three minutes, whatever its timeouts say."""
+NAMES_PER_PAGE: Final = 500
+_TIMEOUTS: Final = dict.fromkeys(
+    ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
+)
+_NO_SUCH_API: Final = (404, 410, 501)
+_V1: Final = "/v1/ns"
+_V3: Final = "/v3/admin/ns"
+_T = TypeVar("_T")
+
+
+class _Login(msgspec.Struct, frozen=True, rename="camel"):
+    access_token: str
+    token_ttl: float
+
+
+class _NamesV1(msgspec.Struct, frozen=True):
+    doms: list[str]
+
+
+class _HostsV1(msgspec.Struct, frozen=True):
+    hosts: list[Host]
+
+
+class _Named(msgspec.Struct, frozen=True, rename="camel"):
+    name: str
+    group_name: str
+
+
+class _Page(msgspec.Struct, frozen=True, rename="camel"):
+    page_items: list[_Named]
+
+
+class _AnswerV3(msgspec.Struct, Generic[_T], frozen=True):
+    data: _T
+
+
+class NacosSide(HttpSide):
+    root = "/nacos"
+    lag_s = 10.0
+
+    def __init__(self, location: Location) -> None:
+        super().__init__(location)
+        location.login()
+        self._namespace = location.options.get("namespace") or PUBLIC
+        self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
+        self._api = _V1
+        self._owners: dict[str, NacosName] = {}
+        self._writing = asyncio.Lock()
+        self._written_s: dict[tuple[str, str], float] = {}
+
+    async def watch(self) -> None:
+        self._log_in_at_s = 0.0
+        await self._log_in()
+        query = {"namespaceId": self._namespace, "pageNo": 1, "pageSize": 1}
+        answer = await self.ask("GET", f"{_V1}/service/list", params=query, accept=_NO_SUCH_API)
+        self._api = _V1 if answer.is_success else _V3
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.keep_renewing(self._renew, RENEW_S))
+            while True:
+                await self._log_in()
+                await paced(self._read)
+
+    async def _log_in(self) -> None:
+        if time.monotonic() < self._log_in_at_s or not self.location.token():
+            return
+        form = dict(zip(("username", "password"), self.location.login(), strict=True))
+        for path in ("/v1/auth/users/login", "/v3/auth/user/login"):
+            answer = await self.ask("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
+            if answer.is_success:
+                login = msgspec.json.decode(answer.content, type=_Login)
+                self.headers["Authorization"] = f"Bearer {login.access_token}"
+                self._log_in_at_s = time.monotonic() + login.token_ttl / 2
+                return
+        raise Unauthenticated("the login has failed: check USER:PASSWORD in the token file")
+
+    async def _read(self) -> None:
+        entries: list[SideEntry] = []
+
+        async def read_service(name: NacosName) -> None:
+            try:
+                hosts = await self._hosts(name)
+            except (Rejected, msgspec.ValidationError) as error:
+                self.unreadable[name.grouped] = str(error)
+                entries.extend(known.get(name, ()))
+                return
+            self.unreadable.pop(name.grouped, None)
+            for host in hosts:
+                with self.reading(f"{host.ip}:{host.port} of {name.grouped}"):
+                    entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
+
+        # Known services are always asked for: one can slip between two pages of a changing list.
+        known: dict[NacosName, list[SideEntry]] = {}
+        owners: dict[str, NacosName] = {}
+        for service, each in self.services.items():
+            for entry in each.values():
+                if found := name_of(entry.instance):
+                    known.setdefault(found, []).append(entry)
+                    owners[service] = found
+        names = set(known)
+        for group in self._groups:
+            for name in await self._names(group):
+                with self.reading(name):
+                    names.add(read_name(self._namespace, group, name))
+        # Of names that differ only in capitals, one has the plain form.
+        for found in sorted(names, key=lambda each: each.name, reverse=True):
+            owners.setdefault(found.plain, found)
+        self._owners = owners
+        await for_each(names, read_service)
+        # Of several at one address the last one counts: an original, and a healthy one.
+        self.show_all(sorted(entries, key=lambda e: (not e.source, e.is_pickable, e.instance.id)))
+        recent_s = time.monotonic() - RENEW_S
+        self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
+
+    async def _names(self, group: str) -> set[str]:
+        seen: set[_Named] = set()
+        query = {"namespaceId": self._namespace, "groupName": group, "pageSize": NAMES_PER_PAGE}
+        for number in itertools.count(1):
+            path = f"{self._api}/service/list"
+            body = (await self.ask("GET", path, params=query | {"pageNo": number})).content
+            if self._api == _V1:
+                page = [
+                    _Named(name, group) for name in msgspec.json.decode(body, type=_NamesV1).doms
+                ]
+            else:
+                page = msgspec.json.decode(body, type=_AnswerV3[_Page]).data.page_items
+            is_last = len(page) < NAMES_PER_PAGE or seen.issuperset(page)
+            seen.update(page)
+            if is_last:
+                break
+        return {each.name for each in seen if each.group_name == group}
+
+    async def _hosts(self, name: NacosName) -> list[Host]:
+        if self._api == _V1:
+            answer = await self.ask("GET", f"{_V1}/instance/list", params=_query(name))
+            return msgspec.json.decode(answer.content, type=_HostsV1).hosts
+        answer = await self.ask("GET", "/v3/client/ns/instance/list", params=_query(name))
+        return msgspec.json.decode(answer.content, type=_AnswerV3[list[Host]]).data
+
+    def _translate(self, copy: SideEntry) -> tuple[NacosName, Host]:
+        name = name_of(copy.instance)
+        if NACOS_NAME_KEY not in copy.instance.meta:
+            if self._namespace == PUBLIC:  # "user.rpc" is a name here, and has no namespace
+                name = read_name(PUBLIC, DEFAULT_GROUP, dotted_name(copy.instance.shown_service))
+            name = self._owners.get(copy.instance.service, name)
+        if name is None or name.namespace != self._namespace or name.group not in self._groups:
+            raise Invalid("its service is outside the namespace and the groups of this sync")
+        instance, weight = copy.instance, copy.instance.weight
+        instance = replace(
+            instance,
+            meta=flat_meta(replace(instance, weight=None)) | _TIMEOUTS | {ID_KEY: instance.id},
+            zone=re.sub(r"[^0-9A-Za-z-]", "-", instance.zone)[:64],
+            weight=weight and min(max(weight, 0.01), 10_000.0),
+        )
+        return name, host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
+
+    def stored(self, copy: SideEntry) -> SideEntry | None:
+        # Nacos would hide a disabled copy from the sync, too, and may offer an unhealthy one to
+        # consumers if there is no other.  Dubbo calls unhealthy instances in any case.
+        is_dubbo = not copy.instance.meta.keys().isdisjoint(("dubbo", "dubbo.endpoints"))
+        if copy.health == "draining" or (is_dubbo and not copy.is_pickable):
+            return None
+        name, host = self._translate(copy)
+        return _entry_of(name, host, is_plain=self._owners.get(name.plain, name) == name)
+
+    async def write(self, steps: Sequence[SyncStep]) -> list[str]:
+        async with self._writing:
+            for step in steps:
+                self._written_s[step.entry.instance.service, step.entry.key] = time.monotonic()
+            return await super().write(steps)
+
+    async def _renew(self, entry: SideEntry) -> None:
+        async with self._writing:  # what was read may be older than a recent write
+            if (entry.instance.service, entry.key) not in self._written_s:
+                await self.put(entry)
+
+    async def put(self, copy: SideEntry) -> None:
+        name, host = self._translate(copy)
+        present = await self._hosts_at(name, host)
+        if not all(map(_is_copy, present)):
+            return
+        for other in present:
+            if other.cluster_name != host.cluster_name:
+                await self.ask("DELETE", f"{self._api}/instance", params=_place(name, other))
+        metadata = msgspec.json.encode(host.metadata).decode()
+        form = {"weight": host.weight, "healthy": host.healthy, "metadata": metadata}
+        await self.ask("POST", f"{self._api}/instance", data=_place(name, host) | form)
+
+    async def delete(self, entry: SideEntry) -> None:
+        name, host = self._translate(entry)
+        present = await self._hosts_at(name, host)
+        if not present or any(map(_is_copy, present)):
+            await self.ask("DELETE", f"{self._api}/instance", params=_place(name, host))
+
+    async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
+        """Nacos writes by address, and a provider may have taken this one since the last poll."""
+        return [
+            each for each in await self._hosts(name) if (each.ip, each.port) == (host.ip, host.port)
+        ]
+
+
+def _is_copy(host: Host) -> bool:
+    return MARK in (host.metadata or {})
+
+
+def _query(name: NacosName) -> dict[str, object]:
+    return {"namespaceId": name.namespace, "groupName": name.group, "serviceName": name.name}
+
+
+def _place(name: NacosName, host: Host) -> dict[str, object]:
+    where = {"ip": host.ip, "port": host.port, "clusterName": host.cluster_name}
+    return {**_query(name), **where, "ephemeral": True}
+
+
+def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> SideEntry:
+    instance = instance_of(name, host, name.plain if name.plain and is_plain else name.hashed)
+    meta = dict(instance.meta)
+    if MARK in meta:
+        instance = replace(instance, id=meta.pop(ID_KEY, instance.id))
+        meta = {key: value for key, value in meta.items() if key not in _TIMEOUTS}
+    zone, version = instance.zone or meta.get("zone", ""), meta.get("version", "")
+    instance = replace(instance, meta=meta, zone=zone, version=version, tags=read_tags(meta))
+    return SideEntry(address_of(instance), instance, health_of(host)[0])

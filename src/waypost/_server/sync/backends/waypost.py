@@ -1,0 +1,196 @@
+"""A Waypost, by its native protocol: one watch of all services, and writes in batches.
+
+That watch shows only the registry's own instances, never those of other sites.  Copies have no
+lease and no checks, so they outlive the sync and the registry never dials them.
+"""
+
+import asyncio
+import os
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from waypost._client.connect import ADDRESS_VARIABLE
+from waypost._client.connection import ClientOrigin, Connection, open_connection
+from waypost._protocol import wire
+from waypost._protocol.addresses import ADDRESS_DEFAULT, parse_addresses
+from waypost._protocol.commands import (
+    ClientCommand,
+    Deregister,
+    Refused,
+    Register,
+    RegisterChecked,
+    SetHealth,
+)
+from waypost._protocol.connection_string import ConnectionString, parse_connection_string
+from waypost._server.sync.backend import TIMEOUT_S, Side
+from waypost._server.sync.entries import MARK, SideEntry
+from waypost._server.sync.location import Location
+from waypost._server.sync.reconciler import SyncStep
+from waypost.errors import Denied, Invalid, Rejected, UnknownInstance, UnknownService
+from waypost.model import InstanceId, Record, ServiceName, is_pickable, validate_instance
+
+CONNECT_S: Final = 3.0
+CONFIRM_S: Final = 2.0
+_ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
+
+
+class WaypostSide(Side):
+    def __init__(self, location: Location) -> None:
+        addresses = tuple(map(str, _connection_string(location).addresses))
+        super().__init__(replace(location, addresses=addresses))
+        self.is_named = "name" in location.options
+        self._given = location
+        self._members: tuple[str, ...] = ()
+        self._connection: Connection
+        self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
+        self._snapshot: list[Record] = []
+        self._with_suspects: set[ServiceName] = set()
+
+    async def follow(self) -> None:
+        registry = _connection_string(self._given)
+        addresses = parse_addresses(",".join((*map(str, registry.addresses), *self._members)))
+        address = addresses[self.attempts % len(addresses)]
+        connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
+        self._connection, self._members, self._snapshot = connection, connection.welcome.members, []
+        try:
+            await self._confirm_freshness()
+            if not self.is_named:
+                # Each node gives the same id; only a registry in memory has another at each start.
+                status = wire.decode_status(await connection.ask(wire.STATUS))
+                self.name = f"waypost-{status.cluster[:12]}" if status.durable else self.name
+                self.is_named = True
+            connection.on_event = self._take
+            connection.on_going = lambda: connection.abort("the node asked its clients to move")
+            # A watch has events and no answer, so this future ends only with an error.
+            watch = connection.request(wire.WATCH, wire.encode(wire.Watch("")))
+            try:
+                while not watch.done():
+                    await self._confirm_freshness()
+                    await asyncio.wait([watch], timeout=CONFIRM_S)
+                watch.result()
+            finally:
+                watch.cancel()
+        finally:
+            connection.abort("the sync has left")
+
+    async def _confirm_freshness(self) -> None:
+        """Fail at a node that is cut off: its old state would undo newer changes."""
+        request = wire.encode(wire.Resolve(MARK, consistency="linearizable"))
+        with suppress(Denied):
+            async with asyncio.timeout(TIMEOUT_S):
+                await self._connection.ask(wire.RESOLVE, request)
+
+    def _take(self, kind: int, watch_id: int, body: bytes) -> None:
+        if kind == wire.SNAPSHOT:
+            part = wire.decode_snapshot(body)
+            self._snapshot += part.records
+            if part.more:
+                return
+            self._records, revision = {}, part.revision
+            for record in self._snapshot:
+                self._records.setdefault(record.instance.service, {})[record.instance.id] = record
+            self._snapshot = []
+            self.show_all(
+                entry for name, ids in self._records.items() for entry in self._entries(name, ids)
+            )
+        elif kind == wire.CHANGES:
+            changes = wire.decode_changes(body)
+            revision = changes.revision
+            self._apply(changes)
+        else:
+            return
+        self._connection.say(wire.SEEN, watch_id, wire.encode(revision))
+
+    def _apply(self, changes: wire.Changes) -> None:
+        touched: dict[ServiceName, list[InstanceId]] = {}
+        for change in changes.changes:
+            instance = change.record.instance
+            touched.setdefault(instance.service, []).append(instance.id)
+            records = self._records.setdefault(instance.service, {})
+            if change.kind == "down":
+                records.pop(instance.id, None)
+            else:
+                records[instance.id] = change.record
+        for name, ids in touched.items():
+            shown = self.services.get(name, {})
+            self.show([shown[each] for each in ids if each in shown], self._entries(name, ids))
+            if not self._records[name]:
+                del self._records[name]
+
+    def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[SideEntry]:
+        """Those with these ids, and the suspects, whose health depends on the others.
+
+        No other registry knows suspects.  As in ``model.resolvable``, they count as critical
+        unless nothing else is left.
+        """
+        everyone = self._records[name]
+        records = [everyone[each] for each in ids if each in everyone]
+        has_better = False
+        if name in self._with_suspects or any(record.suspect for record in records):
+            suspects = [record for record in everyone.values() if record.suspect]
+            (self._with_suspects.add if suspects else self._with_suspects.discard)(name)
+            records += suspects
+            has_better = any(map(is_pickable, everyone.values()))
+        return [
+            SideEntry(
+                record.instance.id,
+                replace(record.instance, incarnation=0, node=""),
+                "critical" if record.suspect and has_better else record.health,
+            )
+            for record in records
+        ]
+
+    def stored(self, copy: SideEntry) -> SideEntry:
+        validate_instance(copy.instance)
+        return copy
+
+    async def write(self, steps: Sequence[SyncStep]) -> list[str]:
+        commands = [(at, each) for at, step in enumerate(steps) for each in _commands(step)]
+        body = wire.encode([command for _, command in commands])
+        try:
+            if (
+                len(body) > wire.REQUEST_BYTES_MAX - 64
+                or len(commands) > wire.COMMANDS_PER_WRITE_MAX
+            ):
+                raise Invalid("it is larger than a request may be")
+            async with asyncio.timeout(TIMEOUT_S):
+                answer = await self._connection.ask(wire.WRITE, body) if steps else None
+        except (Denied, Invalid, Rejected) as error:  # as a whole: find the steps that are to blame
+            if len(steps) == 1:
+                return [error.message]
+            half = len(steps) // 2
+            return await self.write(steps[:half]) + await self.write(steps[half:])
+        refusals = [""] * len(steps)
+        outcomes = wire.decode_outcomes(answer).outcomes if answer else []
+        for (at, _), outcome in zip(commands, outcomes, strict=True):
+            if isinstance(outcome, Refused) and outcome.code not in _ALREADY_GONE:
+                refusals[at] = outcome.message
+        return refusals
+
+
+def _commands(step: SyncStep) -> list[ClientCommand]:
+    instance, health = step.entry.instance, step.entry.health
+    if step.copy is None:
+        return [Deregister(instance.service, instance.id)]
+    why = "" if health == "passing" else f"reported by {step.entry.path[0]}"
+    register = Register(instance, "", health, why)
+    # An MCP server or an agent is checked where it registered, and explicitly not here.
+    is_described = "mcp-0" in instance.meta or "a2a-0" in instance.meta
+    commands: list[ClientCommand] = [RegisterChecked(register, ()) if is_described else register]
+    if step.action == "update":  # registering again does not end a drain
+        commands.append(SetHealth(instance.service, instance.id, health, why))
+    return commands
+
+
+def _connection_string(location: Location) -> ConnectionString:
+    """The token file has a token, or all that 'waypost allow' printed; the URL's addresses win."""
+    token, addresses = location.token(), ",".join(location.addresses)
+    if not token:
+        text = addresses or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
+    else:
+        text = token if "@" in token else f"{token}@{addresses or ADDRESS_DEFAULT}"
+    found = parse_connection_string(text)
+    return replace(found, addresses=parse_addresses(addresses)) if addresses else found

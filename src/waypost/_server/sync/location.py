@@ -1,0 +1,144 @@
+"""The URL of a registry: where it is, how to get in, and what copies from there call it."""
+
+import re
+import ssl
+from pathlib import Path
+from typing import Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from waypost._protocol.ip import is_loopback
+from waypost._server.sync.entries import digest
+from waypost.errors import Invalid, none_of
+
+_ACCESS: Final = ("tls", "ca", "cert", "key", "insecure")
+SCHEMES: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
+    "consul": (8500, (*_ACCESS, "dc")),
+    "etcd": (2379, (*_ACCESS, "layout")),
+    "eureka": (8761, _ACCESS),
+    "kubernetes": (6443, ("ca", "cert", "key", "context", "port")),
+    "nacos": (8848, (*_ACCESS, "namespace", "groups")),
+    "waypost": (8300, ()),
+    "zookeeper": (2181, (*_ACCESS, "layout")),
+}
+"""The usual port of each, and its options besides ``name`` and ``token-file``."""
+_SCOPE: Final = {
+    "dc": "",
+    "namespace": "public",
+    "groups": "DEFAULT_GROUP",
+    "context": "",
+    "layout": "grpc",
+    "port": "",
+}
+"""The options that choose which instances a sync sees, with their defaults."""
+_URL: Final = re.compile(r"(\w+)://([^/?]*)([^?]*)\??(.*)")
+_ADDRESS: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9a-fA-F:.]+\])(?::([0-9]{1,5}))?")
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
+
+
+class Location(msgspec.Struct, frozen=True):
+    scheme: str
+    addresses: tuple[str, ...]
+    """``host:port`` of each server; empty if a file says where they are."""
+    path: str
+    options: dict[str, str]
+
+    @property
+    def name(self) -> str:
+        """What the registry is called in the marks of copies."""
+        parts = [self.scheme, min(self.addresses, default=""), self.path.strip("/")]
+        scope = {key: text for key, text in self.options.items() if text != _SCOPE.get(key)}
+        if self.scheme == "zookeeper":  # a path has only one layout
+            scope.pop("layout", None)
+        parts += [scope.get(key, "") for key in _SCOPE]
+        name = "-".join(dict.fromkeys(filter(None, parts))).replace("localhost:", "127.0.0.1:")
+        name = re.sub(r"[^A-Za-z0-9._:-]", "_", name)
+        short = name if len(name) <= 64 else f"{name[:47]}-{digest(name)}"
+        return self.options.get("name", short)
+
+    @property
+    def has_tls(self) -> bool:
+        options = self.options
+        return options.get("tls") == "true" or "ca" in options or "cert" in options
+
+    @property
+    def urls(self) -> tuple[str, ...]:
+        return tuple(f"{'https' if self.has_tls else 'http'}://{each}" for each in self.addresses)
+
+    def token(self) -> str:
+        """What the token file says now, so that it can be replaced without a restart."""
+        if "token-file" not in self.options:
+            return ""
+        file = self.options["token-file"]
+        token = Path(file).read_text(errors="replace").strip()
+        if not token or not token.isprintable():
+            raise Invalid(f"token-file: {file} must have exactly one line", field="token-file")
+        return token
+
+    def login(self) -> tuple[str, str]:
+        """The user and the password in the token file; both are empty without one."""
+        user, colon, password = self.token().partition(":")
+        if user and not colon:
+            raise Invalid(f"token-file: {self.scheme} needs USER:PASSWORD", field="token-file")
+        return user, password
+
+    def tls_context(self) -> ssl.SSLContext:
+        try:
+            context = ssl.create_default_context(cafile=self.options.get("ca"))
+            if "cert" in self.options:
+                context.load_cert_chain(self.options["cert"], self.options.get("key"))
+        except OSError as error:
+            raise Invalid(f"ca, cert and key must be PEM files: {error}", field="ca") from None
+        return context
+
+    def layout(self, *layouts: str) -> str:
+        """The one that was chosen, by default the first."""
+        layout = self.options.get("layout", layouts[0])
+        if layout not in layouts:
+            raise Invalid(f"layout: {none_of(layout, layouts)}", field="layout")
+        return layout
+
+
+def parse_location(url: str, token_file: str | None = None, ca: str | None = None) -> Location:
+    """Read ``scheme://host:port,host:port/path?option=value``; raises ``Invalid``."""
+    found = _URL.fullmatch(url)
+    if found is None:
+        raise Invalid("url: write a registry as in consul://127.0.0.1:8500", field="url")
+    if "@" in url.partition("?")[0]:
+        raise Invalid("url: 'ps' would show its credentials: use a token file", field="url")
+    scheme, hosts, path, query = found.groups()
+    if scheme not in SCHEMES:
+        raise Invalid(f"scheme: {none_of(scheme, SCHEMES)}", field="scheme")
+    port, own_options = SCHEMES[scheme]
+    options = dict(parse_qsl(query, keep_blank_values=True))
+    options |= {key: file for key, file in (("token-file", token_file), ("ca", ca)) if file}
+    for key, value in options.items():
+        if key not in (known := ("name", "token-file", *own_options)):
+            raise Invalid(f"options of {scheme}: {none_of(key, known)}", field=key)
+        if key in ("tls", "insecure") and value not in ("true", "false"):
+            raise Invalid(f"{key}: write {key}=true or {key}=false", field=key)
+        if key == "name" and not _NAME.fullmatch(value):
+            raise Invalid("name: use up to 100 letters, digits, '.', '_', ':', '-'", field=key)
+    if not hosts and scheme not in ("kubernetes", "waypost"):
+        hosts = "127.0.0.1"
+    addresses = tuple(_address(each, port) for each in hosts.split(",")) if hosts else ()
+    location = Location(scheme, addresses, path.rstrip("/"), options)
+    if location.has_tls:
+        location.tls_context()
+    is_in_clear = location.token() and "tls" in own_options and not location.has_tls
+    is_local = all(is_loopback(each.rpartition(":")[0].strip("[]")) for each in addresses)
+    if is_in_clear and not is_local and options.get("insecure") != "true":
+        raise Invalid(
+            f"token-file: it would go to {hosts} in clear: name a CA, or add ?tls=true to the URL, "
+            "or ?insecure=true if you trust the network",
+            field="token-file",
+        )
+    return location
+
+
+def _address(text: str, usual_port: int) -> str:
+    found = _ADDRESS.fullmatch(text)
+    if found is None or not 0 < int(found[2] or usual_port) < 65_536:
+        raise Invalid("url: write each server as host:port, with a port up to 65535", field="url")
+    return f"{found[1]}:{found[2] or usual_port}"

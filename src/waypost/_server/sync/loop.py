@@ -1,0 +1,333 @@
+"""Runs a sync: follows both sides, and carries out the steps of each direction.
+
+Nothing is written while either side is away, so the other one keeps the last known state.
+"""
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from fnmatch import fnmatchcase
+from typing import Final, TypeVar, cast
+
+from waypost._server.registry.chunking import in_pieces
+from waypost._server.sync.backend import Side
+from waypost._server.sync.disappearances import DOUBT_S
+from waypost._server.sync.reconciler import Reconciler, SyncStep
+from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
+from waypost.model import NACOS_NAME_KEY, ServiceName, dotted_name
+
+log = logging.getLogger("waypost.sync")
+
+RECONNECT_S: Final = 0.5
+RECONNECT_S_MAX: Final = 5.0
+GATHER_S: Final = 0.02
+"""Changes that follow each other within this time are compared together."""
+TICK_S: Final = 0.5
+PROGRESS_S: Final = 5.0
+WARNING_CHARS_MAX: Final = 600
+STEPS_PER_WRITE: Final = 2_000
+_T = TypeVar("_T")
+
+
+class Sync:
+    def __init__(
+        self,
+        source: Side,
+        target: Side,
+        *,
+        both_ways: bool,
+        hold_s: float,
+        services: Sequence[str] = (),
+    ) -> None:
+        """``services`` are patterns with ``*``; with any, other services are left as they are."""
+        _require_two(source, target)
+        self._sides = (source, target)
+        self._directions = [(source, target), (target, source)][: 1 + both_ways]
+        self._hold_s = hold_s
+        self._patterns = [pattern.lower() for pattern in services]
+        self._matches: dict[ServiceName, list[str]] = {}
+        """The patterns that have chosen each service, which stays chosen without instances."""
+        self._warnings: dict[tuple[str, Side], str] = {}
+        self._writes: dict[Side, asyncio.Timeout] = {}
+        self.on_warnings: Callable[[list[str]], None] = lambda _: None
+        """Is told all that is wrong, whenever that changes."""
+        self.on_ready: Callable[[Side, Side], None] = lambda _source, _target: None
+        """Is told when a direction has copied what it found at the start."""
+
+    async def run(self) -> None:
+        """Keep the copies up to date until this is cancelled."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for source, target in self._directions:
+                    tasks.create_task(self._copy(source, target))
+                for side in self._sides:
+                    tasks.create_task(self._follow(side))
+        except* Invalid as errors:
+            raise errors.exceptions[0] from None
+
+    async def differences(self) -> list[tuple[Side, SyncStep]]:
+        """What ``run`` would do now, and to which side."""
+        found: list[tuple[Side, SyncStep]] = []
+        async with connected(self._sides[0]), connected(self._sides[1]):
+            for source, target in self._directions:
+                reconciler = Reconciler(source, target, self._hold_s)
+                steps = reconciler.steps(self._chosen(source.services | target.services), 0.0)
+                steps |= reconciler.steps((), DOUBT_S)
+                found += [(target, step) for each in steps.values() for step in each]
+                self._warn_of_unreadable(source)
+                _warn_of_other_names(source, target)
+            self._warn_of_unused_patterns()
+        return found
+
+    async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Side, SyncStep]]:
+        """Remove what ``run`` has written.  The side that it came from need not exist any more."""
+        done: list[tuple[Side, SyncStep]] = []
+        for source, target in self._directions:
+            if not source.is_named:
+                async with connected(source):
+                    pass
+            async with connected(target):
+                _warn_of_other_names(source, target)
+                steps = [
+                    SyncStep("remove", entry, f"it is a copy from {source.name}")
+                    for name in self._chosen(target.services)
+                    for entry in target.services[name].values()
+                    if entry.source == source.name
+                ]
+                try:
+                    refusals = [""] * len(steps) if dry_run else await target.write(steps)
+                except Exception as error:
+                    raise _failure(target, error) from error
+            for step, refusal in zip(steps, refusals, strict=True):
+                done.append((target, SyncStep("skip", step.entry, refusal) if refusal else step))
+        return done
+
+    def _chosen(self, names: Iterable[ServiceName]) -> list[ServiceName]:
+        return [name for name in names if not self._patterns or self._is_chosen(name)]
+
+    def _is_chosen(self, name: ServiceName) -> bool:
+        """By its name here, or by the one in Nacos and Dubbo, which has become a hash here."""
+        if name not in self._matches:
+            entries = (e for side in self._sides for e in side.services.get(name, {}).values())
+            in_nacos = {each.instance.meta.get(NACOS_NAME_KEY, name).lower() for each in entries}
+            known_as = {name, dotted_name(name), *in_nacos}
+            if found := [p for p in self._patterns if any(fnmatchcase(n, p) for n in known_as)]:
+                self._matches[name] = found
+        return name in self._matches
+
+    def _warn_of_unused_patterns(self) -> None:
+        self._chosen(name for side in self._sides for name in side.services)
+        for pattern in sorted(set(self._patterns).difference(*self._matches.values())):
+            log.warning("--service %s matches no service on either side", pattern)
+
+    async def _follow(self, side: Side) -> None:
+        def note_return(_: object) -> None:
+            if side.is_current and ("away", side) in self._warnings:
+                log.info("%s is back", side.name)
+                self._warn("away", side, "")
+
+        side.listeners.append(note_return)
+        pause_s = RECONNECT_S
+        while True:
+            try:
+                await _in_own_task(side.follow())
+            except Exception as error:  # each library has errors of its own
+                log.debug("%s failed", side.name, exc_info=True)
+                self._warn("away", side, f"{_failure(side, error)}; all copies stay as they are")
+            pause_s = RECONNECT_S if side.is_current else min(1.3 * pause_s, RECONNECT_S_MAX)
+            side.is_current = False
+            side.attempts += 1
+            if write := self._writes.pop(side, None):  # it would wait on the dead connection
+                write.reschedule(0)
+            await asyncio.sleep(pause_s)
+
+    async def _copy(self, source: Side, target: Side) -> None:
+        reconciler, changed, wake = (
+            Reconciler(source, target, self._hold_s),
+            set[str](),
+            asyncio.Event(),
+        )
+        undone: dict[ServiceName, list[SyncStep]] = {}
+        attempts, is_ready = (0, 0), False
+
+        def note(names: Iterable[ServiceName]) -> None:
+            changed.update(names)
+            wake.set()
+
+        source.listeners.append(note)
+        target.listeners.append(note)
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(TICK_S if reconciler.is_waiting else None):
+                    await wake.wait()
+            await asyncio.sleep(GATHER_S)
+            wake.clear()
+            target.copies_from = source.name
+            if not (source.is_current and target.is_current):
+                continue
+            _require_two(source, target)
+            if attempts != (source.attempts, target.attempts):
+                reconciler.note_outage(of_source=attempts[0] != source.attempts)
+                attempts = source.attempts, target.attempts
+                changed.update(source.services, target.services)
+            comparing = reconciler.steps_by_service(self._chosen(changed), time.monotonic())
+            changed.clear()
+            # Comparing a large registry takes seconds, in which connections would time out.
+            found = dict([each async for each in in_pieces(comparing) if each])
+            if attempts != (source.attempts, target.attempts):
+                note(found)
+                continue
+            steps = [step for each in found.values() for step in each]
+            try:
+                steps += await self._write(reconciler, steps, target)
+            except Exception as error:
+                log.debug("a write to %s failed", target.name, exc_info=True)
+                self._warn("write", target, f"a write failed: {_failure(target, error)}")
+                await asyncio.sleep(RECONNECT_S)
+                note(found)
+                continue
+            self._warn("write", target, "")
+            self._warn_of_unreadable(source)
+            if found:
+                undone = {name: each for name, each in undone.items() if name not in found}
+                for step in steps:
+                    if step.action in ("hold", "skip"):
+                        undone.setdefault(step.entry.instance.service, []).append(step)
+                self._warn_of_undone(target, [s for name in sorted(undone) for s in undone[name]])
+            if not is_ready:
+                is_ready = True
+                if source is self._sides[0]:
+                    self._warn_of_unused_patterns()
+                _warn_of_other_names(source, target)
+                log.info("%s now follows %s", target.name, source.name)
+                self.on_ready(source, target)
+
+    async def _write(
+        self, reconciler: Reconciler, steps: list[SyncStep], target: Side
+    ) -> list[SyncStep]:
+        try:
+            async with asyncio.timeout(None) as self._writes[target]:
+                return await _in_own_task(_carry_out(reconciler, steps, target))
+        finally:
+            self._writes.pop(target, None)
+
+    def _warn_of_undone(self, target: Side, steps: list[SyncStep]) -> None:
+        held = [step for step in steps if step.action == "hold"]
+        skipped = [step for step in steps if step.action == "skip"]
+        of_held = of_skipped = ""
+        if held:
+            of_held = (
+                f"{held[0].why}: the removal of {len(held)} copies from {target.name} is held back "
+                f"for {self._hold_s:g} s"
+            )
+        if skipped:
+            first = skipped[0].entry.instance
+            of_skipped = (
+                f"{len(skipped)} instances cannot be written to {target.name}, such as "
+                f"{first.id} of {first.service}: {skipped[0].why}"
+            )
+        self._warn("hold", target, of_held)
+        self._warn("skip", target, of_skipped)
+
+    def _warn_of_unreadable(self, side: Side) -> None:
+        what, why = next(iter(side.unreadable.items()), ("", ""))
+        text = f"{side.name} has entries that are left out, such as {what}: {why}"
+        self._warn("unreadable", side, why and text)
+
+    def _warn(self, topic: str, side: Side, text: str) -> None:
+        """Say what is wrong, once; an empty text says that it is over."""
+        before, text = self._warnings.pop((topic, side), ""), text[:WARNING_CHARS_MAX]
+        if text:
+            self._warnings[topic, side] = text
+        if text != before:
+            if text:
+                log.warning("%s", text)
+            self.on_warnings(sorted(self._warnings.values()))
+
+
+async def _carry_out(reconciler: Reconciler, steps: list[SyncStep], target: Side) -> list[SyncStep]:
+    """Write, and return what was refused."""
+    puts = [step for step in steps if step.copy]
+    removals = [step for step in steps if step.action == "remove"]
+    refused: list[SyncStep] = []
+    done, told_s = Counter[str](), time.monotonic()
+    for group in (puts, removals):  # in this order, a service is never empty in between
+        for start in range(0, len(group), STEPS_PER_WRITE):
+            batch = group[start : start + STEPS_PER_WRITE]
+            refusals = await target.write(batch)
+            now_s = time.monotonic()
+            for step, refusal in zip(batch, refusals, strict=True):
+                reconciler.wrote(step, now_s, refusal)
+                if refusal:
+                    refused.append(SyncStep("skip", step.entry, refusal))
+                else:
+                    done[step.action] += 1
+                    log.debug("%s: %s", target.name, step)
+            if now_s - told_s > PROGRESS_S:
+                told_s = now_s
+                log.info("%s: %d of %d written", target.name, done.total(), len(puts + removals))
+    if done:
+        counts = done["add"], done["update"], done["remove"]
+        log.info("%s: %d added, %d updated, %d removed", target.name, *counts)
+    return refused
+
+
+@asynccontextmanager
+async def connected(side: Side) -> AsyncGenerator[None]:
+    """Follow a side within the block, which begins once it is read.  Each server gets one try."""
+    settled = asyncio.Event()
+
+    async def follow() -> WaypostError:
+        while True:
+            try:
+                await _in_own_task(side.follow())
+            except Exception as error:  # noqa: BLE001 - each library has errors of its own
+                side.attempts += 1
+                if side.attempts >= len(side.location.addresses):
+                    settled.set()
+                    return _failure(side, error)
+
+    side.listeners.append(lambda _: settled.set() if side.is_current else None)
+    following = asyncio.create_task(follow())
+    try:
+        await settled.wait()
+        if following.done():
+            raise following.result()
+        yield
+    finally:
+        following.cancel()
+        await asyncio.wait([following])
+
+
+async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
+    """Await work that may fail within a ``TaskGroup``, for a caller that goes on afterwards.
+
+    In Python 3.11.2, such a failure leaves its task marked as being cancelled, and the next
+    ``asyncio.timeout`` that expires there raises ``CancelledError``.
+    """
+    return await asyncio.create_task(work)
+
+
+def _warn_of_other_names(source: Side, target: Side) -> None:
+    """After an edit of its URL, a registry may have another name, and nobody owns its copies."""
+    names = {entry.source for each in target.services.values() for entry in each.values()}
+    for name in sorted(names - {source.name}):
+        if name.startswith(f"{source.scheme}-"):
+            text = "%s has copies from %s, too: if that is %s, add ?name=%s to its URL"
+            log.warning(text, target.name, name, source.name, name)
+
+
+def _require_two(source: Side, target: Side) -> None:
+    if source.name == target.name:
+        raise Invalid(f"to: both sides are {source.name}: name two different registries")
+
+
+def _failure(side: Side, error: BaseException) -> WaypostError:
+    while isinstance(error, BaseExceptionGroup):
+        error = cast("BaseException", error.exceptions[0])  # pyright: ignore[reportUnknownMemberType]
+    if isinstance(error, Unauthenticated):
+        return Unauthenticated(f"{side.name} refuses this sync: {error}")
+    return Unavailable(f"{side.name} is unavailable: {str(error) or type(error).__name__}")

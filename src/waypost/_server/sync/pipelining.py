@@ -1,0 +1,108 @@
+"""Sends an HTTP server many GET requests without waiting for each answer.
+
+A Consul with a thousand services gets a thousand questions after each change.  With httpx each
+takes a millisecond of processor time, and no maintained client library sends requests ahead.
+
+Source: RFC 9112, 9.3.2.
+"""
+
+import asyncio
+import ssl
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, cast
+
+import httptools
+import httpx2
+import msgspec
+
+from waypost._server.sync.backend import TIMEOUT_S
+from waypost.errors import Unavailable
+
+AHEAD_MAX: Final = 100
+"""For one connection.  Some proxies close it after as many."""
+_READ_BYTES: Final = 1 << 20
+_FEW_BYTES: Final = 16_384
+_GATHER_S: Final = 0.02
+
+
+class PipelinedAnswer(msgspec.Struct):
+    status: int = 0
+    headers: dict[bytes, bytes] = {}
+    """By their names in lower case."""
+    body: bytearray = msgspec.field(default_factory=bytearray)
+
+
+class _AnswerReader:
+    """The parser calls the methods that begin with ``on``."""
+
+    def __init__(self) -> None:
+        self._parser = httptools.HttpResponseParser(self)
+        self._present, self._whole = PipelinedAnswer(), list[PipelinedAnswer]()
+
+    def feed(self, data: bytes) -> list[PipelinedAnswer]:
+        self._whole = list[PipelinedAnswer]()
+        self._parser.feed_data(data)
+        return self._whole
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._present.headers[name.lower()] = value
+
+    def on_body(self, part: bytes) -> None:
+        self._present.body += part
+
+    def on_message_complete(self) -> None:
+        self._present.status = self._parser.get_status_code()
+        self._whole.append(self._present)
+        self._present = PipelinedAnswer()
+
+
+async def get_each(
+    base: httpx2.URL,
+    tls: ssl.SSLContext,
+    headers: Mapping[str, str],
+    paths: Sequence[str],
+    take: Callable[[int, PipelinedAnswer], None],
+) -> None:
+    """Give ``take`` each answer with the number of its path.  Paths are escaped and relative."""
+    fields = {"Host": base.netloc.decode(), **headers}
+    ending = "".join(f"{name}: {value}\r\n" for name, value in fields.items()) + "\r\n"
+    root, has_tls, done = base.raw_path.decode(), base.scheme == "https", 0
+    while ahead := paths[done : done + AHEAD_MAX]:
+        async with asyncio.timeout(TIMEOUT_S):
+            reader, writer = await asyncio.open_connection(
+                base.host,
+                base.port or (443 if has_tls else 80),
+                ssl=tls if has_tls else None,
+                limit=_READ_BYTES,
+            )
+        first, answers = done, _AnswerReader()
+        try:
+            writer.write(
+                "".join(f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead).encode()
+            )
+            while done < first + len(ahead) and (data := await _read(reader)):
+                for answer in answers.feed(data):
+                    take(done, answer)
+                    done += 1
+                if len(data) < _FEW_BYTES and done < first + len(ahead):
+                    await _let_answers_gather(writer)
+        finally:
+            writer.transport.abort()
+        if done == first:
+            raise Unavailable("it closes connections without an answer")
+
+
+async def _read(reader: asyncio.StreamReader) -> bytes:
+    with suppress(ConnectionResetError):  # it has closed with requests that it had not read
+        async with asyncio.timeout(TIMEOUT_S):
+            return await reader.read(_READ_BYTES)
+    return b""
+
+
+async def _let_answers_gather(writer: asyncio.StreamWriter) -> None:
+    """Waking up for each short answer would cost more than reading it."""
+    transport = cast("asyncio.Transport", writer.transport)
+    transport.pause_reading()
+    await asyncio.sleep(_GATHER_S)
+    transport.resume_reading()

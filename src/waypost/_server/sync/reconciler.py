@@ -1,0 +1,335 @@
+"""What to write so that one registry has a copy of each instance of another.
+
+It compares states and keeps no queue of events, so a change that it missed does no harm.  Always
+true: it changes only copies that came from its own source, and nothing goes to a registry that it
+has come through.  It has no clock and no I/O.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal, Protocol
+
+import msgspec
+
+from waypost._server.sync.disappearances import DOUBT_S, Disappearances
+from waypost._server.sync.entries import (
+    UNREADABLE,
+    Entries,
+    Services,
+    SideEntry,
+    address_of,
+    copy_of,
+)
+from waypost.errors import Invalid
+from waypost.model import ServiceName
+
+RETRY_S: Final = 10.0
+"""After how long a write that was refused is tried again."""
+_FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
+
+
+class SideView(Protocol):
+    """A registry as it was last seen."""
+
+    name: str
+    scheme: str
+    services: Services
+    lag_s: float
+    """How long a write may take to show in ``services``."""
+
+    def stored(self, copy: SideEntry) -> SideEntry | None:
+        """What would be read back if this were written.
+
+        None if the registry shows this health by absence.  Raises ``Invalid`` if it cannot hold it.
+        """
+        ...
+
+
+class SyncStep(msgspec.Struct, frozen=True, gc=False):
+    """One difference between the two registries."""
+
+    action: Literal["add", "update", "remove", "hold", "skip"]
+    entry: SideEntry
+    """As the target has it, or will have it."""
+    why: str
+    copy: SideEntry | None = None
+    """What to write, for ``add`` and ``update``."""
+
+    def __str__(self) -> str:
+        instance = self.entry.instance
+        return f"{self.action} {instance.service} at {address_of(instance)}: {self.why}"
+
+
+class _Prepared(msgspec.Struct, frozen=True, gc=False):
+    """What follows from an entry of the source alone; it is kept until that changes."""
+
+    original: SideEntry
+    copy: SideEntry
+    stored: SideEntry | None
+    refusal: str = ""
+
+
+class _Written(msgspec.Struct, frozen=True, gc=False):
+    """A write that the target does not show yet, or has refused."""
+
+    entry: SideEntry | None
+    until_s: float
+    refusal: str
+
+
+class _Gone(msgspec.Struct, gc=False):
+    """A copy that is kept although its original has disappeared."""
+
+    since_s: float
+    wait_s: float
+
+
+class _ServiceState(msgspec.Struct):
+    """What a reconciler remembers of a service; all by key."""
+
+    prepared: dict[str, _Prepared] = {}
+    written: dict[str, _Written] = {}
+    gone: dict[str, _Gone] = {}
+    copies: Entries = {}
+    """The entries of the target that came from the source."""
+    others: Entries = {}
+    """Its other entries."""
+    others_before: int | None = None
+    """The fewest that it has had since the source last grew.  Any more may have moved over."""
+    prepared_before: int = 0
+    """How many entries the source had when it last grew."""
+
+    @property
+    def arrivals(self) -> int:
+        return max(0, len(self.others) - (self.others_before or 0))
+
+
+class Reconciler:
+    """One direction of a sync."""
+
+    def __init__(self, source: SideView, target: SideView, hold_s: float) -> None:
+        self._source, self._target, self._hold_s = source, target, hold_s
+        self._services: dict[ServiceName, _ServiceState] = {}
+        self._spellings: dict[ServiceName, str] = {}
+        """They are kept while a service has no instances, because its consumers stay."""
+        self._waiting: set[ServiceName] = set()
+        self._outdated: set[ServiceName] = set()
+        """The services in which an update has just been refused."""
+        self._disappearances = Disappearances()
+        self._is_first, self._source_was_away = True, False
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether time alone may lead to further steps."""
+        return bool(self._waiting)
+
+    def steps(
+        self, changed: Iterable[ServiceName], now_s: float
+    ) -> dict[ServiceName, list[SyncStep]]:
+        """Compare the services that have changed on either side; the first call names all."""
+        return dict(filter(None, self.steps_by_service(changed, now_s)))
+
+    def steps_by_service(
+        self, changed: Iterable[ServiceName], now_s: float
+    ) -> Iterator[tuple[ServiceName, list[SyncStep]] | None]:
+        """The same for a caller that pauses in between.  None follows each service that was read.
+
+        All are read before any is compared, because a deletion depends on how many others went.
+        """
+        names = {*changed, *(name for name in self._waiting if self._is_due(name, now_s))}
+        names, self._outdated = names | self._outdated, set()
+        for name in names:
+            self._read(name, now_s)
+            yield None
+        wait_s = self._wait_of_deletions(now_s)
+        if wait_s > DOUBT_S:  # those that were in doubt belong to this disappearance
+            for name in self._waiting:
+                for gone in self._services[name].gone.values():
+                    if gone.wait_s < wait_s:
+                        gone.wait_s = wait_s
+                        names.add(name)
+        for name in sorted(names):
+            service = self._services[name]
+            steps = [
+                _unless_refused(step, service) for step in self._compare(service, wait_s, now_s)
+            ]
+            self._waiting.discard(name)
+            if service.written or service.gone:
+                self._waiting.add(name)
+            elif not (service.prepared or service.copies or service.others):
+                del self._services[name]
+            yield name, steps
+
+    def wrote(self, step: SyncStep, now_s: float, refusal: str = "") -> None:
+        """Note the target's answer, so that the step is not repeated at once."""
+        name = step.entry.instance.service
+        until_s = now_s + (RETRY_S if refusal else self._target.lag_s)
+        written = _Written(step.entry if step.copy else None, until_s, refusal)
+        self._services[name].written[step.entry.key] = written
+        self._waiting.add(name)
+        if refusal and step.action == "update":
+            self._outdated.add(name)
+
+    def note_outage(self, *, of_source: bool) -> None:
+        """A side was away and may have lost data, so what is missing now has not moved."""
+        self._source_was_away = of_source
+        for service in self._services.values():
+            service.written.clear()
+            service.others_before = None
+
+    def _is_due(self, name: ServiceName, now_s: float) -> bool:
+        service = self._services[name]
+        ends = [each.until_s for each in service.written.values()]
+        ends += [each.since_s + each.wait_s for each in service.gone.values()]
+        return min(ends, default=now_s) <= now_s
+
+    def _read(self, name: ServiceName, now_s: float) -> None:
+        service = self._services.setdefault(name, _ServiceState())
+        service.copies, service.others = {}, {}
+        for key, entry in self._target.services.get(name, {}).items():
+            is_ours = entry.source == self._source.name
+            (service.copies if is_ours else service.others)[key] = entry
+        spelling = self._spelling(name, service)
+        before, service.prepared = service.prepared, {}
+        for key, entry in self._source.services.get(name, {}).items():
+            known = before.get(key)
+            is_same = known is not None and (known.original is entry or known.original == entry)
+            if known is not None and is_same and known.copy.spelling == spelling:
+                service.prepared[key] = known
+            elif self._target.name not in entry.path:
+                service.prepared[key] = self._prepare(entry, spelling)
+        if len(service.prepared) > len(before) or service.others_before is None:
+            service.others_before = len(service.others)
+            service.prepared_before = len(service.prepared)
+        service.others_before = min(service.others_before, len(service.others))
+        for key, written in list(service.written.items()):
+            is_shown = service.copies.get(key) == written.entry
+            if is_shown or written.until_s <= now_s or key in service.others:
+                del service.written[key]
+            elif written.refusal:
+                continue
+            elif written.entry is None:
+                del service.copies[key]
+            else:
+                service.copies[key] = written.entry
+
+    def _spelling(self, name: ServiceName, service: _ServiceState) -> str:
+        """Where the target's consumers look: ``orderService`` and ``orderservice`` are two folders.
+
+        Its own providers show that.  Once they have moved, the copies do.
+        """
+        known = self._spellings.get(name, "")
+        own = {entry.spelling for entry in service.others.values() if not entry.source}
+        seen = own or {known or entry.spelling for entry in service.copies.values()}
+        if known not in seen and (known := min(seen, default=known)):
+            self._spellings[name] = known
+        return known
+
+    def _prepare(self, entry: SideEntry, spelling: str) -> _Prepared:
+        copy, scheme = copy_of(entry, self._source.name, spelling), self._target.scheme
+        try:
+            for name in entry.path:
+                if scheme != self._source.scheme and name.startswith(f"{scheme}-"):
+                    raise Invalid(
+                        f"it came from {name}, which may be this registry at another address: "
+                        f"if it is, add ?name={name} to its URL"
+                    )
+            stored = self._target.stored(copy)
+            if stored is not None and stored.instance.service != copy.instance.service:
+                raise Invalid(f"{scheme} cannot hold the name of its service")
+            if stored is not None and stored.path != copy.path:  # it would pass for an original
+                raise Invalid(f"{scheme} cannot hold its meta")
+        except UNREADABLE as error:
+            return _Prepared(entry, copy, None, str(error))
+        return _Prepared(entry, copy, stored)
+
+    def _wait_of_deletions(self, now_s: float) -> float:
+        services, counts = self._services.values(), self._disappearances
+        moved = sum(min(s.arrivals, s.prepared_before - len(s.prepared)) for s in services)
+        if self._is_first:  # the copies tell what the source had when a sync last saw it
+            self._is_first = False
+            counts.note(sum(len(each.copies) for each in services), moved, now_s)
+        counts.note(sum(len(each.prepared) for each in services), moved, now_s)
+        was_away, self._source_was_away = self._source_was_away, False
+        if counts.is_mass(now_s, after_outage=was_away):
+            return self._hold_s
+        return min(self._hold_s, DOUBT_S) if counts.is_in_doubt(now_s) else 0.0
+
+    def _compare(self, service: _ServiceState, wait_s: float, now_s: float) -> Iterator[SyncStep]:
+        source, wanted = self._source.name, _wanted(service)
+        for each in service.prepared.values():
+            if each.refusal:
+                yield SyncStep("skip", each.copy, each.refusal)
+        for key, (stored, copy) in wanted.items():
+            present = service.copies.get(key)
+            if present is None:
+                yield SyncStep("add", stored, f"only {source} has it", copy)
+            elif present != stored:
+                yield SyncStep("update", stored, _what_differs(present, stored), copy)
+        before, service.gone = service.gone, {}
+        unwanted = sorted(service.copies.keys() - wanted.keys())
+        ids = {each.copy.instance.id for each in service.prepared.values()} if unwanted else ()
+        if service.arrivals >= len(unwanted):
+            wait_s = 0.0  # the service has moved, and its old addresses will soon be dead
+        for key in unwanted:
+            entry, gone = service.copies[key], before.get(key) or _Gone(now_s, wait_s)
+            if entry.instance.id in ids:
+                yield SyncStep("remove", entry, f"it has changed in {source}, or is not healthy")
+            elif gone.since_s + gone.wait_s <= now_s:
+                yield SyncStep("remove", entry, f"{source} no longer has it")
+            else:
+                service.gone[key] = gone
+                if gone.wait_s == self._hold_s:
+                    yield SyncStep("hold", entry, f"most instances of {source} disappeared at once")
+
+
+def _wanted(service: _ServiceState) -> dict[str, tuple[SideEntry, SideEntry]]:
+    """The copies that the target should have, by key: as read back, and as written."""
+    # Where syncs form a ring, an instance arrives by two paths.  The shorter one wins.
+    rivals: dict[tuple[str, str], list[tuple[int, list[str]]]] = {}
+    for entry in service.others.values() if service.prepared else ():
+        if path := entry.path:
+            rivals.setdefault((path[0], address_of(entry.instance)), []).append((len(path), path))
+    wanted: dict[str, tuple[SideEntry, SideEntry]] = {}
+    for each in service.prepared.values():
+        stored, copy = each.stored, each.copy
+        if stored is None or stored.key in service.others:
+            continue
+        if rivals:
+            path = copy.path
+            paths = rivals.get((path[0], address_of(copy.instance)))
+            if paths and min(paths) < (len(path), path):
+                continue
+        # A registry without ids has one place for all instances with the same address.
+        if stored.key not in wanted or _rank(copy) > _rank(wanted[stored.key][1]):
+            wanted[stored.key] = stored, copy
+    return wanted
+
+
+def _rank(copy: SideEntry) -> tuple[bool, str]:
+    return copy.is_pickable, copy.key
+
+
+def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
+    written = service.written.get(step.entry.key)
+    if written and written.refusal and written.entry in (None, step.copy and step.entry):
+        present = service.copies.get(step.entry.key)
+        if written.entry and present and _called_at(present) not in ("", _called_at(step.entry)):
+            return SyncStep("remove", present, f"it cannot be updated: {written.refusal}")
+        return SyncStep("skip", step.entry, written.refusal)
+    return step
+
+
+def _called_at(entry: SideEntry) -> str:
+    return address_of(entry.instance) if entry.is_pickable else ""
+
+
+def _what_differs(present: SideEntry, wanted: SideEntry) -> str:
+    old, new = present.instance, wanted.instance
+    pairs: list[tuple[str, object, object]] = [("health", present.health, wanted.health)]
+    pairs += [(name, getattr(old, name), getattr(new, name)) for name in _FIELDS]
+    pairs += [(f"meta {key}", old.meta.get(key), new.meta.get(key)) for key in old.meta | new.meta]
+    return "; ".join(
+        f"{name} is {has!r} and should be {should!r}"
+        for name, has, should in pairs
+        if has != should
+    )

@@ -1,0 +1,229 @@
+"""Accepts connections by TLS, at a pace that leaves the event loop to those who are connected.
+
+A handshake costs one to five milliseconds, and any stranger can ask for one.  So all ports
+share one queue.  Networks take turns in it, and within a network the latest connection is first,
+because its client is the most likely to be still waiting.  Other nodes have their own queue.
+"""
+
+import asyncio
+import contextlib
+import logging
+import select
+import socket
+import ssl
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Hashable
+from typing import Final, Literal
+
+from waypost._server.transport.allowed_addresses import network_of
+from waypost._server.transport.fd_limits import RESERVE_SHARE, files_max
+
+log = logging.getLogger("waypost")
+
+BACKLOG: Final = 4096
+_HANDSHAKES_AT_ONCE: Final = 4
+"""A pause takes two turns of the event loop, which on a busy node are longer than a handshake."""
+_PAUSE_S: Final = 0.001
+_PAUSE_PER_SPENT: Final = 2
+"""A handshake is followed by a pause twice as long, so they take a third of the time at most."""
+BEGIN_S: Final = 5.0
+"""How long a connection may take until its handshake is over."""
+_ACCEPTS_AT_ONCE: Final = 16
+_ACCEPT_AGAIN_S: Final = 0.1
+_TLS: Final = b"\x16"
+"""The first byte of TLS (RFC 8446, section 5.1)."""
+_RECORD_HEAD_BYTES: Final = 5
+
+Rank = Literal["node", "client", "stranger"]
+"""What a connection claims to be in its first message.  That decides only how long it waits."""
+
+
+class HandshakeQueue:
+    """Decides whose handshake is next."""
+
+    def __init__(self) -> None:
+        self._lanes: dict[Hashable, deque[tuple[asyncio.Future[None], Callable[[], bool]]]] = {}
+        self._is_pausing = False
+        self.spent_s = 0.0
+        queue = self
+
+        class TimedTls(ssl.SSLObject):
+            def do_handshake(self) -> None:
+                began_s = time.thread_time()
+                try:
+                    super().do_handshake()
+                finally:
+                    queue.spent_s += time.thread_time() - began_s
+
+        self.timed_tls: type[ssl.SSLObject] = TimedTls
+        """Handshakes by this class add their processor time to ``spent_s``."""
+
+    async def wait(self, lane: Hashable, has_left: Callable[[], bool] = lambda: False) -> None:
+        """Return when it is this connection's turn; is cancelled if its client has left by then."""
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        waiting = self._lanes.setdefault(lane, deque())
+        waiting.append((turn, has_left))
+        if not self._is_pausing:
+            self._next()
+        try:
+            await turn
+        finally:
+            while waiting and waiting[0][0].done():  # the oldest are the ones that time out
+                waiting.popleft()
+
+    def _pause(self) -> None:
+        pause_s, self.spent_s = _PAUSE_PER_SPENT * self.spent_s, 0.0
+        asyncio.get_running_loop().call_later(pause_s, self._next)
+
+    def _next(self) -> None:
+        begun = 0
+        while self._lanes and begun < _HANDSHAKES_AT_ONCE:
+            lane = next(iter(self._lanes))
+            waiting = self._lanes.pop(lane)
+            if not waiting:
+                continue
+            turn, has_left = waiting.pop()
+            if turn.done() or has_left():
+                turn.cancel()
+            else:
+                turn.set_result(None)
+                begun += 1
+            if waiting:
+                self._lanes[lane] = waiting
+        self._is_pausing = begun > 0
+        if self._is_pausing:
+            asyncio.get_running_loop().call_later(_PAUSE_S, self._pause)
+
+
+class TlsListener:
+    """One listening socket."""
+
+    def __init__(
+        self,
+        listener: socket.socket,
+        queue: HandshakeQueue,
+        context: Callable[[], ssl.SSLContext | None],
+        make_protocol: Callable[[], asyncio.Protocol],
+        *,
+        rank: Callable[[bytes], Rank] = lambda _: "stranger",
+        takes_plain: bool = False,
+    ) -> None:
+        """Accept connections from now on.  With ``takes_plain``, the first byte tells TLS apart."""
+        self.address: tuple[str, int] = listener.getsockname()[:2]
+        self._listener = listener
+        self._queue = queue
+        self._context = context
+        self._make_protocol = make_protocol
+        self._rank = rank
+        self._takes_plain = takes_plain
+        self._queue_of_nodes = HandshakeQueue()
+        self._beginning: dict[asyncio.Task[None], str] = {}
+        """With the network that each comes from, the oldest first."""
+        self._by_network: Counter[str] = Counter()
+        self._beginning_max = min(BACKLOG, files_max() // RESERVE_SHARE // 4)
+        self._loop = asyncio.get_running_loop()
+        listener.setblocking(False)
+        self._listen()
+
+    def close(self) -> None:
+        """Accept no more connections, and drop those that have not begun."""
+        if self._listener.fileno() >= 0:
+            self._loop.remove_reader(self._listener)
+            self._listener.close()
+        for task in self._beginning:
+            task.cancel()
+
+    def _listen(self) -> None:
+        if self._listener.fileno() >= 0:
+            self._loop.add_reader(self._listener, self._accept)
+
+    def _accept(self) -> None:
+        for _ in range(_ACCEPTS_AT_ONCE):
+            try:
+                client, address = self._listener.accept()
+            except (BlockingIOError, ConnectionAbortedError):
+                return
+            except OSError as error:  # such as no free file descriptor
+                log.warning("no connection can be accepted: %s", error)
+                self._loop.remove_reader(self._listener)
+                self._loop.call_later(_ACCEPT_AGAIN_S, self._listen)
+                return
+            self._start(client, network_of(address[0]))
+
+    def _start(self, client: socket.socket, network: str) -> None:
+        if len(self._beginning) >= self._beginning_max:
+            ((most, _),) = self._by_network.most_common(1)
+            oldest = next(task for task, of in self._beginning.items() if of == most)
+            self._forget(oldest)
+            oldest.cancel()
+        task = self._loop.create_task(self._begin(client, network))
+        self._beginning[task] = network
+        self._by_network[network] += 1
+        task.add_done_callback(self._forget)
+        task.add_done_callback(lambda _: client.close())
+
+    def _forget(self, task: "asyncio.Task[None]") -> None:
+        if (network := self._beginning.pop(task, None)) is not None:
+            self._by_network[network] -= 1
+            if not self._by_network[network]:
+                del self._by_network[network]
+
+    async def _begin(self, client: socket.socket, network: str) -> None:
+        try:
+            client.setblocking(False)
+            client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            async with asyncio.timeout(BEGIN_S):
+                head = await _peek(client, _RECORD_HEAD_BYTES)
+                context = None
+                if head.startswith(_TLS):
+                    # The whole record, or many could take their turns now and finish all at once.
+                    size = _RECORD_HEAD_BYTES + int.from_bytes(head[3:], "big")
+                    rank = self._rank(await _peek(client, size))
+                    queue = self._queue_of_nodes if rank == "node" else self._queue
+                    await queue.wait((network, rank), lambda: _has_left(client))
+                    context = self._context()
+                    assert context is not None, "a node that has had a secret keeps one"
+                    context.sslobject_class = queue.timed_tls
+                elif not self._takes_plain:
+                    return
+                await self._loop.connect_accepted_socket(
+                    self._make_protocol,
+                    socket.socket(fileno=client.detach()),  # from here on, the transport closes it
+                    ssl=context,
+                )
+        except OSError as error:
+            log.debug("a connection did not begin: %s", error)
+
+
+def _has_left(client: socket.socket) -> bool:
+    """Whether a client has given up.  Handshakes for such would make the next ones give up, too."""
+    poll = select.poll()
+    poll.register(client, getattr(select, "POLLRDHUP", select.POLLHUP))
+    return bool(poll.poll(0))
+
+
+async def _peek(client: socket.socket, size: int) -> bytes:
+    """Wait for the first bytes that a client sends, and leave them to be read again."""
+    with contextlib.suppress(BlockingIOError):
+        if len(data := client.recv(size, socket.MSG_PEEK)) == size:
+            return data
+    loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+    loop.add_reader(client, is_readable.set)
+    try:
+        await is_readable.wait()
+    finally:
+        loop.remove_reader(client)
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+    if len(data := client.recv(size, socket.MSG_PEEK)) < size:
+        raise ConnectionResetError("closed by the client")
+    return data
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Open a listening socket.  Raises ``OSError`` if the address cannot be used."""
+    family, *_, address = socket.getaddrinfo(
+        host or None, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )[0]
+    return socket.create_server(address, family=family, backlog=BACKLOG)

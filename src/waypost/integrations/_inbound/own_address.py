@@ -1,0 +1,105 @@
+"""Finds where an application is served, whatever its server, and knows that it really answers.
+
+No server tells the application its port.  The process may listen on several, such as one for
+metrics, so each is sent a request that only the hook around the application answers.
+"""
+
+import os
+import select
+import socket
+import ssl
+import stat
+from contextlib import ExitStack, suppress
+from typing import Any, Final, NamedTuple
+
+from waypost._client.registration import EVERYWHERE
+
+PROBE_PATH: Final = "/.waypost-ready"
+PROBE_HEADER: Final = "x-waypost-ready"
+_PROBE: Final = (
+    f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
+)
+_PROBE_S: Final = 1.0
+
+
+class Listening(NamedTuple):
+    host: str
+    """Empty if it listens on all addresses."""
+    port: int
+    """0 for a Unix socket."""
+    is_tls: bool = False
+
+    @staticmethod
+    def at(name: Any, is_tls: bool = False) -> "Listening":
+        """``name`` is what ``getsockname`` returns."""
+        if isinstance(name, str | bytes):
+            return Listening("", 0)
+        return Listening("" if name[0] in EVERYWHERE else name[0], name[1], is_tls)
+
+
+class AddressSearch:
+    def __init__(self, port: int | None) -> None:
+        """If the user has named the ``port``, it is enough that it listens."""
+        self._port = port
+        self._strangers: set[object] = set()
+
+    def __call__(self) -> Listening | None:
+        """Look once.  This blocks."""
+        names = sorted(_listening_sockets().values(), key=str)  # all workers must find the same
+        for found in map(Listening.at, names):
+            if self._port is not None and found.port in (self._port, 0):
+                return found
+        for name in names:
+            if Listening.at(name).port and name not in self._strangers:
+                with suppress(TimeoutError):  # it listens, and does not accept yet
+                    for is_tls in (False, True):
+                        if _is_ours(name, is_tls):
+                            return Listening.at(name, is_tls)
+                    self._strangers.add(name)
+        return None
+
+
+def has_unaccepted_connections() -> bool:
+    """A server that stops resets them, and their callers cannot know that nothing was done."""
+    waiting = select.poll()
+    for descriptor in _listening_sockets():
+        waiting.register(descriptor, select.POLLIN)
+    return bool(waiting.poll(0))
+
+
+def _listening_sockets() -> dict[int, Any]:
+    names: dict[int, Any] = {}
+    for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
+        with suppress(OSError):
+            if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+                # With this flag Python leaves the socket's mode alone, whatever its default
+                # timeout.
+                kind = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+                borrowed = socket.socket(type=kind, fileno=descriptor)
+                try:
+                    if borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                        names[descriptor] = borrowed.getsockname()
+                finally:
+                    borrowed.detach()
+    return names
+
+
+def _is_ours(name: Any, is_tls: bool) -> bool:
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(name[0], name[0])
+    try:
+        with ExitStack() as stack:
+            connection = stack.enter_context(socket.create_connection((host, name[1]), _PROBE_S))
+            if is_tls:
+                context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+                context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # it is us
+                connection = stack.enter_context(context.wrap_socket(connection))
+            connection.sendall(_PROBE)
+            lines = stack.enter_context(connection.makefile("rb"))
+            while line := lines.readline(4_096).strip():
+                if line.lower().startswith(PROBE_HEADER.encode()):
+                    return True
+    except TimeoutError:
+        raise
+    except OSError:
+        pass
+    return False

@@ -1,0 +1,223 @@
+"""The instance of a server: registered once it answers, and drained before it stops answering.
+
+A worker cannot tell whether its whole server stops, or only it is replaced.  So it waits a moment:
+if other workers still serve then, it hands the instance over, and otherwise it drains it.
+
+The server comes first.  Nothing here keeps it from starting, or for long from stopping.
+"""
+
+import asyncio
+import inspect
+import logging
+import os
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from time import monotonic, sleep
+from typing import Any, Final
+
+from waypost._client import consumer_name
+from waypost._client.connect import connect
+from waypost._client.options import ConnectOptions
+from waypost._client.registration import Registration
+from waypost._client.registry import ZONE_VARIABLE, Registry, open_registry
+from waypost.errors import Invalid, WaypostError
+from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.integrations._inbound.own_address import Listening, has_unaccepted_connections
+from waypost.integrations._inbound.workers import (
+    SharedInstance,
+    SoleWorker,
+    SupervisedWorker,
+    join_workers,
+)
+from waypost.model import LoadReport, validate_service
+
+log = logging.getLogger("waypost")
+
+LOOK_S: Final = 0.05
+SIGNALS_APART_S: Final = 0.5
+"""Workers that are told to stop within this time stop together."""
+ANSWER_S: Final = 1.5
+SEARCH_S: Final = 30.0
+HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
+registered_by_master: Final[set[str]] = set()
+"""The services that gunicorn's master registers, so that a hook in the application does not."""
+
+
+class ServerRegistration:
+    """One process's part in it, on a thread of its own."""
+
+    def __init__(
+        self,
+        name: str,
+        meter: LoadMeter | None,
+        *,
+        registry: str | None = None,
+        drain: float = 5.0,
+        linger: float = 0.5,
+        **details: Any,
+    ) -> None:
+        self.name, self._service = name, validate_service(name)
+        inspect.signature(Registry.register).bind_partial(**details)  # refuses a misspelt name
+        if drain < 0 or linger < 0:
+            raise Invalid("drain, linger: one is negative: give seconds, or 0", field="drain")
+        self.details = details
+        consumer_name.served.append(self._service)
+        self._meter, self._address = meter, registry
+        self._drain_s, self._linger_s = drain, linger
+        self._thread: threading.Thread | None = None
+        self._stopping = threading.Event()
+        self._drains = False
+        self._registration: Registration | None = None
+        self._instance_id = ""
+        self.on_look: Callable[[], None] = lambda: None
+        """Called again and again while the server answers."""
+
+    @property
+    def is_running(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def start(
+        self,
+        find: Callable[[], Listening | None] | None = None,
+        *,
+        program: asyncio.AbstractEventLoop | None = None,
+        is_worker: bool = False,
+    ) -> None:
+        """Register as soon as ``find`` says where the server answers, or without it at once."""
+        options = self._options()
+        if options is None or self.is_running:
+            return
+
+        def run() -> None:
+            found = Listening("", 0) if find is None else self._search(find)
+            if found is not None:
+                workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
+                self._live(open_registry(options, program), found, workers)
+
+        self._stopping, self._registration = threading.Event(), None
+        self._thread = threading.Thread(target=run, name=f"waypost {self.name}", daemon=True)
+        self._thread.start()
+
+    def stop(self, *, drain: bool) -> None:
+        """Block until this process may stop.  ``drain`` says that it still answers until then."""
+        if self._thread is not None and self.is_running:
+            if not self._stopping.is_set():
+                self._drains = drain
+                self._stopping.set()
+            self._thread.join(self._drain_s + self._linger_s + 3 * ANSWER_S)
+
+    def report_only(self) -> None:
+        """Report the load of this process for the ``id`` that another one registers."""
+        self._instance_id = self.details["id"]
+        if (options := self._options()) is not None:
+            registry = open_registry(options)
+            registry.client_loop.submit(registry.report_load(self._measure))
+
+    def _options(self) -> ConnectOptions | None:
+        """None if there is no registry to tell."""
+        try:
+            options = connect(self._address).options
+        except Invalid as error:
+            log.error("%s serves, and is not registered: %s", self.name, error)
+            return None
+        return options if options.static is None else None
+
+    def _measure(self) -> LoadReport | None:
+        return self._meter.take(self._service, self._instance_id) if self._meter else None
+
+    def _search(self, find: Callable[[], Listening | None]) -> Listening | None:
+        warns_s, pause_s = monotonic() + SEARCH_S, LOOK_S
+        while not self._stopping.wait(pause_s):
+            if (found := find()) is not None:
+                return found
+            if pause_s == LOOK_S and monotonic() > warns_s:
+                log.warning(
+                    "%s is not registered, because no port of this process answers for it yet: "
+                    "if one should, name it with port=",
+                    self.name,
+                )
+                pause_s = 1.0
+        return None
+
+    def _live(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
+        if self._meter is not None:
+            registry.client_loop.submit(registry.report_load(self._measure))
+        may_go_on = False
+        try:
+            while not self._stopping.is_set():
+                self.on_look()
+                self._keep_registered(registry, found, workers)
+                self._stopping.wait(LOOK_S)
+            may_go_on = self._leave(registry, found, workers)
+        except WaypostError as error:
+            log.error("%s serves, and is not registered: %s", self.name, error)
+        finally:
+            with suppress(WaypostError):  # the process is ending, and has closed it
+                registry.client_loop.wait(registry.disconnect() if may_go_on else registry.close())
+            workers.close()
+
+    def _keep_registered(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
+        if self._registration is None and workers.become_registrar():
+            pending = registry.register(self.name, **self._completed(found))
+            if (before := workers.read()) is not None:
+                pending.go_on_from(before.id, before.incarnation)
+            self._registration = registry.client_loop.wait(pending.start())
+        shared = workers.read()
+        if self._registration is not None:
+            instance = self._registration.instance
+            if shared != (own := SharedInstance(instance.id, instance.incarnation, os.getpid())):
+                workers.note(shared := own)
+        self._instance_id = "" if shared is None else shared.id
+
+    def _completed(self, found: Listening) -> dict[str, Any]:
+        host = os.environ.get(HOST_VARIABLE) or found.host or None
+        details: dict[str, Any] = {
+            "host": host,
+            "port": found.port,
+            "zone": os.environ.get(ZONE_VARIABLE, ""),
+        }
+        details |= self.details
+        if found.is_tls:
+            details["meta"] = {"scheme": "https", **(details.get("meta") or {})}
+        return details
+
+    def _leave(self, registry: Registry, found: Listening, workers: SoleWorker) -> bool:
+        """Drain the instance or hand it over.  Returns whether another worker may go on with it."""
+        is_last = _comes_true(lambda: not workers.others_serve(), SIGNALS_APART_S * self._drains)
+        if not is_last:
+            if self._registration is not None:
+                own = workers.read()
+                workers.resign()
+                _comes_true(lambda: workers.read() != own or not workers.others_serve(), ANSWER_S)
+            return True
+        if not self._drains:  # as after its last allowed request: its server starts the next one
+            return isinstance(workers, SupervisedWorker)
+        # The others wait here until the registrar has drained it.
+        longest_s = self._drain_s + self._linger_s + ANSWER_S
+        if _comes_true(workers.become_registrar, longest_s) and workers.read() is not None:
+            self._keep_registered(registry, found, workers)
+            workers.note(None)
+            ends_s = monotonic() + self._drain_s + self._linger_s
+            registry.client_loop.wait(self._drain(registry))
+            sleep(self._linger_s)  # for the calls that are on their way
+            _comes_true(lambda: not has_unaccepted_connections(), ends_s - monotonic())
+        return False
+
+    async def _drain(self, registry: Registry) -> None:
+        assert self._registration is not None
+        try:
+            async with asyncio.timeout(ANSWER_S):
+                await registry.status()
+            await self._registration.drain(self._drain_s)
+        except (TimeoutError, WaypostError) as error:
+            log.warning("%s was not drained: %s", self.name, str(error) or "no registry answers")
+
+
+def _comes_true(condition: Callable[[], bool], within_s: float) -> bool:
+    ends_s = monotonic() + within_s
+    while not condition():
+        if monotonic() >= ends_s:
+            return False
+        sleep(LOOK_S / 2)
+    return True

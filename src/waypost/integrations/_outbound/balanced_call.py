@@ -1,0 +1,374 @@
+"""One call by name: picks an instance, sends, learns from the result, and tries another.
+
+Invariants: a call that is not idempotent is tried again only if nothing of it was sent.  Every try
+that begins is ended.  The caller gets the answer or the error of the last try, as its library made
+it.  An instance whose try was cut short for a hedge is asked again if no other answers.
+
+A call runs this code with cold caches, where each function costs a microsecond.  So the path of a
+first try that succeeds has few of them.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from contextvars import copy_context
+from logging import DEBUG
+from math import inf
+from time import monotonic, monotonic_ns
+from typing import Any, Final, Generic, Literal, TypeVar, cast
+
+from waypost._client.service import StartedCall
+from waypost.balance import Endpoint
+from waypost.balance.pool import KNOWN_S
+from waypost.errors import NoInstance
+from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations._outbound.call_report import (
+    CallReport,
+    TryReport,
+    collected,
+    log,
+    observers,
+    publish,
+)
+from waypost.integrations._outbound.hedge_timer import HedgeTimer
+from waypost.integrations._outbound.route import Route
+
+FAILING_STATUSES: Final = frozenset((500, 502, 503, 504))
+CONNECT_S: Final = 2.0
+"""How long a connection may take while there is another instance.  It allows for one lost SYN."""
+WRITE_PATIENCE: Final = 10
+"""A write is hedged so much later: its first try may still take effect, after the next write."""
+UNSENT_MAX: Final = 10
+_SHORTEST_S: Final = 0.001
+
+Mishap = Literal["unsent", "lost", "late", "failed", "answered", "callers"]
+"""What an error means.  ``unsent``: there was no connection.  ``lost``: it broke.  ``late``: the
+time was over.  ``failed``: the instance said that it had failed.  ``answered``: it said something
+else.  ``callers``: the instance had no part in it."""
+_R = TypeVar("_R")
+
+
+class BalancedCall(ABC, Generic[_R]):
+    """The decisions of one call, whose answer is an ``_R``."""
+
+    status_field = ""
+    """Where an answer has its HTTP status; empty if every answer is a success."""
+    _unsent = 0
+    _has_been_late = False
+    _cut_short: Endpoint | None = None
+
+    def __init__(
+        self,
+        balancer: Balancer,
+        route: Route,
+        is_idempotent: bool,
+        is_read: bool,
+        timeout_s: float | None = None,
+    ) -> None:
+        """``timeout_s`` is for all tries together, if the library has such a thing."""
+        self.balancer = balancer
+        self.route = route
+        self.is_idempotent = is_idempotent
+        self.tried: tuple[str, ...] = ()
+        self._began_s = now_s = monotonic()
+        self.ends_s = self._first_limit_s = inf
+        self._hedge_s = inf
+        if is_idempotent and balancer.tries > 1 and len(route.service.pool.endpoints) > 1:
+            self._hedge_s = balancer.hedge_s or (
+                route.hedge_s if is_read else WRITE_PATIENCE * route.hedge_s
+            )
+        if timeout_s is not None or balancer.deadline_s or balancer.try_timeout_s:
+            self.ends_s = now_s + min(
+                balancer.deadline_s or inf, inf if timeout_s is None else timeout_s
+            )
+            self._first_limit_s = self.limit_s()
+        if now_s > route.ages_s:
+            route.age(now_s)
+        route.calls += 1
+        self._report: CallReport | None = None
+        if observers or collected.get() or log.isEnabledFor(DEBUG):
+            self._report = CallReport(route.service.name)
+            self._try_reports: dict[StartedCall, TryReport] = {}
+
+    @abstractmethod
+    def mishap_of(self, error: Exception) -> Mishap: ...
+
+    @abstractmethod
+    def no_instance(self, why: str) -> Exception:
+        """The library's error for a host that cannot be reached."""
+
+    def name_of(self, error: BaseException) -> str:
+        return type(error).__name__
+
+    def first(self) -> Endpoint:
+        service = self.route.service
+        try:
+            return service.pool.pick_now()
+        except NoInstance as none:
+            error = none if service.is_ready else self.route.error or none
+            if self._report is not None:
+                self._report.tries.append(
+                    TryReport(service.pool.explain(None), type(error).__name__)
+                )
+                self._report.gave_up = str(error)
+            raise self.no_instance(f"{service.name}: {error}") from error
+
+    @property
+    def has_others(self) -> bool:
+        return len(self.route.service.pool.endpoints) > len(self.tried)
+
+    def limit_s(self) -> float:
+        """How long the next try may take; infinite if only the library's own timeouts count."""
+        return max(min(self.balancer.try_timeout_s or inf, self.ends_s - monotonic()), _SHORTEST_S)
+
+    def begin(self, endpoint: Endpoint) -> StartedCall:
+        self.tried += (endpoint.id,)
+        service = self.route.service
+        if self._report is None:
+            return service.begin(endpoint)
+        report, started = TryReport(service.pool.explain(endpoint)), service.begin(endpoint)
+        self._report.tries.append(report)
+        self._try_reports[started] = report
+        return started
+
+    def end(self, started: StartedCall, ok: bool | None, error: str = "") -> None:
+        elapsed_s = started.service.end(started, ok) / 1e9
+        if ok and self.is_idempotent:
+            self.route.note_time(elapsed_s)
+        if self._report is not None:
+            report = self._try_reports[started]
+            report.error, report.seconds = error, elapsed_s
+
+    def release(self, started: StartedCall, error: str) -> None:
+        """End a try that says nothing about its instance."""
+        started.service.release(started)
+        if self._report is not None:
+            self._try_reports[started].error = error
+
+    def after_answer(self, started: StartedCall, answer: _R) -> Endpoint | None:
+        """End a try, and return the instance for the next one if there is to be one."""
+        status = self.status_field and getattr(answer, self.status_field)
+        if status not in FAILING_STATUSES:
+            endpoint, now_s = started.endpoint, monotonic()
+            is_news = now_s > endpoint.known_until_s or now_s - self._began_s > KNOWN_S
+            if is_news or self._report is not None:
+                self.end(started, True)
+            else:
+                endpoint.in_flight -= 1
+            return None
+        self.end(started, False, str(status))
+        return self.another("failed")
+
+    def after_error(
+        self, started: StartedCall, error: BaseException, *, is_hedge: bool = False
+    ) -> Endpoint | None:
+        """The same for an error.  ``is_hedge`` says that the try had less time than it may take."""
+        if not isinstance(error, Exception):
+            self.end(started, None, "abandoned")
+            return None
+        mishap = self.mishap_of(error)
+        if mishap == "callers":
+            self.release(started, type(error).__name__)
+            return None
+        if mishap == "answered":
+            self.end(started, True)
+            return None
+        self.end(started, False, self.name_of(error))
+        if mishap == "late" and is_hedge:
+            self._cut_short = started.endpoint
+            self.route.take_retry()  # it was cut short, so it is tried again in any case
+            return self._untried() or started.endpoint
+        if mishap == "late" and self._cut_short is not None:  # so the first may not have hung
+            self.route.note_time(monotonic() - self._began_s)
+            self._cut_short = None
+        # A connection that was kept may have been closed just now, and a new one would work.
+        same = started.endpoint if mishap == "lost" and len(self.tried) == 1 else None
+        endpoint = self.another(mishap, same)
+        if endpoint is None:
+            error.add_note(f"Waypost tried {', '.join(self.tried)} of {started.service.name}.")
+        return endpoint
+
+    def another(self, mishap: Mishap, otherwise: Endpoint | None = None) -> Endpoint | None:
+        """Return the instance for one more try, or None."""
+        is_sent = mishap != "unsent"
+        self._unsent += not is_sent
+        if is_sent and not self.is_idempotent:
+            why = "it may not be sent twice"
+        elif len(self.tried) - self._unsent >= self.balancer.tries or self._unsent >= UNSENT_MAX:
+            why = "it has had all its tries"
+        elif monotonic() + _SHORTEST_S >= self.ends_s or (mishap == "late" and self._has_been_late):
+            why = "its time is over"
+        elif (endpoint := self._untried() or otherwise) is None:
+            why = "there is no other instance"
+        elif is_sent and not self._was_ejected() and not self.route.take_retry():
+            why = "the retry budget is used up"
+        else:
+            # The library's timeout is what its user means to wait, so it is granted only twice.
+            self._has_been_late |= mishap == "late" and self.balancer.try_timeout_s is None
+            return endpoint
+        if self._report is not None:
+            self._report.gave_up = why
+        endpoint, self._cut_short = self._cut_short, None
+        return endpoint
+
+    def _was_ejected(self) -> bool:
+        """To move calls away from an outlier adds no load, so the budget is not for that."""
+        endpoint = self.route.service.pool.find(self.tried[-1])
+        return endpoint is None or endpoint.record.suspect or endpoint.returns_ns > monotonic_ns()
+
+    def _untried(self) -> Endpoint | None:
+        try:
+            return self.route.service.pool.pick_except(self.tried)
+        except NoInstance:
+            return None
+
+    def finish(self) -> None:
+        if (report := self._report) is not None:
+            report.seconds = monotonic() - self._began_s
+            has_failed = all(each.error for each in report.tries)
+            report.gave_up = (report.gave_up or "its caller has ended it") if has_failed else ""
+            publish(report)
+
+
+class SyncCall(BalancedCall[_R]):
+    """A call that blocks.  It cannot wait for two instances, so a hedge gives up the first."""
+
+    may_cut_short = True
+
+    @abstractmethod
+    def send(self, endpoint: Endpoint, limit_s: float) -> _R: ...
+
+    def discard(self, answer: _R) -> None:  # noqa: ARG002
+        return
+
+    def run(self) -> _R:
+        try:
+            endpoint, limit_s = self.first(), self._first_limit_s
+            hedge_s = self._hedge_s if self.may_cut_short else inf
+            if self.ends_s < inf and hedge_s < inf and 4 * self.route.slowest_s < limit_s:
+                hedge_s = min(hedge_s, 0.45 * (self.ends_s - self._began_s))
+            while True:
+                is_hedge = 2.0 * hedge_s < limit_s
+                started = self.begin(endpoint)
+                try:
+                    answer = self.send(endpoint, hedge_s if is_hedge else limit_s)
+                except BaseException as error:
+                    is_hedge = is_hedge and monotonic() - started.began_ns / 1e9 >= 0.99 * hedge_s
+                    if (following := self.after_error(started, error, is_hedge=is_hedge)) is None:
+                        raise
+                else:
+                    if (following := self.after_answer(started, answer)) is None:
+                        return answer
+                    self.discard(answer)
+                endpoint, limit_s = following, self.limit_s()
+                if len(self.tried) > self._unsent:
+                    hedge_s = inf
+        finally:
+            if self._report is not None:
+                self.finish()
+
+
+class AsyncCall(BalancedCall[_R]):
+    """A call under asyncio.  Its tries run in the caller's task, and only a hedge gets its own."""
+
+    _hedge: "asyncio.Task[_R] | None" = None
+    _has_hedge_won = False
+
+    @abstractmethod
+    async def send(self, endpoint: Endpoint, limit_s: float) -> _R: ...
+
+    async def discard(self, answer: _R) -> None:  # noqa: ARG002
+        return
+
+    async def run(self) -> _R:
+        timer, begin_hedge = None, self._begin_hedge
+        if self._hedge_s < inf:
+            timer, loop = self.route.timer, asyncio.get_running_loop()
+            if timer is None or timer.loop is not loop:
+                timer = self.route.timer = HedgeTimer(loop)
+            self._timer = timer
+            self._waiter, self._context = asyncio.current_task(loop), copy_context()
+            timer.due[begin_hedge] = due_s = self._began_s + self._hedge_s
+            if self.ends_s < inf:
+                timer.due[begin_hedge] = due_s = min(due_s, (self._began_s + self.ends_s) / 2)
+            if due_s < timer.wakes_s:
+                timer.wake_at(due_s)
+        try:
+            answer = await self._tries(self.first(), self._first_limit_s)
+        except BaseException as error:
+            if self._hedge is None:
+                raise
+            return await self._settle(self._hedge, error)
+        else:
+            return answer if self._hedge is None else await self._settle(self._hedge, answer)
+        finally:
+            if timer is not None:
+                timer.due.pop(begin_hedge, None)
+            if self._report is not None:
+                self.finish()
+
+    async def _tries(self, endpoint: Endpoint, limit_s: float) -> _R:
+        while True:
+            started = self.begin(endpoint)
+            try:
+                answer = await self.send(endpoint, limit_s)
+            except BaseException as error:
+                if (following := self.after_error(started, error)) is None:
+                    raise
+            else:
+                if (following := self.after_answer(started, answer)) is None:
+                    return answer
+                await self.discard(answer)
+            endpoint, limit_s = following, self.limit_s()
+
+    def _begin_hedge(self) -> None:
+        if (endpoint := self.another("late")) is not None:
+            self._hedge = asyncio.create_task(
+                self._tries(endpoint, self.limit_s()), context=self._context
+            )
+            self._hedge.add_done_callback(self._interrupt_waiter)
+        elif len(self.tried) == 1:  # the budget may allow it in a moment
+            self._timer.due[self._begin_hedge] = monotonic() + 0.25
+
+    def _interrupt_waiter(self, hedge: "asyncio.Task[_R]") -> None:
+        if self._is_good(_outcome(hedge)) and self._waiter and not self._waiter.cancelling():
+            self._has_hedge_won = True
+            self._waiter.cancel()
+
+    def _is_good(self, outcome: _R | BaseException) -> bool:
+        if isinstance(outcome, BaseException):
+            return isinstance(outcome, Exception) and self.mishap_of(outcome) == "answered"
+        return getattr(outcome, self.status_field, 200) not in FAILING_STATUSES
+
+    async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:
+        """Choose between the outcome of the caller's own tries and that of the hedge."""
+        waiter, self._waiter = self._waiter, None
+        assert waiter is not None
+        is_cancelled = isinstance(own, BaseException) and not isinstance(own, Exception)
+        if self._has_hedge_won:  # as in asyncio.timeout, the cancellation may be only ours
+            is_cancelled &= waiter.uncancel() > 0
+        is_final = is_cancelled or self._is_good(own)
+        if is_final:
+            hedge.cancel()
+        taken: Any = None
+        try:
+            await asyncio.wait([hedge])
+            taken = own if is_final else _outcome(hedge)
+        finally:
+            hedge.cancel()
+            for outcome in (own, _outcome(hedge)):
+                if outcome is not taken and not isinstance(outcome, BaseException):
+                    await self.discard(outcome)
+        if isinstance(taken, BaseException):
+            raise taken
+        return cast("_R", taken)
+
+
+def _outcome(task: "asyncio.Task[_R]") -> _R | BaseException:
+    if not task.done() or task.cancelled():
+        return asyncio.CancelledError()
+    return task.exception() or task.result()
+
+
+def shorter(timeout_s: float | None, limit_s: float) -> float | None:
+    """The shorter of a library's timeout, where None is none, and a limit of ours."""
+    return limit_s if limit_s < (inf if timeout_s is None else timeout_s) else timeout_s

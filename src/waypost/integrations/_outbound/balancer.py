@@ -1,0 +1,222 @@
+"""The settings of calls by name, and which hosts are the names of services."""
+
+import asyncio
+import os
+import re
+import threading
+import weakref
+from collections.abc import Collection, Mapping, Sequence
+from fnmatch import translate
+from time import monotonic
+from typing import Any, Final
+
+from waypost._client.blocking import BlockingRegistry
+from waypost._client.connect import ADDRESS_VARIABLE, connect
+from waypost._client.registry import Registry
+from waypost._client.service import Service
+from waypost.balance import DEFAULT_POLICY
+from waypost.balance.pool import validate_policy
+from waypost.errors import Invalid
+from waypost.integrations._outbound.route import Route, is_machine
+
+SUFFIX: Final = ".waypost"
+SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE"))
+IDEMPOTENT_METHODS: Final = SAFE_METHODS | {"PUT", "DELETE"}
+"""RFC 9110, section 9.2.2."""
+_SINGLE_LABEL: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}")
+_MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
+"""``orders.b`` or ``orders.team-a.west``.  Two or three letters may be a country or ``com``: with a
+site called ``eu``, whoever may register ``europa`` would get the calls for ``europa.eu``."""
+_SITE_NAMES_WAIT_S: Final = 2.0
+
+
+class Balancer:
+    """How calls choose an instance, and when they try another.  Every adapter takes one."""
+
+    def __init__(
+        self,
+        registry: str | Registry | BlockingRegistry | None = None,
+        *,
+        policy: str = DEFAULT_POLICY,
+        tries: int = 3,
+        try_timeout: float | None = None,
+        deadline: float | None = None,
+        hedge: float | None = None,
+        idempotent: Collection[str] = (),
+        services: Collection[str] | None = None,
+        near: str | None = None,
+        panic: bool = False,
+        tags: Sequence[str] = (),
+        version: str = "",
+        meta: Mapping[str, str] | None = None,
+    ) -> None:
+        """All times are seconds.  Raises ``Invalid``, and connects only with the first call.
+
+        ``registry`` is a client or an address, by default ``$WAYPOST``.
+
+        A call is sent to at most ``tries`` instances.  ``try_timeout`` limits how long each may
+        take to begin its answer, and ``deadline`` all of them together.  An idempotent call that
+        has no answer after ``hedge`` is sent to a second instance.  By default that is twice the
+        slowest recent answer, at least a second, and ten times that for a write; ``math.inf`` is
+        never.
+
+        ``idempotent`` has patterns of further calls that may be sent twice: ``"POST /search*"``
+        for HTTP, ``"/shop.Orders/Get*"`` for gRPC, ``"*"`` for all.  With ``services``, only these
+        hosts and those that end in ``.waypost`` are looked up in the registry.
+
+        The others are those of ``Registry.service``.
+        """
+        validate_policy(policy)
+        numbers = {"tries": tries, "try_timeout": try_timeout, "deadline": deadline, "hedge": hedge}
+        for field, number in numbers.items():
+            if number is not None and (isinstance(number, bool) or not number > 0):
+                raise Invalid(
+                    f"{field}: {number} is no number above 0: give one, or leave it out",
+                    field=field,
+                )
+        lists: dict[str, object] = {"idempotent": idempotent, "services": services, "tags": tags}
+        for field, given in lists.items():
+            if isinstance(given, str | bool):
+                raise Invalid(f"{field}: {given!r} is no list: give a list of strings", field=field)
+        self.tries, self.hedge_s = tries, hedge
+        self.try_timeout_s, self.deadline_s = try_timeout, deadline
+        self.is_idempotent = re.compile("|".join(map(translate, idempotent)) or "(?!)").match
+        self._registry = registry
+        self._services = services and {name.lower() for name in services}
+        self._view: dict[str, Any] = {"policy": policy, "near": near, "panic": panic}
+        self._view |= {"tags": tags, "version": version, "meta": meta}
+        self.routes: dict[str, Route] = {}
+        """By host, for those that have had an instance."""
+        _shared.balancers.add(self)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**self.__dict__, "routes": {}}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        _shared.balancers.add(self)
+
+    def may_repeat(self, method: str, target: str, headers: Collection[str]) -> bool:
+        """Whether an HTTP request may be sent twice, if its body allows that."""
+        return (
+            method in IDEMPOTENT_METHODS
+            or self.is_idempotent(f"{method} {target.partition('?')[0]}") is not None
+            or "idempotency-key" in map(str.lower, headers)
+        )
+
+    def find(self, host: str) -> Route | None:
+        """Return the route for the host of a URL without a port; None if it is no service.
+
+        The first call for a host blocks until the registry has answered.
+        """
+        if route := self.routes.get(host):
+            return route
+        if not (route := self._candidate(host)):
+            return self._find_at_site(host) if self._may_name_site(host) else None
+        if _must_look(route):
+            route.look(self._for_resolver(host))
+        return self._decide(host, route)
+
+    async def find_async(self, host: str) -> Route | None:
+        """The same without blocking the event loop."""
+        if route := self.routes.get(host):
+            return route
+        if not (route := self._candidate(host)):
+            if self._may_name_site(host):
+                return await asyncio.to_thread(self._find_at_site, host)
+            return None
+        if _must_look(route):
+            await asyncio.to_thread(route.look, self._for_resolver(host))
+        return self._decide(host, route)
+
+    def route_to(self, name: str) -> Route:
+        """Return the route to a service, of which nothing may be known yet."""
+        return _shared.route(self._client().service(name, **self._view))
+
+    def _client(self) -> Registry:
+        registry = self._registry
+        if registry is None or isinstance(registry, str):
+            registry = _shared.client(registry or os.environ.get(ADDRESS_VARIABLE, ""))
+        return registry.wrapped() if isinstance(registry, BlockingRegistry) else registry
+
+    def _may_name_site(self, host: str) -> bool:
+        found = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
+        if found is None:
+            return False
+        names = self._client().site_names
+        return names is None or found[1] in names
+
+    def _find_at_site(self, host: str) -> Route | None:
+        """A name that the system's resolver knows is never taken for a service.  This blocks."""
+        client = self._client()
+        if client.site_names is None:
+            client.client_loop.wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
+        if not self._may_name_site(host) or is_machine(host):
+            return None
+        route = self.route_to(host)
+        if _must_look(route):
+            route.look("")
+        return self._decide(host, route)
+
+    def _candidate(self, host: str) -> Route | None:
+        is_name = (
+            _SINGLE_LABEL.fullmatch(host) if self._services is None else host in self._services
+        )
+        return (
+            self.route_to(host.removesuffix(SUFFIX)) if is_name or host.endswith(SUFFIX) else None
+        )
+
+    def _for_resolver(self, host: str) -> str:
+        """A single label may also be a machine, or a container beside this one."""
+        return host if self._services is None and not host.endswith(SUFFIX) else ""
+
+    def _decide(self, host: str, route: Route) -> Route | None:
+        if route.service.records or route.has_had_instances:
+            route.has_had_instances = True
+            return self.routes.setdefault(host, route)
+        return None if route.is_host and self._for_resolver(host) else route
+
+
+def _must_look(route: Route) -> bool:
+    return not route.service.records and monotonic() >= route.looks_again_s
+
+
+class _SharedClients:
+    """One client for each registry, so that a short-lived HTTP client loses nothing."""
+
+    def __init__(self) -> None:
+        self.balancers: weakref.WeakSet[Balancer] = weakref.WeakSet()
+        self.forget()
+
+    def forget(self) -> None:
+        self._lock = threading.Lock()
+        self._clients: dict[str, BlockingRegistry] = {}
+        self._routes: dict[Service, Route] = {}
+        for balancer in list(self.balancers):
+            balancer.routes.clear()
+
+    def client(self, address: str) -> BlockingRegistry:
+        with self._lock:
+            if address not in self._clients:
+                self._clients[address] = connect(address).blocking()
+            return self._clients[address]
+
+    def route(self, service: Service) -> Route:
+        with self._lock:
+            if service not in self._routes:
+                self._routes = {s: route for s, route in self._routes.items() if not s.is_closed}
+                self._routes[service] = Route(service)
+            return self._routes[service]
+
+    def close(self) -> None:
+        """Close the clients.  The next call reads ``$WAYPOST`` again."""
+        clients = self._clients
+        self.forget()
+        for client in clients.values():
+            client.close()
+
+
+_shared: Final = _SharedClients()
+close_shared_clients: Final = _shared.close
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_shared.forget)

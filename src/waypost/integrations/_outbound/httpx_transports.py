@@ -1,0 +1,237 @@
+"""The transports for httpx and for httpx2, which have the same interface and unrelated classes.
+
+The client keeps the URL with the service's name, so cookies, redirects and ``Host`` follow from it.
+A short answer to an idempotent call is read here, so that it can be repeated if it breaks off.
+"""
+
+from collections.abc import AsyncIterator, Iterator
+from functools import cached_property
+from typing import Any, ClassVar, Final
+
+from waypost._client.service import StartedCall
+from waypost.balance import Endpoint
+from waypost.integrations._outbound.balanced_call import (
+    CONNECT_S,
+    AsyncCall,
+    BalancedCall,
+    Mishap,
+    SyncCall,
+    shorter,
+)
+from waypost.integrations._outbound.balancer import IDEMPOTENT_METHODS, SAFE_METHODS, Balancer
+from waypost.integrations._outbound.instance_pools import InstancePools
+from waypost.integrations._outbound.route import Route
+from waypost.model import Instance
+
+READ_AHEAD_BYTES: Final = 1 << 20
+_OF_TLS: Final = ("verify", "cert", "trust_env")
+_OF_CLIENTS: Final = ("verify", "trust_env", "http1", "http2", "limits", "proxy")
+
+
+class _InstanceUrl:
+    """A URL with an instance's address.  To parse a real one would add a fifth to a call."""
+
+    host, raw_host, port = "", b"", 0
+
+    def __init__(self, url: Any, instance: Instance) -> None:
+        self.__dict__.update(url.__dict__)
+        self.host, self.raw_host, self.port = instance.host, instance.host.encode(), instance.port
+
+
+class _HeldBody:
+    """A body that the caller reads.  Until it is closed, its instance keeps its connections."""
+
+    def __init__(self, stream: Any, started: StartedCall) -> None:
+        self._stream = stream
+        self._started = [started]
+
+    def __iter__(self) -> Iterator[bytes]:
+        yield from self._stream
+
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        chunks: AsyncIterator[bytes] = aiter(self._stream)
+        return chunks
+
+    def close(self) -> None:
+        self._release()
+        self._stream.close()
+
+    async def aclose(self) -> None:
+        self._release()
+        await self._stream.aclose()
+
+    def _release(self) -> None:
+        if self._started:
+            started = self._started.pop()
+            started.service.release(started)
+
+
+class _AnyTransport:
+    library: ClassVar[Any]
+    url_class: ClassVar[Any]
+    body_class: ClassVar[Any]
+    _prefix: ClassVar[str]
+    """What the names of the library's classes begin with."""
+
+    def __init_subclass__(cls, library: Any = None) -> None:
+        if library is not None:
+            cls.library = library
+            cls.url_class = type("URL", (_InstanceUrl, library.URL), {})
+            streams = library.SyncByteStream, library.AsyncByteStream
+            cls.body_class = type("Body", (_HeldBody, *streams), {})
+
+    def __init__(self, balancer: Balancer | None = None, **options: Any) -> None:
+        """``options`` are those of the library's own transport, such as ``verify`` and ``http2``.
+
+        Give them here, because a client with a transport ignores its own.  ``limits`` are for each
+        instance.  ``proxy``, and the proxies of the environment, are only for other hosts.
+        """
+        self.balancer = balancer or Balancer()
+        tls = {name: options[name] for name in _OF_TLS if name in options}
+        # One context for all instances, because it takes 80 ms to make one.
+        self._options = options | {"verify": self.library.create_ssl_context(**tls), "cert": None}
+        make = getattr(self.library, f"{self._prefix}HTTPTransport")
+        direct = self._options | {"proxy": None}
+        self._direct = make(**direct)
+        self.pools = InstancePools[Any](lambda _: make(**direct))
+
+    @cached_property
+    def _plain_client(self) -> Any:
+        options = {name: self._options[name] for name in _OF_CLIENTS if name in self._options}
+        return getattr(self.library, f"{self._prefix}Client")(**options)
+
+    def _for_other_host(self, url: Any) -> Any:
+        """What a client without this transport would use: only a client reads ``NO_PROXY``."""
+        transport = self._plain_client._transport_for_url(url)
+        return self._direct if transport is self._plain_client._transport else transport
+
+    def _take_all(self) -> list[Any]:
+        plain_client = vars(self).pop("_plain_client", None)
+        return [*self.pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
+
+
+class _HttpxCall(BalancedCall[Any]):
+    status_field = "status_code"
+
+    def __init__(
+        self, transport: _AnyTransport, route: Route, request: Any, like: str = ""
+    ) -> None:
+        """``like`` is the method whose rules apply, if that is not the request's own."""
+        self.transport, self.request, self.library = transport, request, transport.library
+        balancer, method = transport.balancer, like or request.method
+        is_idempotent = isinstance(request.stream, self.library.ByteStream) and (
+            method in IDEMPOTENT_METHODS
+            or balancer.may_repeat(method, request.url.path, request.headers)
+        )
+        super().__init__(balancer, route, is_idempotent, method in SAFE_METHODS)
+
+    def mishap_of(self, error: Exception) -> Mishap:
+        library = self.library
+        if isinstance(error, library.ConnectError | library.ConnectTimeout | library.PoolTimeout):
+            return "unsent"
+        if isinstance(error, library.NetworkError | library.RemoteProtocolError):
+            return "lost"
+        return "late" if isinstance(error, library.TimeoutException) else "callers"
+
+    def no_instance(self, why: str) -> Exception:
+        error: Exception = self.library.ConnectError(why, request=self.request)
+        return error
+
+    def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
+        """The instance's pool, and the request as it is sent there."""
+        request, name = self.request, self.request.url.host
+        given = request.extensions.get("timeout", {})
+        timeout = {what: shorter(given.get(what), limit_s) for what in ("read", "write", "pool")}
+        timeout["connect"] = shorter(
+            given.get("connect"), min(limit_s, CONNECT_S) if self.has_others else limit_s
+        )
+        sent: Any = object.__new__(self.library.Request)
+        sent.__dict__.update(request.__dict__)
+        sent.url = self.transport.url_class(request.url, endpoint.record.instance)
+        sent.extensions = {"sni_hostname": name, **request.extensions, "timeout": timeout}
+        return self.transport.pools.of(self.route.service, endpoint, name), sent
+
+    def reads_ahead(self, response: Any) -> bool:
+        for name, value in response.headers.raw if self.is_idempotent else ():
+            if name.lower() == b"content-length":
+                return bool(value.isdigit()) and int(value) <= READ_AHEAD_BYTES
+        return False
+
+    def hand_over(self, response: Any, sent: Any, endpoint: Endpoint) -> Any:
+        """Leave the body to the caller, with the caller's own timeout."""
+        sent.extensions["timeout"]["read"] = self.request.extensions.get("timeout", {}).get("read")
+        response.stream = self.transport.body_class(
+            response.stream, self.route.service.begin(endpoint)
+        )
+        return response
+
+
+class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
+    def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+        pool, sent = self.addressed(endpoint, limit_s)
+        response = pool.handle_request(sent)
+        if not self.reads_ahead(response):
+            return self.hand_over(response, sent, endpoint)
+        stream = response.stream
+        try:
+            response.stream = self.library.ByteStream(b"".join(stream))
+        finally:
+            stream.close()
+        return response
+
+    def discard(self, answer: Any) -> None:
+        answer.close()
+
+
+class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
+    async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+        pool, sent = self.addressed(endpoint, limit_s)
+        response = await pool.handle_async_request(sent)
+        if not self.reads_ahead(response):
+            return self.hand_over(response, sent, endpoint)
+        stream = response.stream
+        try:
+            response.stream = self.library.ByteStream(b"".join([chunk async for chunk in stream]))
+        finally:
+            await stream.aclose()
+        return response
+
+    async def discard(self, answer: Any) -> None:
+        await answer.aclose()
+
+
+class SyncHttpxTransport(_AnyTransport):
+    _prefix = ""
+
+    def handle_request(self, request: Any) -> Any:
+        url = request.url
+        route = None if url.port else self.balancer.find(url.host)
+        if route is None:
+            return self._for_other_host(url).handle_request(request)
+        for pool in self.pools.take_unused():
+            pool.close()
+        return _SyncHttpxCall(self, route, request).run()
+
+    def close(self) -> None:
+        for each in self._take_all():
+            each.close()
+
+
+class AsyncHttpxTransport(_AnyTransport):
+    _prefix = "Async"
+
+    async def handle_async_request(self, request: Any) -> Any:
+        url = request.url
+        route = None if url.port else await self.balancer.find_async(url.host)
+        if route is None:
+            return await self._for_other_host(url).handle_async_request(request)
+        for pool in self.pools.take_unused():
+            await pool.aclose()
+        return await self._call(route, request)
+
+    async def _call(self, route: Route, request: Any) -> Any:
+        return await AsyncHttpxCall(self, route, request).run()
+
+    async def aclose(self) -> None:
+        for each in self._take_all():
+            await each.aclose()

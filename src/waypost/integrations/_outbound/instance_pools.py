@@ -1,0 +1,53 @@
+"""The connections of one client to each instance, until it has left and its last call has ended.
+
+A connection is for one name, because its certificate was verified for that name alone.
+"""
+
+import threading
+from collections.abc import Callable, Sequence
+from time import monotonic
+from typing import Final, Generic, TypeVar
+
+from waypost._client.service import Service
+from waypost.balance import Endpoint
+from waypost.model import Instance
+
+SWEEP_S: Final = 1.0
+_P = TypeVar("_P")
+
+
+class InstancePools(Generic[_P]):
+    """A library's pool of connections, a ``_P``, for each instance and name."""
+
+    def __init__(self, make: Callable[[Instance], _P]) -> None:
+        self._make = make
+        self._pools: dict[tuple[Service, Endpoint, str, str, int], _P] = {}
+        self._lock = threading.Lock()
+        self._sweeps_s = 0.0
+
+    def of(self, service: Service, endpoint: Endpoint, name: str = "") -> _P:
+        instance = endpoint.record.instance
+        key = service, endpoint, name, instance.host, instance.port
+        pool = self._pools.get(key)
+        if pool is None:
+            with self._lock:
+                pool = self._pools[key] if key in self._pools else self._make(instance)
+                self._pools[key] = pool
+        return pool
+
+    def take_unused(self) -> Sequence[_P]:
+        """Return the pools that the caller must close now."""
+        if monotonic() < self._sweeps_s:
+            return ()
+        self._sweeps_s = monotonic() + SWEEP_S
+        with self._lock:
+            return [self._pools.pop(key) for key in list(self._pools) if _has_left(*key[:2])]
+
+    def take_all(self) -> Sequence[_P]:
+        with self._lock:
+            pools, self._pools = self._pools, {}
+        return list(pools.values())
+
+
+def _has_left(service: Service, endpoint: Endpoint) -> bool:
+    return not endpoint.in_flight and service.pool.find(endpoint.id) is not endpoint

@@ -1,0 +1,58 @@
+"""What calls of urllib3 and of requests, which is built on it, have in common."""
+
+from collections.abc import Collection
+from functools import lru_cache
+from math import inf
+from typing import Any, Final, TypeVar
+
+from urllib3 import Timeout, exceptions
+
+from waypost.integrations._outbound.balanced_call import CONNECT_S, Mishap, SyncCall, shorter
+from waypost.integrations._outbound.balancer import SAFE_METHODS, Balancer
+from waypost.integrations._outbound.route import Route
+
+_SENT_AT_ONCE_BYTES: Final = 16_384
+_R = TypeVar("_R")
+
+
+class Urllib3Call(SyncCall[_R]):
+    def __init__(
+        self,
+        balancer: Balancer,
+        route: Route,
+        method: str,
+        target: str,
+        headers: Collection[str],
+        body: object,
+    ) -> None:
+        # Of a generator or a file, the library would send nothing the second time, and not say so.
+        size = 0 if body is None else len(body) if isinstance(body, bytes | str) else inf
+        # It also keeps the connect timeout while it sends, so ours would end a slow upload.
+        self._limits_connect = size <= _SENT_AT_ONCE_BYTES
+        is_idempotent = size < inf and balancer.may_repeat(method, target, headers)
+        super().__init__(balancer, route, is_idempotent, method in SAFE_METHODS)
+
+    def mishap_of(self, error: Exception) -> Mishap:
+        if isinstance(error, exceptions.MaxRetryError):
+            error = error.reason or error
+        if isinstance(error, exceptions.ConnectTimeoutError):  # a refused connection is one, too
+            return "unsent"
+        if isinstance(error, exceptions.ProtocolError | exceptions.SSLError):
+            return "lost"
+        return "late" if isinstance(error, exceptions.ReadTimeoutError) else "callers"
+
+    def timeout(self, given: Any, limit_s: float) -> Timeout:
+        """``given`` is a number, None, a pair of these, or a ``Timeout``."""
+        total = None
+        if isinstance(given, Timeout):
+            total, given = given.total, given.clone()
+            given.total = None
+            given = Timeout.resolve_default_timeout(given.connect_timeout), given.read_timeout
+        connect, read = given if hasattr(given, "__len__") else (given, given)
+        return _timeout(total, connect, read, limit_s, self._limits_connect and self.has_others)
+
+
+@lru_cache(64)  # a pool uses a copy
+def _timeout(total: Any, connect: Any, read: Any, limit_s: float, limits_connect: bool) -> Timeout:
+    connect = shorter(connect, min(limit_s, CONNECT_S) if limits_connect else limit_s)
+    return Timeout(total, connect, shorter(read, limit_s))

@@ -1,0 +1,126 @@
+"""Lets aiohttp call by name: ``ClientSession(middlewares=[waypost.aiohttp.balanced()])``."""
+
+import asyncio
+import copy
+from functools import lru_cache
+from math import inf
+
+import aiohttp
+from aiohttp import ClientHandlerType, ClientMiddlewareType, ClientRequest, ClientResponse
+from yarl import URL
+
+from waypost._protocol.addresses import Address
+from waypost.balance import Endpoint
+from waypost.integrations._outbound.balanced_call import AsyncCall, Mishap
+from waypost.integrations._outbound.balancer import IDEMPOTENT_METHODS, SAFE_METHODS, Balancer
+from waypost.integrations._outbound.route import Route
+
+
+def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
+    """Make the middleware.  Those after it in the list see each try, with the instance's address.
+
+    A service without an instance is an ``aiohttp.ClientConnectorError``.
+    """
+    chosen = balancer or Balancer()
+
+    async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
+        host = request.url.raw_authority  # with a port, it is the name of no service
+        route = chosen.routes.get(host) or await chosen.find_async(host)
+        if route is None:
+            return await handler(request)
+        try:
+            return await _AiohttpCall(chosen, route, request, handler).run()
+        except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
+            if (
+                isinstance(error, aiohttp.ClientConnectorError)
+                or request.method not in IDEMPOTENT_METHODS
+            ):
+                raise
+            # After these two, aiohttp would make all the tries once more.
+            raise aiohttp.ClientConnectionError(f"{host}: {error}") from error
+
+    return middleware
+
+
+class _AiohttpCall(AsyncCall[ClientResponse]):
+    status_field = "status"
+
+    def __init__(
+        self, balancer: Balancer, route: Route, request: ClientRequest, handler: ClientHandlerType
+    ) -> None:
+        url = request.url
+        self._request, self._handler, self._url = request, handler, url
+        if request.proxy is not None:
+            request.update_proxy(None, None, None)
+        if url.scheme != "http" and request.is_ssl():
+            request.server_hostname = request.server_hostname or url.raw_host
+        is_idempotent = isinstance(request.body, (bytes, aiohttp.BytesPayload)) and (
+            request.method in IDEMPOTENT_METHODS
+            or balancer.may_repeat(request.method, url.path, request.headers)
+        )
+        super().__init__(balancer, route, is_idempotent, request.method in SAFE_METHODS)
+        total_s = request.session.timeout.total  # that of a single request is not told
+        if total_s and total_s / 2 < self._hedge_s < inf:
+            self._hedge_s = total_s / 2
+
+    async def send(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
+        if limit_s < inf:
+            return await self._send_within(endpoint, limit_s)
+        # A hedge is under way together with the first try.
+        request = self._request if len(self.tried) == 1 else copy.copy(self._request)
+        instance = endpoint.record.instance
+        url = self._url
+        request.url = _at(url.scheme, instance.host, instance.port, url.raw_path_qs)
+        try:
+            response = await self._handler(request)
+        finally:
+            request.url = self._url
+        if self.is_idempotent and not response.content.is_eof():
+            await _read_ahead(response)
+        return response
+
+    async def _send_within(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
+        limit = asyncio.timeout(limit_s)
+        try:
+            async with limit:
+                return await self.send(endpoint, inf)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise aiohttp.SocketTimeoutError(f"no answer within {limit_s:.3g} s") from None
+
+    async def discard(self, answer: ClientResponse) -> None:
+        answer.close()
+
+    def mishap_of(self, error: Exception) -> Mishap:
+        if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
+            return "unsent"
+        if isinstance(error, TimeoutError):
+            if not isinstance(error, aiohttp.ServerTimeoutError):
+                self.ends_s = 0  # it is the session's total timeout
+            return "late"
+        return "lost" if isinstance(error, aiohttp.ClientError | OSError) else "callers"
+
+    def no_instance(self, why: str) -> Exception:
+        return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))
+
+
+@lru_cache(1_024)
+def _at(scheme: str, host: str, port: int, target: str) -> URL:
+    return URL(f"{scheme}://{Address(host, port)}{target}", encoded=True)
+
+
+async def _read_ahead(response: ClientResponse) -> None:
+    """Wait for a body that fits the buffer, so that the call can be repeated if it breaks off."""
+    body, length = response.content, response.content_length
+    room, _ = body.get_read_buffer_limits()
+    if length is None or length > room or "Content-Encoding" in response.headers:
+        return
+    try:
+        if (error := body.exception()) is not None:
+            raise error
+        with response._timer:  # pyright: ignore[reportPrivateUsage]
+            await body.wait_eof()  # which, unlike a read, does not keep the total timeout itself
+    except BaseException:
+        response.close()
+        raise

@@ -1,0 +1,277 @@
+"""The channel for ``grpc.aio``, and ``serve`` for its servers."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Generator, Sequence
+from contextlib import suppress
+from math import inf
+from time import monotonic
+from typing import Any, Self
+
+import grpc
+from grpc.aio import AioRpcError, Metadata
+
+from waypost.balance import Endpoint
+from waypost.integrations._outbound.balanced_call import AsyncCall
+from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations.grpc.aio_server import LoadInterceptor, serve
+from waypost.integrations.grpc.sub_channels import (
+    LOOK_S,
+    GrpcCall,
+    NamedChannel,
+    NamedMethod,
+    Options,
+)
+
+__all__ = ["LoadInterceptor", "channel", "serve"]
+
+
+def channel(
+    name: str,
+    balancer: Balancer | None = None,
+    *,
+    credentials: grpc.ChannelCredentials | None = None,
+    options: Options = (),
+    compression: grpc.Compression | None = None,
+    interceptors: Sequence[grpc.aio.ClientInterceptor] | None = None,
+) -> grpc.aio.Channel:
+    """Make a channel as ``waypost.grpc.channel`` does.  ``interceptors`` see each try."""
+    return _AioChannel(
+        grpc.aio,
+        name,
+        balancer,
+        credentials,
+        options,
+        compression=compression,
+        interceptors=interceptors,
+    )
+
+
+class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
+    async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+        timeout = None if limit_s == inf else limit_s
+        options = self.options and self.options_of_try()
+        call = self.method.at(self.route, endpoint)(self.request, timeout=timeout, **options)
+        try:
+            return call, await call
+        except AioRpcError as error:
+            self.note_error(error, endpoint)
+            raise
+
+    def no_instance(self, why: str) -> Exception:
+        return AioRpcError(self.code_of_none, Metadata(), Metadata(), why)
+
+
+@grpc.aio.UnaryUnaryCall.register
+class _DeferredCall:
+    """What a stub returns at once, before an instance is chosen.
+
+    If it is awaited at once, the caller's task makes the real call.  Otherwise a task of its own
+    does, which costs a tenth more.
+    """
+
+    def __init__(
+        self, method: NamedMethod, request: Any, timeout_s: float | None, options: dict[str, Any]
+    ) -> None:
+        self._ends_s = None if timeout_s is None else monotonic() + timeout_s
+        loop = asyncio.get_running_loop()
+        self._work = self._run(method, request, options)
+        self._runner: asyncio.Task[Any] | None = None
+        self._outcome: asyncio.Future[Any] = loop.create_future()
+        self._start = loop.call_soon(self._run_apart)
+
+    def _run_apart(self) -> None:
+        def pass_on(task: "asyncio.Task[Any]") -> None:
+            self._end(
+                asyncio.CancelledError() if task.cancelled() else task.exception() or task.result()
+            )
+
+        self._runner = asyncio.create_task(self._work)
+        self._runner.add_done_callback(pass_on)
+
+    def _end(self, outcome: Any) -> None:
+        if self._outcome.done():
+            return
+        if isinstance(outcome, Exception):
+            self._outcome.set_exception(outcome)
+            self._outcome.exception()  # as with gRPC's own calls, it need not be asked for
+        elif isinstance(outcome, BaseException):
+            self._outcome.cancel()
+        else:
+            self._outcome.set_result(outcome)
+
+    async def _run(self, method: NamedMethod, request: Any, options: dict[str, Any]) -> Any:
+        balancer, host = method.channel.balancer, method.channel.host
+        route = balancer.routes.get(host) or await balancer.find_async(host)
+        assert route is not None
+        for sub in method.channel.subs.take_unused():
+            await sub.channel.close()
+        call = _AioGrpcCall(method, route, request, self.time_remaining(), options)
+        while options and call.waits_for_instance:
+            await asyncio.sleep(LOOK_S)
+            call.renew_limit()
+        return await self._make(call)
+
+    def _make(self, call: _AioGrpcCall) -> Any:
+        return call.run()
+
+    async def _real(self) -> Any:
+        return (await asyncio.shield(self._outcome))[0]
+
+    async def _ask(self, what: str) -> Any:
+        try:
+            return await getattr(await self._real(), what)()
+        except AioRpcError as error:
+            return getattr(error, what)()
+        except asyncio.CancelledError:
+            if not self._outcome.cancelled():
+                raise
+            return getattr(
+                AioRpcError(grpc.StatusCode.CANCELLED, Metadata(), Metadata(), "cancelled"), what
+            )()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        if self._runner is not None or self._outcome.done():
+            try:
+                return (yield from asyncio.shield(self._outcome))[1]
+            finally:
+                self.cancel()
+        self._start.cancel()
+        self._runner = task = asyncio.current_task()
+        try:
+            outcome = yield from self._work.__await__()
+        except BaseException as error:
+            if self._outcome.cancelled() and task is not None:  # the call was, and not the task
+                task.uncancel()
+            self._end(error)
+            raise
+        self._end(outcome)
+        return outcome[1]
+
+    async def initial_metadata(self) -> Any:
+        return await self._ask("initial_metadata")
+
+    async def trailing_metadata(self) -> Any:
+        return await self._ask("trailing_metadata")
+
+    async def code(self) -> Any:
+        return await self._ask("code")
+
+    async def details(self) -> Any:
+        return await self._ask("details")
+
+    async def wait_for_connection(self) -> None:
+        await (await self._real()).wait_for_connection()
+
+    def time_remaining(self) -> float | None:
+        return None if self._ends_s is None else max(0, self._ends_s - monotonic())
+
+    def cancel(self) -> bool:
+        if not self._outcome.cancel():
+            return False
+        if self._runner is None:
+            self._start.cancel()
+            self._work.close()
+        else:
+            self._runner.cancel()
+        return True
+
+    def cancelled(self) -> bool:
+        return self._outcome.cancelled()
+
+    def done(self) -> bool:
+        return self._outcome.done()
+
+    def add_done_callback(self, callback: Callable[[Self], None]) -> None:
+        self._outcome.add_done_callback(lambda _: callback(self))
+
+
+@grpc.aio.UnaryStreamCall.register
+@grpc.aio.StreamUnaryCall.register
+@grpc.aio.StreamStreamCall.register
+class _DeferredStream(_DeferredCall):
+    """Its task lasts as long as the stream."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._opened: asyncio.Future[Any] = asyncio.Future()
+
+    async def _make(self, call: _AioGrpcCall) -> None:
+        started, real = call.open()
+        self._opened.set_result(real)
+        code = grpc.StatusCode.CANCELLED
+        try:
+            code = await real.code()
+        except asyncio.CancelledError:
+            real.cancel()
+            raise
+        finally:
+            call.closed(started, code)
+
+    async def _real(self) -> Any:
+        if not self._opened.done():
+            try:
+                await asyncio.wait(
+                    [self._opened, self._outcome], return_when=asyncio.FIRST_COMPLETED
+                )
+            except asyncio.CancelledError:
+                self.cancel()
+                raise
+        return self._opened.result() if self._opened.done() else self._outcome.result()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        async def answer() -> Any:
+            return await (await self._real())
+
+        return answer().__await__()
+
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        async for message in await self._real():
+            yield message
+
+    async def read(self) -> Any:
+        return await (await self._real()).read()
+
+    async def write(self, request: Any) -> None:
+        await (await self._real()).write(request)
+
+    async def done_writing(self) -> None:
+        with suppress(AioRpcError):  # whoever reads the answer gets it
+            await (await self._real()).done_writing()
+
+
+class _AioMethod(NamedMethod):
+    def __call__(
+        self,
+        request: Any = None,
+        *,
+        timeout: float | None = None,
+        request_iterator: Any = None,
+        **options: Any,
+    ) -> Any:
+        if self.kind == "unary_unary":
+            return _DeferredCall(self, request, timeout, options)
+        return _DeferredStream(self, request_iterator or request, timeout, options)
+
+
+class _AioChannel(NamedChannel, grpc.aio.Channel):
+    method_class = _AioMethod
+
+    async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
+        await self.balancer.find_async(self.host)
+        while self.get_state() == last_observed_state:  # noqa: ASYNC110
+            await asyncio.sleep(LOOK_S)
+
+    async def channel_ready(self) -> None:
+        await self.wait_for_state_change(grpc.ChannelConnectivity.TRANSIENT_FAILURE)
+
+    async def close(self, grace: float | None = None) -> None:
+        for _ in range(2):  # calls that were just made get their tasks, and reach a sub-channel
+            await asyncio.sleep(0)
+        self.is_closed = True
+        await asyncio.gather(*(sub.channel.close(grace) for sub in self.subs.take_all()))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

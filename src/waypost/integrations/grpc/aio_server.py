@@ -1,0 +1,98 @@
+"""Keeps a ``grpc.aio`` server registered, and measures its load."""
+
+import asyncio
+import inspect
+import signal
+import struct
+from contextlib import suppress
+from time import monotonic, process_time
+from typing import Any, Final
+
+import grpc
+
+from waypost.integrations._inbound.load_meter import LoadMeter
+from waypost.integrations._inbound.server_registration import ServerRegistration
+from waypost.integrations.grpc.sub_channels import MISHAPS
+
+ORCA_KEY: Final = "endpoint-load-metrics"
+"""With ``-bin`` it is the trailer for gRPC's own balancers, which Python is never shown."""
+_ORCA: Final = struct.Struct("<BdBdBd")
+"""Three doubles of ``xds.data.orca.v3.OrcaLoadReport``, each after its tag: fields 1, 6 and 7."""
+
+
+async def serve(
+    server: grpc.aio.Server,
+    name: str,
+    *,
+    port: int,
+    load: "LoadInterceptor | None" = None,
+    stop_grace: float = 20.0,
+    **details: Any,
+) -> None:
+    """Start a server and register it.  On SIGTERM, SIGINT or a cancellation, drain and stop it.
+
+    ``port`` is what ``add_insecure_port`` returned, and ``load`` one of the server's interceptors.
+    Calls under way get ``stop_grace`` seconds.  ``details`` are those of
+    ``waypost.asgi.registered``.
+    """
+    registration = ServerRegistration(name, load.meter if load else None, port=port, **details)
+    loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+    await server.start()
+    handled: list[int] = []
+    with suppress(RuntimeError, ValueError):  # only the main thread gets signals
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, stopping.set)
+            handled.append(number)
+    ended = asyncio.ensure_future(server.wait_for_termination())
+    ended.add_done_callback(lambda _: stopping.set())
+    try:
+        registration.start(program=loop)
+        await stopping.wait()
+    finally:
+        for each in handled:
+            loop.remove_signal_handler(each)
+        await asyncio.to_thread(registration.stop, drain=not ended.done())
+        await server.stop(stop_grace)
+        await ended
+
+
+class LoadInterceptor(grpc.aio.ServerInterceptor):
+    """Measures unary calls to ``async`` methods, for the registry and for ORCA's trailers."""
+
+    def __init__(self) -> None:
+        self.meter = LoadMeter()
+        self._before = monotonic(), process_time(), 0, 0
+        self._trailers: tuple[tuple[str, str | bytes], ...] = ()
+
+    async def intercept_service(self, continuation: Any, handler_call_details: Any) -> Any:
+        handler = await continuation(handler_call_details)
+        if handler is None or not inspect.iscoroutinefunction(handler.unary_unary):
+            return handler
+
+        async def measured(request: Any, context: Any) -> Any:
+            self.meter.begin()
+            has_returned = False
+            try:
+                answer = await handler.unary_unary(request, context)
+                has_returned = True
+            finally:
+                code = context.code()
+                self.meter.end(has_returned if code is None else code not in MISHAPS)
+            context.set_trailing_metadata((*context.trailing_metadata(), *self._orca()))
+            return answer
+
+        return grpc.unary_unary_rpc_method_handler(
+            measured, handler.request_deserializer, handler.response_serializer
+        )
+
+    def _orca(self) -> tuple[tuple[str, str | bytes], ...]:
+        """The load of about the last second."""
+        if not self._trailers or monotonic() - self._before[0] >= 1:
+            now = monotonic(), process_time(), self.meter.answered, self.meter.failed
+            seconds, *grown = (new - old for new, old in zip(now, self._before, strict=True))
+            cpu, answers, errors = (each / seconds for each in grown)
+            calls = answers + errors
+            text = f"TEXT cpu_utilization={cpu:.4f}, rps_fractional={calls:.2f}, eps={errors:.2f}"
+            packed = _ORCA.pack(0x09, cpu, 0x31, calls, 0x39, errors)
+            self._before, self._trailers = now, ((ORCA_KEY, text), (f"{ORCA_KEY}-bin", packed))
+        return self._trailers

@@ -1,0 +1,213 @@
+"""What both kinds of channels share: a sub-channel for each instance, and what a status means."""
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from time import monotonic
+from typing import Any, Final
+
+import grpc
+from grpc import StatusCode
+
+from waypost._client.service import StartedCall
+from waypost._protocol.addresses import Address
+from waypost.balance import Endpoint
+from waypost.integrations._outbound.balanced_call import BalancedCall, Mishap
+from waypost.integrations._outbound.balancer import SUFFIX, Balancer
+from waypost.integrations._outbound.instance_pools import InstancePools
+from waypost.integrations._outbound.route import Route
+from waypost.model import Instance, validate_service
+
+LOOK_S: Final = 0.05
+"""How often whoever waits for an instance looks for one."""
+Options = Sequence[tuple[str, Any]]
+MISHAPS: Final[dict[StatusCode, Mishap]] = {
+    StatusCode.UNAVAILABLE: "failed",
+    StatusCode.INTERNAL: "failed",
+    StatusCode.UNKNOWN: "failed",
+    StatusCode.CANCELLED: "lost",  # a server that stops says so
+    StatusCode.DEADLINE_EXCEEDED: "late",
+}
+
+
+class SubChannel:
+    def __init__(self, channel: Any) -> None:
+        self.channel = channel
+        self.methods: dict[object, Any] = {}
+
+
+class NamedChannel:
+    """A channel to a service.  ``api`` is the module ``grpc`` or ``grpc.aio``."""
+
+    def __init__(
+        self,
+        api: Any,
+        name: str,
+        balancer: Balancer | None,
+        credentials: grpc.ChannelCredentials | None,
+        options: Options,
+        **more: Any,
+    ) -> None:
+        self.name = validate_service(name)
+        self.host = self.name + SUFFIX
+        self.balancer = balancer or Balancer()
+        self.is_closed = False
+        authority = ".".join(reversed(self.name.split("/")))
+        settings = {
+            # Otherwise a restarted instance inherits the backoff of the one that had its address.
+            "grpc.use_local_subchannel_pool": 1,
+            "grpc.max_reconnect_backoff_ms": 1_000,
+            "grpc.enable_http_proxy": 0,
+            "grpc.ssl_target_name_override" if credentials else "grpc.default_authority": authority,
+        }
+        more["options"] = list((settings | dict(options)).items())
+
+        def connect(instance: Instance) -> SubChannel:
+            target = str(Address(instance.host, instance.port))
+            if credentials is None:
+                return SubChannel(api.insecure_channel(target, **more))
+            return SubChannel(api.secure_channel(target, credentials, **more))
+
+        self.subs = InstancePools(connect)
+        self.method_class: Callable[..., Any]
+
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:  # noqa: ARG002
+        """It is ``READY`` while the service has an instance that may be picked."""
+        if self.is_closed:
+            return grpc.ChannelConnectivity.SHUTDOWN
+        if self.balancer.route_to(self.name).service.pool.endpoints:
+            return grpc.ChannelConnectivity.READY
+        return grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
+    def unary_unary(self, method: str, *codecs: Any, **more: Any) -> Any:
+        return self.method_class(self, "unary_unary", method, codecs, more)
+
+    def unary_stream(self, method: str, *codecs: Any, **more: Any) -> Any:
+        return self.method_class(self, "unary_stream", method, codecs, more)
+
+    def stream_unary(self, method: str, *codecs: Any, **more: Any) -> Any:
+        return self.method_class(self, "stream_unary", method, codecs, more)
+
+    def stream_stream(self, method: str, *codecs: Any, **more: Any) -> Any:
+        return self.method_class(self, "stream_stream", method, codecs, more)
+
+
+class NamedMethod:
+    """One method of a stub."""
+
+    def __init__(
+        self,
+        channel: NamedChannel,
+        kind: str,
+        path: str,
+        codecs: tuple[Any, ...],
+        more: dict[str, Any],
+    ) -> None:
+        self.channel, self.kind = channel, kind
+        self.is_idempotent = kind == "unary_unary" and bool(
+            channel.balancer.is_idempotent(path) or _is_declared_idempotent(path)
+        )
+        self._arguments = path, codecs, more
+
+    def at(self, route: Route, endpoint: Endpoint) -> Any:
+        """The same method of an instance's sub-channel."""
+        if self.channel.is_closed:
+            raise ValueError("this channel is closed: open another one")
+        sub = self.channel.subs.of(route.service, endpoint)
+        path, codecs, more = self._arguments
+        # By path, because interceptors and some programs make a stub for each call.
+        owner, method = sub.methods.get(path) or (None, None)
+        if owner is not self:
+            method = getattr(sub.channel, self.kind)(path, *codecs, **more)
+            sub.methods[path] = self, method
+        return method
+
+
+def _is_declared_idempotent(path: str) -> bool:
+    """Whether its ``.proto`` has ``option idempotency_level``."""
+    if pools := sys.modules.get("google.protobuf.descriptor_pool"):
+        with suppress(KeyError):
+            method = pools.Default().FindMethodByName(path.lstrip("/").replace("/", "."))
+            return bool(method.GetOptions().idempotency_level)
+    return False
+
+
+class GrpcCall(BalancedCall[Any]):
+    _unsent_error: Exception | None = None
+
+    def __init__(
+        self,
+        method: NamedMethod,
+        route: Route,
+        request: Any,
+        timeout_s: float | None,
+        options: dict[str, Any],
+    ) -> None:
+        self.method, self.request, self.options = method, request, options
+        super().__init__(method.channel.balancer, route, method.is_idempotent, True, timeout_s)
+        if method.kind != "unary_unary":  # only its caller knows how long a stream may last
+            self.ends_s = inf if timeout_s is None else monotonic() + timeout_s
+
+    @property
+    def left_s(self) -> float | None:
+        return None if self.ends_s == inf else max(0, self.ends_s - monotonic())
+
+    @property
+    def waits_for_instance(self) -> bool:
+        if not self.options.get("wait_for_ready") or self.method.channel.is_closed:
+            return False
+        return not self.route.service.pool.endpoints and self.left_s != 0
+
+    @property
+    def code_of_none(self) -> StatusCode:
+        return StatusCode.DEADLINE_EXCEEDED if self.left_s == 0 else StatusCode.UNAVAILABLE
+
+    def options_of_try(self) -> dict[str, Any]:
+        """Only the last instance is worth waiting for."""
+        return self.options | {"wait_for_ready": False} if self.has_others else self.options
+
+    def renew_limit(self) -> None:
+        self._first_limit_s = self.limit_s()
+
+    def note_error(self, error: Any, endpoint: Endpoint) -> None:
+        """Only the details tell that nothing was sent.  A server may pass on those of a call that
+        it has made itself, so they count only if the sub-channel has no connection."""
+        core = self.method.channel.subs.of(self.route.service, endpoint).channel._channel
+        failure, _ = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value
+        has_failed = (
+            not self.method.channel.is_closed and core.check_connectivity_state(False) == failure
+        )
+        if has_failed and (error.details() or "").startswith(
+            ("failed to connect", "errors resolving")
+        ):
+            self._unsent_error = error
+
+    def mishap_of(self, error: Any) -> Mishap:
+        if not hasattr(error, "trailing_metadata"):
+            return "callers"
+        return "unsent" if error is self._unsent_error else MISHAPS.get(error.code(), "answered")
+
+    def name_of(self, error: Any) -> str:
+        return str(error.code().name)
+
+    def open(self, verb: str = "__call__") -> tuple[StartedCall, Any]:
+        """Begin the only try of a call that its caller drives, such as a stream."""
+        started = None
+        try:
+            started = self.begin(self.first())
+            start = getattr(self.method.at(self.route, started.endpoint), verb)
+            return started, start(self.request, timeout=self.left_s, **self.options)
+        except BaseException:
+            if started is not None:
+                started.service.release(started)
+            self.finish()
+            raise
+
+    def closed(self, started: StartedCall, code: StatusCode) -> None:
+        """End that try.  How long a stream has lasted says nothing about its instance."""
+        if MISHAPS.get(code) == "failed":
+            self.end(started, False, code.name)
+        else:
+            self.release(started, code.name if code in MISHAPS else "")
+        self.finish()

@@ -1,0 +1,188 @@
+"""The channel for code that blocks."""
+
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from contextvars import copy_context
+from math import inf
+from typing import Any, Self
+
+import grpc
+
+from waypost.balance import Endpoint
+from waypost.integrations._outbound.balanced_call import SyncCall
+from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations.grpc.sub_channels import (
+    LOOK_S,
+    GrpcCall,
+    NamedChannel,
+    NamedMethod,
+    Options,
+)
+
+_OnState = Callable[[grpc.ChannelConnectivity], None]
+
+
+def channel(
+    name: str,
+    balancer: Balancer | None = None,
+    *,
+    credentials: grpc.ChannelCredentials | None = None,
+    options: Options = (),
+    compression: grpc.Compression | None = None,
+) -> grpc.Channel:
+    """Make a channel to all instances of a service, for any stub.
+
+    With ``credentials``, certificates are verified for ``name``.  A call's ``timeout`` is for all
+    of its tries.  A service without an instance is the status ``UNAVAILABLE``.
+    """
+    return _SyncChannel(grpc, name, balancer, credentials, options, compression=compression)
+
+
+class _NoInstanceError(grpc.RpcError):
+    """Like gRPC's own errors it is also the call that has failed, which interceptors rely on."""
+
+    def __init__(self, code: grpc.StatusCode, why: str) -> None:
+        super().__init__(why)
+        self._code = code
+
+    def code(self) -> grpc.StatusCode:
+        return self._code
+
+    def details(self) -> str:
+        return str(self)
+
+    def trailing_metadata(self) -> Any:
+        return ()
+
+    def result(self, timeout: float | None = None) -> Any:  # noqa: ARG002
+        raise self
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        raise self
+
+    def done(self) -> bool:
+        return True
+
+    def cancel(self) -> bool:
+        return False
+
+    def exception(self, timeout: float | None = None) -> Self:  # noqa: ARG002
+        return self
+
+    def add_done_callback(self, callback: Callable[[Self], None]) -> None:
+        callback(self)
+
+
+class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
+    with_call = False
+
+    def send(self, endpoint: Endpoint, limit_s: float) -> Any:
+        start = self.method.at(self.route, endpoint)
+        if self.with_call:
+            start = start.with_call
+        options = self.options and self.options_of_try()
+        try:
+            return start(self.request, None if limit_s == inf else limit_s, **options)
+        except grpc.RpcError as error:
+            self.note_error(error, endpoint)
+            raise
+
+    def no_instance(self, why: str) -> Exception:
+        return _NoInstanceError(self.code_of_none, why)
+
+    def start(self, verb: str) -> Any:
+        try:
+            started, call = self.open(verb)
+        except _NoInstanceError as failed:
+            return failed
+        # Only weakly, because gRPC cancels a stream that its caller has dropped.
+        context, reference = copy_context(), weakref.ref(call)
+
+        def end() -> None:
+            done = reference()
+            context.run(
+                self.closed, started, grpc.StatusCode.CANCELLED if done is None else done.code()
+            )
+
+        if not call.add_callback(end):
+            end()
+        return call
+
+
+class _SyncMethod(NamedMethod):
+    def __call__(
+        self, request: Any, timeout: float | None = None, metadata: Any = None, **options: Any
+    ) -> Any:
+        call = self._prepare(request, timeout, metadata, options)
+        if self.kind == "unary_unary":
+            return call.run()
+        return (
+            call.start("future").result() if self.kind == "stream_unary" else call.start("__call__")
+        )
+
+    def with_call(
+        self, request: Any, timeout: float | None = None, metadata: Any = None, **options: Any
+    ) -> Any:
+        call = self._prepare(request, timeout, metadata, options)
+        if self.kind == "stream_unary":
+            future = call.start("future")
+            return future.result(), future
+        call.with_call = True
+        return call.run()
+
+    def future(
+        self, request: Any, timeout: float | None = None, metadata: Any = None, **options: Any
+    ) -> Any:
+        return self._prepare(request, timeout, metadata, options).start("future")
+
+    def _prepare(
+        self, request: Any, timeout: float | None, metadata: Any, options: dict[str, Any]
+    ) -> _SyncGrpcCall:
+        channel = self.channel
+        route = channel.balancer.routes.get(channel.host) or channel.balancer.find(channel.host)
+        assert route is not None
+        for sub in channel.subs.take_unused():
+            sub.channel.close()
+        if metadata is not None:
+            options["metadata"] = metadata
+        call = _SyncGrpcCall(self, route, request, timeout, options)
+        while options and call.waits_for_instance:
+            time.sleep(LOOK_S)
+            call.renew_limit()
+        return call
+
+
+class _SyncChannel(NamedChannel, grpc.Channel):
+    method_class = _SyncMethod
+    _subscribed: tuple[_OnState, ...] = ()
+
+    def subscribe(self, callback: _OnState, try_to_connect: bool = False) -> None:  # noqa: ARG002
+        self._subscribed += (callback,)
+        threading.Thread(target=self._tell_states, args=(callback,), daemon=True).start()
+
+    def unsubscribe(self, callback: _OnState) -> None:
+        self._subscribed = tuple(each for each in self._subscribed if each != callback)
+
+    def _tell_states(self, callback: _OnState) -> None:
+        self.balancer.find(self.host)
+        told = None
+        while callback in self._subscribed and not self.is_closed:
+            if (state := self.get_state()) != told:
+                callback(told := state)
+            time.sleep(LOOK_S)
+
+    def close(self) -> None:
+        self.is_closed = True
+        for sub in self.subs.take_all():
+            sub.channel.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

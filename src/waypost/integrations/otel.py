@@ -1,0 +1,56 @@
+"""Tells OpenTelemetry of every call by name: ``waypost.otel.instrument()``."""
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from opentelemetry import metrics, trace
+
+from waypost import __version__
+from waypost.integrations._outbound.call_report import CallReport, observers
+
+_BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
+
+
+def instrument(
+    tracer_provider: trace.TracerProvider | None = None,
+    meter_provider: metrics.MeterProvider | None = None,
+) -> Callable[[], None]:
+    """Record a span and metrics for each call, by default with the global providers.
+
+    The span has an event for each try, which explains its choice.  The metrics are
+    ``waypost.call.duration`` and ``waypost.call.tries``.  Returns the function that ends this.
+    """
+    tracer = trace.get_tracer("waypost", __version__, tracer_provider)
+    meter = metrics.get_meter("waypost", __version__, meter_provider)
+    duration = meter.create_histogram(
+        "waypost.call.duration",
+        "s",
+        "Calls by name, with all their tries",
+        explicit_bucket_boundaries_advisory=_BUCKETS_S,
+    )
+    tries = meter.create_counter("waypost.call.tries", "{try}", "Tries of calls by name")
+
+    def record(report: CallReport) -> None:
+        def labels(error: str) -> dict[str, str]:
+            return {"server.service.name": report.service} | (
+                {"error.type": error} if error else {}
+            )
+
+        of_call = labels(report.gave_up and report.tries[-1].error)
+        duration.record(report.seconds, of_call)
+        began_ns = time.time_ns() - int(report.seconds * 1e9)
+        span = tracer.start_span(f"call {report.service}", attributes=of_call, start_time=began_ns)
+        for each in report.tries:
+            tries.add(1, labels(each.error))
+            span.add_event("waypost.try", labels(each.error) | {"waypost.choice": str(each.choice)})
+            if (chosen := each.choice.chosen) is not None and not each.error:
+                host, _, port = chosen.address.rpartition(":")
+                span.set_attributes({"network.peer.address": host, "network.peer.port": int(port)})
+        span.set_attribute("waypost.tries", len(report.tries))
+        if report.gave_up:
+            span.set_status(trace.StatusCode.ERROR, report.gave_up)
+        span.end()
+
+    observers.append(record)
+    return lambda: observers.remove(record)

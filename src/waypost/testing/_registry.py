@@ -1,0 +1,157 @@
+"""The registry that a test controls, in two forms: for blocking code, and to await.
+
+Both run each verb of ``Steering`` on the registry's own event loop: so a test may block, and the
+registry goes on.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost.testing._controller import StandingClock, Steering
+
+_T = TypeVar("_T")
+_P = ParamSpec("_P")
+_Verb = Callable[Concatenate[Steering, _P], Coroutine[Any, Any, _T]]
+
+
+class _Running:
+    """A registry on its thread, until it is stopped."""
+
+    def __init__(self) -> None:
+        clock = StandingClock()
+        thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None, clock=clock)
+        self.thread = thread.start()
+        self._is_stopped = False
+        self.steering = Steering(thread.standalone, clock)
+        thread.submit(self.steering.take_over()).result()
+
+    def stop(self) -> None:
+        if not self._is_stopped:
+            self._is_stopped = True
+            self.thread.submit(self.steering.hang_up()).result()
+            self.thread.stop()
+
+
+class _Controls:
+    def __init__(self, running: _Running) -> None:
+        self._running = running
+
+
+def _blocking(verb: _Verb[_P, _T]) -> Callable[Concatenate[_Controls, _P], _T]:
+    """Make a verb that blocks until it is done."""
+
+    @wraps(verb)
+    def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        try:
+            asyncio.get_running_loop()
+        except RuntimeError:
+            running = self._running  # pyright: ignore[reportPrivateUsage]
+            return running.thread.submit(verb(running.steering, *args, **kwargs)).result()
+        raise RuntimeError(
+            "this would block the event loop of the test, and with it every client that runs "
+            "there: use 'async with waypost.testing.registry()', or await it by asyncio.to_thread"
+        )
+
+    return call
+
+
+def _awaited(
+    verb: _Verb[_P, _T],
+) -> Callable[Concatenate[_Controls, _P], Coroutine[Any, Any, _T]]:
+    """Make a verb that is awaited."""
+
+    @wraps(verb)
+    async def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        running = self._running  # pyright: ignore[reportPrivateUsage]
+        work = verb(running.steering, *args, **kwargs)
+        return await asyncio.wrap_future(running.thread.submit(work))
+
+    return call
+
+
+class Clock(_Controls):
+    """The time of a registry in a test: it stands still until it is moved."""
+
+    advance = _blocking(Steering.advance)
+
+
+class TemporaryRegistry(_Controls):
+    """A registry in memory, for one test."""
+
+    def __init__(self, running: _Running) -> None:
+        super().__init__(running)
+        self.address = running.thread.standalone.native_address
+        """Where clients connect, as ``host:port``."""
+        self.clock = Clock(running)
+
+    _open_http = _blocking(Steering.open_http)
+    instances = _blocking(Steering.instances)
+    wait_for = _blocking(Steering.wait_for)
+    settle = _blocking(Steering.settle)
+    silence = _blocking(Steering.silence)
+    kill = _blocking(Steering.kill)
+    revive = _blocking(Steering.revive)
+
+    @property
+    def http_address(self) -> str:
+        """Where its HTTP API is, as ``host:port``; opened when first asked for."""
+        return self._open_http()
+
+    def stop(self) -> None:
+        """Stop as a registry that crashed.  Stopping twice does nothing."""
+        self._running.stop()
+
+
+class AsyncClock(_Controls):
+    """The time of a registry in a test: it stands still until it is moved."""
+
+    advance = _awaited(Steering.advance)
+
+
+class AsyncTemporaryRegistry(_Controls):
+    """A registry in memory, for one test that is a coroutine."""
+
+    def __init__(self, running: _Running) -> None:
+        super().__init__(running)
+        self.address = running.thread.standalone.native_address
+        """Where clients connect, as ``host:port``."""
+        self.clock = AsyncClock(running)
+
+    open_http = _awaited(Steering.open_http)
+    instances = _awaited(Steering.instances)
+    wait_for = _awaited(Steering.wait_for)
+    settle = _awaited(Steering.settle)
+    silence = _awaited(Steering.silence)
+    kill = _awaited(Steering.kill)
+    revive = _awaited(Steering.revive)
+
+    async def stop(self) -> None:
+        """Stop as a registry that crashed.  Stopping twice does nothing."""
+        await asyncio.to_thread(self._running.stop)
+
+
+class Opening:
+    """A registry that is not started yet: use it in ``with`` or in ``async with``."""
+
+    def __init__(self) -> None:
+        self._running: _Running | None = None
+
+    def __enter__(self) -> TemporaryRegistry:
+        self._running = _Running()
+        return TemporaryRegistry(self._running)
+
+    def __exit__(self, *_: object) -> None:
+        assert self._running is not None
+        self._running.stop()
+
+    async def __aenter__(self) -> AsyncTemporaryRegistry:
+        self._running = await asyncio.to_thread(_Running)
+        return AsyncTemporaryRegistry(self._running)
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._running is not None
+        await asyncio.to_thread(self._running.stop)
