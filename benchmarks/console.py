@@ -11,7 +11,7 @@ import statistics
 import threading
 import time
 
-from tests.console.browser import chromium
+from tests.system.console.browser import chromium
 
 import waypost
 from benchmarks.servers import Ours, ours, processor_s

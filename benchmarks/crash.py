@@ -4,9 +4,9 @@ import subprocess
 import sys
 
 TESTS = (
-    "tests/processes/test_liveness.py",
-    "tests/processes/test_fanout.py",
-    "tests/processes/test_durability.py",
+    "tests/system/processes/test_liveness.py",
+    "tests/system/processes/test_fanout.py",
+    "tests/system/processes/test_durability.py",
 )
 
 

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 import httpx2
-from tests.processes.cluster import NodeProcess, free_ports
+from tests.system.processes.cluster import NodeProcess, free_ports
 
 SECONDS = 4
 INSTANCES = 10

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 import uvloop
-from tests.doors.nacos.peer import STREAM, UNARY, Peer, payload, read
+from tests.server.api.nacos.peer import STREAM, UNARY, Peer, payload, read
 
 from benchmarks import doors, load
 from benchmarks.servers import Ours, ours, processor_s

@@ -1,6 +1,7 @@
 """The snapshots of a simulated machine: written beside the log, and sent to other machines.
 
-Real nodes send a snapshot in chunks (``waypost._server.cluster.snapshot_transfer``).  Here it arrives whole
+Real nodes send a snapshot in chunks (``waypost._server.cluster.snapshot_transfer``).  Here it
+arrives whole
 or not at all, which makes no difference to the log.
 """
 

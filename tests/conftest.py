@@ -18,22 +18,22 @@ pytest_plugins = ["tests.network_guard.plugin"]
 LANES = {
     "cli": "processes",
     "client/test_cluster.py": "processes",
-    "console": "clients",
-    "contract": "processes",
-    "deploy": "clients",
+    "system/console": "clients",
+    "system/contract": "processes",
+    "system/deploy": "clients",
     "docs": "processes",
-    "real_clients": "clients",
-    "log/etcd": "processes",
-    "cluster/test_peer_nodes.py": "processes",
-    "cluster/test_joining_again.py": "processes",
-    "processes": "processes",
-    "security/test_members.py": "processes",
-    "security/test_on_machines.py": "processes",
-    "doors/http/test_schemathesis.py": "clients",
+    "system/real_clients": "clients",
+    "server/engine/etcd": "processes",
+    "server/cluster/test_peer_nodes.py": "processes",
+    "server/cluster/test_joining_again.py": "processes",
+    "system/processes": "processes",
+    "system/security/test_members.py": "processes",
+    "system/security/test_on_machines.py": "processes",
+    "server/api/rest/test_schemathesis.py": "clients",
     "simulator": "processes",
 }
 """Folders and files of tests, and the lane that all tests in them belong to."""
-LONGEST = "real_clients/dns/test_outage.py"
+LONGEST = "system/real_clients/dns/test_outage.py"
 """It waits for two minutes, so it starts first: others run meanwhile."""
 _TESTS = Path(__file__).parent
 

@@ -25,13 +25,25 @@ class Proof(NamedTuple):
 
 PROOFS = (
     Proof("known bugs, put back", 0.32, ["-m", "tests.mutants"], "--seconds"),
-    Proof("compiled or not", 0.04, ["-m", "tests.compiled.test_against_python"], "--seconds"),
+    Proof(
+        "compiled or not",
+        0.04,
+        ["-m", "tests.server.catalog.speedups.test_against_python"],
+        "--seconds",
+    ),
     Proof("raft, simulated", 0.14, ["-m", "simulator", "--engine", "raft"], "--seeds"),
     Proof("paxos, simulated", 0.14, ["-m", "simulator", "--engine", "paxos"], "--seeds"),
-    Proof("raft, walking", 0.06, ["-m", "tests.consensus.walk", "--engine", "raft"], "--seconds"),
-    Proof("paxos, walking", 0.06, ["-m", "tests.consensus.walk", "--engine", "paxos"], "--seconds"),
-    Proof("epochs, walking", 0.06, ["-m", "tests.epochs.walk"], "--seconds"),
-    Proof("blocking queries", 0.18, ["-m", "tests.real_clients.consul.soak"], "--seconds"),
+    Proof(
+        "raft, walking", 0.06, ["-m", "tests.consensus.core.walk", "--engine", "raft"], "--seconds"
+    ),
+    Proof(
+        "paxos, walking",
+        0.06,
+        ["-m", "tests.consensus.core.walk", "--engine", "paxos"],
+        "--seconds",
+    ),
+    Proof("epochs, walking", 0.06, ["-m", "tests.consensus.epochs.walk"], "--seconds"),
+    Proof("blocking queries", 0.18, ["-m", "tests.system.real_clients.consul.soak"], "--seconds"),
 )
 TESTS_FROM_MINUTES = 20
 """With fewer, new examples and the tests marked ``prove`` are left out: they take more than ten."""

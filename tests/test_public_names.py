@@ -44,7 +44,7 @@ def test_the_types_name_exactly_what_there_is() -> None:
         for alias in node.names
     }
 
-    adapters = {(name, "waypost") for name in (*waypost._CALLERS, *waypost._SERVERS)}
+    adapters = {(name, "waypost.integrations") for name in (*waypost._CALLERS, *waypost._SERVERS)}
     assert told == set(waypost._HOMES.items()) | adapters
     for name in waypost._HOMES:
         assert getattr(waypost, name).__name__ == name or name == "Health"

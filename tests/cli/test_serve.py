@@ -336,7 +336,10 @@ def test_a_disk_that_fails_ends_it_although_nobody_reads_its_errors(
 
 
 def test_a_bug_in_the_log_ends_it_with_what_to_report() -> None:
-    code = "from waypost._cli.serve.command import _die\ntry: 1/0\nexcept ArithmeticError as e: _die(e)"
+    code = (
+        "from waypost._cli.serve.command import _die\n"
+        "try: 1/0\nexcept ArithmeticError as e: _die(e)"
+    )
 
     ended = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=False

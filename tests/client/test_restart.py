@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.processes.programs import ProviderProcess, RegistryProcess
+from tests.system.processes.programs import ProviderProcess, RegistryProcess
 
 import waypost
 from waypost._client import live_views

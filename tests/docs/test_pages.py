@@ -16,10 +16,10 @@ from tests.docs.runner import ROOT, blocks_of, run_page
 ELSEWHERE = {
     "README.md": "tests/docs/test_pages.py",  # its blocks are one program and another, below
     "docs/balancing.md": "tests/balance/test_page.py",
-    "docs/etcd.md": "tests/log/etcd/test_page.py",
-    "docs/http.md": "tests/doors/http/test_docs.py",
+    "docs/etcd.md": "tests/server/engine/etcd/test_page.py",
+    "docs/http.md": "tests/server/api/rest/test_docs.py",
     "docs/python.md": "tests/client/test_page.py",
-    "docs/wal-format.md": "tests/storage/test_wal_format_page.py",
+    "docs/wal-format.md": "tests/consensus/storage/test_wal_format_page.py",
 }
 """Pages whose code is run by tests of their own, and where."""
 PAGES = sorted(str(page.relative_to(ROOT)) for page in (ROOT / "docs").rglob("*.md"))

@@ -14,8 +14,8 @@ import pytest
 import uvloop
 from msgspec import inspect
 from tests.docs.runner import blocks_of
-from tests.doors.native.test_fuzz import ANSWERS, UNANSWERED
-from tests.doors.native.world import opened
+from tests.server.api.native.test_fuzz import ANSWERS, UNANSWERED
+from tests.server.api.native.world import opened
 
 from waypost import errors, model
 from waypost._protocol import commands, health_checks, wire

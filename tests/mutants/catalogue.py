@@ -386,7 +386,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "follower",
         "self.pending_reads = FollowerReads(int(state.draw() * (1 << 52)))",
         "self.pending_reads = FollowerReads(0)",
-        ("tests/consensus/test_reads.py", "walk"),
+        ("tests/consensus/core/test_reads.py", "walk"),
     ),
     Mutant(
         "37",
@@ -466,7 +466,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._server.catalog.deduplication",
         "if seq in seqs:",
         "if seq < 0:",
-        ("tests/catalog/test_origins.py",),
+        ("tests/server/catalog/test_deduplication.py",),
     ),
     # Silence
     Mutant(
@@ -504,7 +504,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _E + "learner_log",
         "            return position + 1\n",
         "            return len(entries)\n",
-        ("tests/epochs/test_handover.py",),
+        ("tests/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E7",
@@ -512,7 +512,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _E + "learner_log",
         "return self.entries[last - self.snap.index - 1].ballot == epoch.seal_ballot",
         "return True",
-        ("tests/epochs/test_handover.py",),
+        ("tests/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E7",
@@ -521,7 +521,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        if last > self.last or any(index <= last for index in self._faulty):\n"
         "            return False\n",
         "        if last > self.last:\n            return True\n",
-        ("tests/epochs/test_handover.py",),
+        ("tests/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E8",
@@ -529,7 +529,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _E + "handover",
         "        self._outbox.close_gate()\n",
         "",
-        ("tests/epochs/test_handover.py",),
+        ("tests/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E9",
@@ -555,7 +555,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _E + "member",
         "                self._announcement.start(self._now)\n",
         "                pass\n",
-        ("tests/epochs/test_handover.py",),
+        ("tests/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E12",
@@ -571,7 +571,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "epoch",
         "        epoch.members,\n        proposed.settings,\n",
         "        {},\n        proposed.settings,\n",
-        ("tests/epochs/test_handover.py",),
+        ("tests/consensus/epochs/test_handover.py",),
     ),
     Mutant(
         "E6",
@@ -579,7 +579,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "replicated",
         "if message.ballot.epoch != state.epoch or src not in state.peers:",
         "if src not in state.peers:",
-        ("tests/consensus/test_cores.py",),
+        ("tests/consensus/core/test_cores.py",),
     ),
     Mutant(
         "E10",
@@ -587,7 +587,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "replicated",
         "if message.ballot.epoch != state.epoch or src not in state.peers:",
         "if message.ballot.epoch != state.epoch:",
-        ("tests/consensus/test_cores.py",),
+        ("tests/consensus/core/test_cores.py",),
     ),
     Mutant(
         "L1",
@@ -600,7 +600,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "            or self.sessions._held[each].attachment <= catalog.revision\n"
         "        ]\n"
         "        self.sessions.reconcile_changed(",
-        ("tests/doors/native/test_sessions.py", "simulate"),
+        ("tests/server/api/native/test_sessions.py", "simulate"),
     ),
     # The driver, and the writes of nodes that do not lead
     Mutant(
@@ -609,7 +609,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._consensus.driver",
         "if step.restore is not None or self._loading is not None:",
         "if step.restore is not None:",
-        ("tests/log/test_driver.py",),
+        ("tests/consensus/test_driver.py",),
     ),
     Mutant(
         "D5",
@@ -626,7 +626,7 @@ MUTANTS: tuple[Mutant, ...] = (
         _C + "member_state",
         "        self.applied = snap.index\n",
         "        self.applied = snap.index\n        self.freshness.applied(snap.index)\n",
-        ("tests/consensus/test_reads.py", "simulate"),
+        ("tests/consensus/core/test_reads.py", "simulate"),
     ),
     Mutant(
         "G4",
@@ -634,7 +634,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._server.registry.writes.forwarding",
         "self._last_token = clock()",
         "self._last_token = 0",
-        ("tests/registry/test_write_forwarding.py",),
+        ("tests/server/registry/test_write_forwarding.py",),
     ),
     Mutant(
         "58",
@@ -650,7 +650,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._consensus.storage.wal",
         "            if sync:\n                segments.sync()\n",
         "            if sync and False:\n                segments.sync()\n",
-        ("tests/storage/test_wal.py",),
+        ("tests/consensus/storage/test_wal.py",),
     ),
     # Strangers
     Mutant(

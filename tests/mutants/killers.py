@@ -12,7 +12,7 @@ SECONDS = {"scripts": 60.0, "walk": 25.0, "member": 25.0, "simulate": 60.0}
 
 def scripts() -> str:
     """Play every script; return what went otherwise than written."""
-    from tests.consensus.scripts import SCRIPTS, parts_of, play
+    from tests.consensus.core.scripts import SCRIPTS, parts_of, play
 
     for path in sorted(SCRIPTS.glob("*/*.txt")):
         folder = path.parent.name
@@ -32,7 +32,7 @@ def scripts() -> str:
 
 def walk(until: float) -> str:
     """Random walks of cores."""
-    from tests.consensus.walk import run, steps_of
+    from tests.consensus.core.walk import run, steps_of
 
     seed = 0
     while time.monotonic() < until:
@@ -47,7 +47,7 @@ def walk(until: float) -> str:
 
 def member(until: float) -> str:
     """Random walks of members, over epochs."""
-    from tests.epochs.walk import Walk
+    from tests.consensus.epochs.walk import Walk
 
     seed = 1
     while time.monotonic() < until:

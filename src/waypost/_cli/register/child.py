@@ -4,7 +4,8 @@ It has a process group of its own, so a Ctrl-C reaches it only when it is passed
 instance was drained.  A process group that is not in the terminal's foreground may not read from
 it (POSIX, job control): standard input is passed on only when it is not a terminal.
 
-Its parent is the keeper (``waypost._cli.register.supervisor``), which ends it should this process be killed.
+Its parent is the keeper (``waypost._cli.register.supervisor``), which ends it should this process
+be killed.
 """
 
 import asyncio

@@ -2,7 +2,8 @@
 
 ``write`` puts any number of writes into one batch, with one ``pwritev`` of the frames that the core
 has encoded and one ``fdatasync``.  A batch is either valid as a whole or not at all.  So recovery
-always returns the state after some whole number of writes (D3 in ``waypost._consensus.core.contract``).
+always returns the state after some whole number of writes (D3 in
+``waypost._consensus.core.contract``).
 
 At every start, the newest segment is copied into a new one.  If a failed fsync had left bytes in
 the page cache, they become durable or disappear before anyone sees them.

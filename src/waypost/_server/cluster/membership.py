@@ -1,7 +1,8 @@
 """The members of the cluster and their changes, as ``waypost cluster`` shows and requests them.
 
 The leader answers every question, and other nodes pass questions on to it.  A change ends the
-present epoch and starts the next one (``waypost._consensus.epochs.member``).  The answer comes once the new
+present epoch and starts the next one (``waypost._consensus.epochs.member``).  The answer comes once
+the new
 epoch works.
 
 A node that was started with ``--join``, or restarted with an empty disk, first catches up.  Then it

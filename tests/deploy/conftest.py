@@ -1,1 +1,0 @@
-from tests.adapters.conftest import shared_clients_end_with_the_test  # noqa: F401

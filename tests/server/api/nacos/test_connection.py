@@ -1,0 +1,109 @@
+"""The gRPC port, with clients that are wrong, slow or silent."""
+
+import asyncio
+import socket
+from random import Random
+
+import grpc
+import pytest
+from tests.server.api.mounted import mounted
+from tests.server.api.nacos.peer import UNARY, framed, payload, read
+from tests.server.api.nacos.world import World, in_world, until
+
+from waypost._cli.demo.ports import free_ports
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
+
+
+@in_world
+async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
+    def ask() -> None:
+        with grpc.insecure_channel(world.there.standalone.nacos_address) as channel:
+            call = channel.unary_unary(UNARY)
+            assert read(call(payload("ServerCheckRequest", {})))["connectionId"]
+            assert read(call(payload("HealthCheckRequest", {})))["errorCode"] == 301
+            assert read(call(payload("LockOperationRequest", {})))["errorCode"] == 302
+            with pytest.raises(grpc.RpcError, match="UNIMPLEMENTED"):
+                channel.unary_unary("/Other/method")(b"")
+
+    await asyncio.to_thread(ask)
+
+
+@in_world
+async def test_every_damaged_request_gets_an_answer(world: World):
+    peer, chance = await world.connect(), Random(1)
+    host = {"ip": "::1", "port": 80, "weight": 1e3, "metadata": {"k": "v"}, "clusterName": "c"}
+    body = {"type": "registerInstance", "serviceName": "G@@web", "instance": host}
+    codes = set()
+    for _ in range(1_000):
+        damaged = bytearray(payload("InstanceRequest", body, "token"))
+        damaged[chance.randrange(len(damaged))] = chance.randrange(256)
+        codes.add((await peer.call(bytes(damaged)))["errorCode"])
+    assert codes == {0, 302, 400, 500}
+
+
+@in_world
+async def test_a_wrong_field_is_no_error_response_after_which_java_would_reconnect(world: World):
+    answer = await (await world.connect()).ask("InstanceRequest", 400, instance={"ip": None})
+    assert answer["kind"] == "InstanceResponse"
+    assert "instance.ip" in answer["message"]
+
+
+@in_world
+async def test_answers_that_are_larger_than_every_buffer_all_arrive(world: World):
+    peer, content = await world.connect(), "x" * 400_000
+    await peer.ask("ConfigPublishRequest", dataId="big", content=content)
+    answers = [peer.ask("ConfigQueryRequest", dataId="big") for _ in range(40)]
+    assert {each["content"] for each in await asyncio.gather(*answers)} == {content}
+
+
+@in_world
+async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: World):
+    greedy, other = await world.connect(), await world.connect()
+    await other.ask("ConfigPublishRequest", dataId="big", content="x" * 400_000)
+    greedy.transport.pause_reading()
+    for _ in range(100):
+        request = payload("ConfigQueryRequest", {"dataId": "big"})
+        greedy.send(greedy.open(UNARY), framed(request), ends=True)
+    await other.register("web", 1)
+
+    connections = world.there.standalone._nacos.clients
+    assert 0 < sum(each._http2.queued_body_size() for each in connections) < 1_000_000
+
+
+@in_world
+async def test_an_endless_request_ends_its_connection(world: World):
+    peer = await world.connect()
+    with pytest.raises(ConnectionResetError):
+        await peer.call(bytes(5 << 20))
+
+
+@in_world
+async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
+    stranger, frozen = await world.connect(sets_up=False), await world.connect()
+    await frozen.subscribe("web")
+    await frozen.register("web", 1)
+    frozen.transport.pause_reading()
+
+    world.ahead_s += 31
+
+    await stranger.closed.wait()
+    await until(lambda: not world.records("web") and not world.there.registry.status().watchers)
+
+
+def test_the_door_can_be_closed():
+    async def main() -> None:
+        async with mounted(without={"nacos"}) as there:
+            assert not there.standalone.nacos_address
+            await there.ask("/nacos/v1/ns/operator/metrics", 404)
+
+    asyncio.run(main())
+
+
+def test_a_node_whose_grpc_port_is_taken_starts_and_says_so():
+    (port,) = free_ports(1)
+    with socket.create_server(("127.0.0.1", port + 1000)):
+        thread = StandaloneThread(NodeConfig(), native_port=0, http_port=port).start()
+        (warning,) = thread.standalone.registry.status().warnings
+        thread.stop()
+    assert f"port {port + 1000} is not available" in warning

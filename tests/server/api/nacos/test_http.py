@@ -1,0 +1,94 @@
+"""Naming over HTTP."""
+
+import json
+
+from tests.server.api.nacos.world import World, in_world, until
+
+WEB = {"serviceName": "web", "ip": "127.0.0.1", "port": 80}
+
+
+@in_world
+async def test_a_list_repeats_the_clusters_since_npms_client_finds_listeners_by_them(world: World):
+    form = WEB | {"groupName": "G", "clusterName": "a", "weight": "2.5", "metadata": '{"n":1}'}
+    assert (await world.there.ask("/nacos/v1/ns/instance", method="POST", data=form)).text == "ok"
+
+    found = await world.http("GET /v1/ns/instance/list", serviceName="G@@web", clusters="b,a")
+
+    assert (found["name"], found["clusters"]) == ("G@@web", "b,a")
+    assert [(each["weight"], each["metadata"]) for each in found["hosts"]] == [(2.5, {"n": "1"})]
+    assert (await world.http("GET /v1/ns/service/list", groupName="G"))["doms"] == ["web"]
+
+
+@in_world
+async def test_beats_keep_an_instance_and_one_with_its_data_registers_it(world: World):
+    assert (await world.http("PUT /v1/ns/instance/beat", **WEB))["code"] == 20404
+    await world.http("PUT /v1/ns/instance/beat", serviceName="web", beat=json.dumps(WEB))
+    for _ in range(6):
+        world.ahead_s += 6
+        world.there.standalone.node.tick()
+        assert (await world.http("PUT /v1/ns/instance/beat", **WEB))["code"] == 10200
+    world.ahead_s += 30
+    await until(lambda: not world.records("web"))
+
+
+@in_world
+async def test_version_3_answers_in_envelopes(world: World):
+    path, ok = "/v3/client/ns/instance", {"code": 0, "message": "success", "data": "ok"}
+    assert (await world.http(f"POST {path}", **WEB, heartBeat=True))["code"] == 21003
+    assert await world.http(f"POST {path}", **WEB) == ok
+    assert await world.http(f"POST {path}", **WEB, heartBeat=True) == ok
+    assert (await world.http(f"GET {path}/list", serviceName="web"))["data"][0]["port"] == 80
+    assert [await world.http(f"DELETE {path}", **WEB) for _ in range(2)] == [ok, ok]
+    assert not world.records("web")
+
+
+@in_world
+async def test_an_error_names_its_parameter(world: World):
+    wrong = {"serviceName": "", "ip": "", "port": "x", "weight": "nan", "metadata": "{"}
+    for name, value in wrong.items():
+        answer = await world.http("POST /v3/client/ns/instance", 400, **WEB | {name: value})
+        assert answer["code"] == 10000
+        assert name in answer["message"]
+
+
+@in_world
+async def test_a_script_drains_a_connected_instance_which_keeps_its_session(world: World):
+    peer = await world.connect()
+    await peer.register("web", 80, metadata={"k": "v"})
+    (before,) = world.records("web")
+
+    await world.http("PUT /v1/ns/instance", **WEB, enabled=False)
+    assert await peer.find("web") == []
+    await world.http("PUT /v1/ns/instance", **WEB, enabled=True, weight=5)
+
+    host = await world.http("GET /v1/ns/instance", **WEB)
+    assert (host["enabled"], host["weight"], host["metadata"]) == (True, 5, {"k": "v"})
+    assert world.records("web")[0].session == before.session
+
+
+@in_world
+async def test_without_beats_an_instance_is_ill_at_one_timeout_and_gone_at_the_other(world: World):
+    async def health_after(seconds: int) -> list[bool]:
+        for _ in range(seconds):
+            world.ahead_s += 1
+            world.there.standalone.node.tick()
+        await world.there.register("other", "after-any-expiry")
+        found = await world.http("GET /v3/admin/ns/instance/list", serviceName="web")
+        return [host["healthy"] for host in found["data"]]
+
+    await world.http("POST /v1/ns/instance", **WEB)
+    assert [await health_after(each) for each in (10, 6)] == [[True], [False]]
+    await world.http("PUT /v1/ns/instance/beat", **WEB)
+    assert [await health_after(each) for each in (10, 15, 6)] == [[True], [False], []]
+    timeouts = "preserved.heart.beat.timeout=3000,preserved.ip.delete.timeout=90000"
+    await world.http("POST /v1/ns/instance", **WEB, metadata=timeouts)
+    assert [await health_after(each) for each in (4, 80, 7)] == [[False], [False], []]
+
+
+@in_world
+async def test_version_3_lists_services_in_pages(world: World):
+    for name in ("G@@web-a", "G@@web-b", "G@@pay", "web"):
+        await world.http("POST /v1/ns/instance", **WEB | {"serviceName": name})
+    asked = {"groupNameParam": "G", "serviceNameParam": "web", "pageNo": 2, "pageSize": 1}
+    page = (await world.http("GET /v3/admin/ns/service/list", **asked))["data"]
+    assert (page["totalCount"], page["pageItems"]) == (2, [{"name": "web-b", "groupName": "G"}])

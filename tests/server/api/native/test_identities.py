@@ -1,0 +1,301 @@
+"""Identities over native connections: what a token lets its holder do, and when it ends."""
+
+from typing import Any
+
+import pytest
+from tests.server.api.native.peer import Peer, number
+from tests.server.api.native.world import World, native, until
+from tests.server.catalog.test_permissions import ANYTHING, REQUESTS
+
+from waypost._protocol import wire
+from waypost._protocol.commands import Deregister, Register, SetHealth
+from waypost._protocol.identities import ANYONE, Grants, sha256_of, token_of
+from waypost.errors import Denied, Rejected, Unauthenticated
+from waypost.model import Instance
+
+ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
+ALONE = Grants(resolve=("pay",), register=("pay",))
+
+
+def token(name: str) -> str:
+    return token_of(name.encode().ljust(32, b"."))
+
+
+class Holder:
+    """An admin, and those whom he lets in."""
+
+    def __init__(self, world: World, peer: Peer) -> None:
+        self.world = world
+        self.peer = peer
+
+    async def ask(self, verb: wire.AccessVerb, name: str = "", **more: Any) -> wire.AccessState:
+        asked = self.peer.ask(wire.ACCESS, wire.AccessAsk(verb, name, **more))
+        return wire.decode_access_state(await self.peer.hear(wire.ALLOWED, asked))
+
+    async def allow(self, name: str, grants: Grants | None = None, **more: Any) -> Peer:
+        """Let somebody in, and connect as him."""
+        grants = grants or Grants(register=(name,), resolve=("*",))
+        await self.ask("allow", name, grants=grants, sha256=sha256_of(token(name)), **more)
+        return await self.connect(name)
+
+    async def connect(self, name: str, client: str = "") -> Peer:
+        peer = await self.world.connect(hello=False)
+        await peer.hello(client, token=token(name))
+        return peer
+
+
+async def administer(world: World, *, enforces: bool = True) -> Holder:
+    first = Holder(world, await world.connect())
+    admin = Holder(world, await first.allow("ann", Grants(admin=True)))
+    if enforces:
+        await admin.ask("enforce")
+        assert wire.decode_fault(await first.peer.hear(wire.FAULT, 0)).code == "unauthenticated"
+    return admin
+
+
+BODIES: dict[int, object] = {
+    wire.RESOLVE: wire.Resolve("orders"),
+    wire.WATCH: wire.Watch("orders"),
+    wire.CHECKS: "orders",
+    wire.DRAIN: wire.Drain("orders", "o-1"),
+    wire.VERIFY: wire.Verify("orders", "o-1"),
+    wire.LOAD: ("orders", "o-1"),
+    wire.CLUSTER: wire.ClusterAsk("status"),
+    wire.BACKUP: "default",
+    wire.ACCESS: wire.AccessAsk("list"),
+    wire.AUDIT: 1_000,
+    wire.SIGHTINGS: 1_000,
+}
+
+
+@pytest.mark.parametrize("kind", [kind for kind in REQUESTS if ANYTHING not in REQUESTS[kind]])
+def test_the_token_of_one_service_is_refused_for_another(kind: int) -> None:
+    @native
+    async def test(world: World) -> None:
+        admin = await administer(world)
+        orders = await admin.allow("orders")
+        await orders.register("orders", "o-1")
+        pay = await admin.allow("pay", ALONE)
+
+        fault = await pay.fault(pay.ask(kind, BODIES[kind]))
+
+        assert fault.code == "denied"
+        assert world.record("orders", "o-1").health == "passing"
+
+    test()
+
+
+@native
+async def test_the_token_of_one_service_changes_no_other(world: World) -> None:
+    admin = await administer(world)
+    orders = await admin.allow("orders")
+    await orders.register("orders", "o-1")
+    pay = await admin.allow("pay")
+
+    for command in (
+        Register(ORDERS),
+        Register(Instance("ORDERS", "o-2", "10.6.6.6", 1)),
+        Deregister("orders", "o-1"),
+        SetHealth("orders", "o-1", "draining"),
+    ):
+        with pytest.raises(Denied):
+            await pay.write(command)
+    await pay.register("pay", "p-1")
+
+    assert [each.instance for each in (await pay.resolve("orders")).records] == [
+        world.record("orders", "o-1").instance
+    ]
+
+
+@native
+async def test_whoever_lists_the_services_gets_those_that_he_may_see(world: World) -> None:
+    admin = await administer(world)
+    await admin.peer.register("orders", "o-1")
+    pay = await admin.allow("pay", ALONE)
+    await pay.register("pay", "p-1")
+
+    listed = wire.decode_services(await pay.hear(wire.SERVICES, pay.ask(wire.LIST)))
+
+    assert [each.service for each in listed.services] == ["pay"]
+
+
+@native
+async def test_an_enforced_registry_welcomes_nobody_without_a_token(world: World) -> None:
+    await administer(world)
+
+    for wrong in ("", token("nobody"), "x"):
+        stranger = await world.connect(hello=False)
+        with pytest.raises(Unauthenticated):
+            await stranger.hello(token=wrong)
+
+
+@native
+async def test_who_has_no_token_may_do_what_anyone_may(world: World) -> None:
+    admin = await administer(world)
+    await admin.peer.register("orders", "o-1")
+    await admin.ask("allow", ANYONE, grants=Grants(resolve=("orders",)))
+    stranger = await world.connect()
+
+    assert len((await stranger.resolve("orders")).records) == 1
+    with pytest.raises(Denied, match="needs a token"):
+        await stranger.resolve("pay")
+    with pytest.raises(Denied):
+        await stranger.register("orders", "o-2")
+    with pytest.raises(Denied):
+        await stranger.attach("s")
+
+
+@native
+async def test_a_revoked_identity_is_gone_at_once_with_all_that_it_registered(
+    world: World,
+) -> None:
+    admin = await administer(world)
+    orders = await admin.allow("orders")
+    await orders.attach("s")
+    await orders.register("orders", "o-1", "s")
+    idle = await admin.connect("orders")
+
+    state = await admin.ask("revoke", "orders")
+
+    assert state.outcome == 1
+    assert world.find("orders", "o-1") is None
+    for peer in (orders, idle):
+        peer.is_polite = True
+        with pytest.raises(Unauthenticated):
+            while True:
+                kind, _, body = await peer.frame()
+                if kind == wire.FAULT:
+                    raise Unauthenticated(wire.decode_fault(body).message)
+    with pytest.raises(Unauthenticated):
+        await admin.connect("orders")
+
+
+@native
+async def test_a_write_that_is_under_way_when_its_identity_is_revoked_is_refused(
+    world: World,
+) -> None:
+    admin = await administer(world)
+    orders = await admin.allow("orders")
+    world.gate.hold()
+    revoking = admin.peer.ask(wire.ACCESS, wire.AccessAsk("revoke", "orders"))
+    await until(lambda: world.node.replica.waiting_commands > 0)
+    orders.ask(wire.WRITE, [Register(ORDERS)])
+    await until(lambda: world.node.replica.waiting_commands > 2)
+
+    world.gate.release()
+
+    await admin.peer.hear(wire.ALLOWED, revoking)
+    assert world.find("orders", "o-1") is None
+
+
+@native
+async def test_a_write_that_is_under_way_when_its_identity_gets_another_token_succeeds_once(
+    world: World,
+) -> None:
+    admin = await administer(world)
+    await admin.allow("orders")
+    orders = await admin.connect("orders", "a client")
+    world.gate.hold()
+    more = wire.AccessAsk("rotate", "orders", sha256=sha256_of(token("new")), ms=60_000)
+    rotating = admin.peer.ask(wire.ACCESS, more)
+    await until(lambda: world.node.replica.waiting_commands > 0)
+    asked = orders.ask(wire.WRITE, [Register(ORDERS)])
+    await until(lambda: world.node.replica.waiting_commands > 2)
+
+    world.gate.release()
+
+    await admin.peer.hear(wire.ALLOWED, rotating)
+    first = wire.decode_outcomes(await orders.hear(wire.OUTCOMES, asked))
+    orders.say(wire.WRITE, asked, [Register(ORDERS)])
+    assert wire.decode_outcomes(await orders.hear(wire.OUTCOMES, asked)) == first
+    assert number(first.outcomes[0]) == world.record("orders", "o-1").instance.incarnation
+
+
+@native
+async def test_to_know_the_id_of_a_session_or_of_a_client_is_of_no_use(world: World) -> None:
+    admin = await administer(world)
+    await admin.allow("orders")
+    orders = await admin.connect("orders", "a client")
+    await orders.attach("s")
+    await orders.register("orders", "o-1", "s")
+    thief = await admin.allow("pay")
+    shown = (await thief.resolve("orders")).records[0].session
+
+    await thief.attach("s")
+    await thief.hear(wire.OUTCOMES, thief.ask(wire.DETACH, "s"))
+    await thief.fault(thief.ask(wire.ATTACH, wire.AttachSession(shown, 1_000, 0)))
+
+    assert world.record("orders", "o-1").session == shown
+    assert not world.record("orders", "o-1").suspect
+
+
+@native
+async def test_a_token_ends_when_its_time_is_over_and_a_newer_one_goes_on(world: World) -> None:
+    admin = await administer(world)
+    orders = await admin.allow("orders")
+    new = sha256_of(token("new"))
+
+    state = await admin.ask("rotate", "orders", sha256=new, ms=5_000)
+
+    assert state.identities[0].tokens == 2
+    await world.advance(4)
+    await orders.register("orders", "o-1")
+    await world.advance(2)
+    assert (await orders.fault(0)).code == "unauthenticated"
+    newer = await world.connect(hello=False)
+    await newer.hello(token=token("new"))
+    await newer.register("orders", "o-2")
+
+
+@native
+async def test_the_first_admin_is_made_by_anybody_and_all_others_by_admins(world: World) -> None:
+    nobody = Holder(world, await world.connect())
+    with pytest.raises(Rejected, match="make an admin first"):
+        await nobody.ask("enforce")
+    await nobody.allow("ann", Grants(admin=True))
+
+    for verb in ("allow", "list", "revoke", "enforce"):
+        with pytest.raises(Denied, match="only an admin"):
+            await nobody.ask(verb, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
+
+    await nobody.peer.register("orders", "o-1")
+
+
+@native
+async def test_the_last_admin_of_an_enforced_registry_stays(world: World) -> None:
+    admin = await administer(world)
+
+    with pytest.raises(Rejected, match="only admin"):
+        await admin.ask("revoke", "ann")
+    with pytest.raises(Rejected, match="only admin"):
+        await admin.ask("allow", "ann", grants=Grants(resolve=("*",)), replaces=True)
+
+    await admin.ask("open")
+    with pytest.raises(Unauthenticated):  # his own connection ends with him
+        await admin.ask("revoke", "ann")
+    assert not world.node.catalog.identities.by_name
+
+
+@native
+async def test_clients_with_tokens_stay_connected_when_grants_are_enforced(world: World) -> None:
+    admin = await administer(world, enforces=False)
+    orders = await admin.allow("orders")
+    await orders.attach("s")
+    await orders.register("orders", "o-1", "s")
+
+    await admin.ask("enforce")
+
+    await orders.register("orders", "o-2", "s")
+    assert not world.record("orders", "o-1").suspect
+
+
+@native
+async def test_what_is_watched_ends_when_it_may_not_be_seen_any_more(world: World) -> None:
+    admin = await administer(world)
+    pay = await admin.allow("pay")
+    watch = pay.ask(wire.WATCH, wire.Watch("orders"))
+    await pay.hear(wire.SNAPSHOT, watch)
+
+    await admin.ask("allow", "pay", grants=ALONE, replaces=True)
+
+    assert (await pay.fault(0)).code == "denied"

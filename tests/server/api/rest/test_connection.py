@@ -1,0 +1,192 @@
+"""What goes over a connection, to the byte, with requests as real clients write them."""
+
+import asyncio
+import re
+
+import pytest
+from tests.server.api.rest.world import INSTANCE, World, of, served
+
+from waypost._server.api.http_server.exchange import head_of
+from waypost._server.registry.node import Node
+from waypost.errors import Unavailable
+
+ALIVE = b'{"status":"alive"}'
+
+
+def head_and_body(answer: bytes) -> tuple[list[bytes], bytes]:
+    head, _, body = answer.partition(b"\r\n\r\n")
+    return head.split(b"\r\n"), body
+
+
+@served
+async def test_names_of_headers_are_written_as_scripts_look_for_them(world: World) -> None:
+    answer = await world.raw(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+
+    lines, body = head_and_body(answer)
+    assert lines[0] == b"HTTP/1.1 200 OK"
+    assert {b"Content-Type: application/json", b"Content-Length: 18"} <= set(lines)
+    assert body == ALIVE
+
+
+@served
+async def test_requests_that_come_together_are_answered_in_their_order(world: World) -> None:
+    await world.register("web", "a")
+    paths = ["/healthz", of("web"), of("web") + "?health=any", "/nope", "/healthz"] * 20
+    requests = "".join(f"GET {path} HTTP/1.1\r\nhost: x\r\n\r\n" for path in paths)
+    last = "GET /readyz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
+
+    answer = await world.raw((requests + last).encode())
+
+    statuses = [int(part[:3]) for part in answer.split(b"HTTP/1.1 ")[1:]]
+    assert statuses == [200, 200, 200, 404, 200] * 20 + [200]
+
+
+@served
+async def test_a_request_that_is_repeated_has_the_answer_of_this_moment(world: World) -> None:
+    ask = f"GET {of('web')} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+
+    async def count() -> int:
+        writer.write(ask)
+        head = await reader.readuntil(b"\r\n\r\n")
+        length = re.search(rb"Content-Length: (\d+)", head)
+        assert length is not None
+        return (await reader.readexactly(int(length[1]))).count(b'"port"')
+
+    async with asyncio.timeout(10):
+        assert await count() == 0
+        for number in range(4):
+            await world.register("web", f"{number}")
+            assert [await count() for _ in range(3)] == [number + 1] * 3
+    writer.close()
+
+
+@served
+async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_error(
+    world: World,
+) -> None:
+    await world.register("web", "a")
+    ask = f"GET {of('web')}?consistency=linearizable HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+    barriers: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
+
+    def barrier(_: Node) -> asyncio.Future[None]:
+        barriers.put_nowait(future := asyncio.Future())
+        return future
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Node, "barrier", barrier)
+        async with asyncio.timeout(10):
+            for at_once in (1, 1, 3, 1):  # parsed, known by its bytes, pipelined
+                writer.write(ask * at_once)
+                for _ in range(at_once):
+                    (await barriers.get()).set_result(None)
+                    await reader.readuntil(b"HTTP/1.1 200")
+            writer.write(ask)
+            (await barriers.get()).set_exception(Unavailable("no majority"))
+            await reader.readuntil(b"HTTP/1.1 503")
+    writer.close()
+
+
+@served
+async def test_who_reads_no_answer_gets_no_further_one(world: World) -> None:
+    for one in range(80):
+        await world.register("web", f"{one}", meta={f"{key}": "x" * 500 for key in range(8)})
+    ask = f"GET {of('web')} HTTP/1.1\r\nHost: x\r\n"
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+
+    writer.write((f"{ask}\r\n" * 99 + f"{ask}Connection: close\r\n\r\n").encode())
+    async with asyncio.timeout(30):
+        answers = await reader.readuntil(b"\r\n\r\n")
+        metrics = (await world.ask("GET", "/metrics", 200)).text
+        answers += await reader.read()
+    writer.close()
+
+    answered = re.search(r'requests_total{[^}]*{service}"[^}]*"GET".* (\d+)', metrics)
+    assert answered is not None
+    assert int(answered[1]) < 100
+    assert answers.count(b"HTTP/1.1 200 OK") == 100
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+@served
+async def test_an_offer_to_speak_http_2_is_passed_over_and_the_body_is_read(
+    world: World, method: str
+) -> None:
+    # As Java's client offers it with its first requests.
+    body = b'{"host": "127.0.0.1", "port": 9, "ttl": 0}' if method == "PUT" else b""
+    path = of("web") + "/instances/a" if method == "PUT" else "/healthz"
+    offer = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAEAAEAA\r\n"
+    head = f"{method} {path} HTTP/1.1\r\nHost: x\r\n{offer}Content-Length: {len(body)}\r\n\r\n"
+    then = b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+
+    answer = await world.raw(head.encode() + body + then)
+
+    first, second = answer.split(b"HTTP/1.1 ")[1:]
+    assert first.startswith(b"201" if method == "PUT" else b"200")
+    assert second.endswith(ALIVE)
+
+
+@served
+async def test_a_body_is_asked_for_and_may_come_in_chunks(world: World) -> None:
+    reader, writer = await asyncio.open_connection(world.host, world.port)
+    writer.write(
+        f"PUT {of('web')}/instances/a HTTP/1.1\r\nHost: x\r\nExpect: 100-continue\r\n"
+        "Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n".encode()
+    )
+    async with asyncio.timeout(10):
+        assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
+        for part in (b'{"host": "127.1.0.1", ', b'"port": 1, "ttl": 0}'):
+            writer.write(b"%x\r\n%b\r\n" % (len(part), part))
+            await writer.drain()
+        writer.write(b"0\r\n\r\n")
+        assert (await reader.read()).startswith(b"HTTP/1.1 201")
+    writer.close()
+
+
+@served
+async def test_who_sends_a_body_that_nobody_wants_has_the_answer_all_the_same(
+    world: World,
+) -> None:
+    head = f"PUT {of('web')}/instances/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1500000\r\n\r\n"
+
+    answer = await world.raw(head.encode() + b"x" * 1_500_000)
+
+    assert answer.startswith(b"HTTP/1.1 413")
+
+
+def test_what_a_client_sent_cannot_become_a_header() -> None:
+    head = head_of(404, [(b"x-consul-reason", b"no a\r\nSet-Cookie: b\0")])
+
+    assert b"X-Consul-Reason: no a  Set-Cookie: b " in head.split(b"\r\n")
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [
+        b"GET / HTTP/1.1\r\nhost: x\r\ncontent-length: 3\r\ntransfer-encoding: chunked\r\n\r\n",
+        b"GET / HTTP/1.1\r\nhost: x\r\ncontent-length: 3\r\ncontent-length: 4\r\n\r\nabcd",
+        b"GET / HTTP/1.1\r\nhost : x\r\n\r\n",
+        b"CONNECT example.org:80 HTTP/1.1\r\nhost: x\r\n\r\n",
+    ],
+)
+@served
+async def test_a_request_that_two_servers_could_read_differently_is_refused(
+    world: World, request_: bytes
+) -> None:
+    answer = await world.raw(request_)
+
+    assert answer.startswith(b"HTTP/1.1 40")
+    assert answer.count(b"HTTP/1.1 4") == 1
+
+
+@served
+async def test_http_1_0_is_answered_and_kept_open_if_asked_for(world: World) -> None:
+    await world.put(of("web") + "/instances/a", INSTANCE)
+    plain = await world.raw(f"GET {of('web')} HTTP/1.0\r\n\r\n".encode())
+    kept = await world.raw(
+        b"GET /healthz HTTP/1.0\r\nConnection: keep-alive\r\n\r\nGET /healthz HTTP/1.0\r\n\r\n"
+    )
+
+    assert b"Connection: close" in plain
+    assert kept.count(ALIVE) == 2

@@ -1,0 +1,160 @@
+"""HTTP while grants are enforced: who is asked for a token, and when what he began ends."""
+
+import asyncio
+from base64 import b64encode
+
+import httpx2
+import pytest
+from tests.server.api.mounted import Mounted, served
+
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.registry.auth.principals import CALLER, caller_of
+from waypost.model import Instance
+
+TOKEN = token_of(bytes(32))
+ORDERS = token_of(b"o" * 32)
+PATHS = ["/api/v1/services", "/v1/catalog/services", "/eureka/apps", "/metrics", "/", "/v1/kv/a"]
+
+
+def basic(token: str) -> dict[str, str]:
+    return {"Authorization": "Basic " + b64encode(f"ann:{token}".encode()).decode()}
+
+
+async def enforce(there: Mounted) -> None:
+    ask = there.registry.identities.ask
+    await ask(AccessAsk("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
+    CALLER.set(caller_of(there.standalone.node, TOKEN))
+    grants = Grants(register=("orders",), resolve=("*",))
+    await ask(AccessAsk("allow", "orders", grants, sha256_of(ORDERS)))
+    await ask(AccessAsk("enforce"))
+
+
+@served
+async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(there: Mounted) -> None:
+    await there.register("orders", "o-1")
+    await there.ask(PATHS[0])
+    await enforce(there)
+
+    for path in PATHS:
+        for method in ("GET", "PUT"):
+            await there.ask(path, 401, method=method)
+            await there.ask(path, 401, method=method, headers={"X-Consul-Token": "unknown"})
+            await there.ask(path, 401, method=method, headers={"Authorization": "Basic %"})
+    await there.ask("/v1/catalog/services", headers=basic(ORDERS))
+    await there.ask("/v1/kv/a", 403, headers=basic(ORDERS))
+    await there.ask("/healthz")
+    await there.ask("/readyz")
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [{"X-Consul-Token": TOKEN}, {"Authorization": f"Bearer {TOKEN}"}, basic(TOKEN)],
+    ids=["consul", "bearer", "basic"],
+)
+def test_an_admin_reads_and_writes_over_http(headers: dict[str, str]) -> None:
+    @served
+    async def test(there: Mounted) -> None:
+        await enforce(there)
+
+        await there.ask("/v1/kv/a", method="PUT", headers=headers, content=b"b")
+        step = {"KV": {"Verb": "set", "Key": "b", "Value": "Yg=="}}
+        await there.ask("/v1/txn", method="PUT", headers=headers, json=[step])
+        service = {"Name": "orders", "Port": 80, "Check": {"TTL": "9s"}}
+        register = "/v1/agent/service/register"
+        await there.ask(register, method="PUT", headers=headers, json=service)
+
+        assert (await there.ask("/v1/kv/a?raw", headers=headers)).text == "b"
+        assert "orders" in (await there.ask("/v1/catalog/services", headers=headers)).json()
+
+    test()
+
+
+@served
+async def test_a_token_in_a_url_is_refused(there: Mounted) -> None:
+    await enforce(there)
+
+    refused = await there.ask(f"/v1/catalog/services?token={TOKEN}", 401)
+
+    assert "in the URL" in refused.text
+    assert TOKEN not in refused.text
+
+
+@served
+async def test_who_has_no_token_may_do_what_he_was_given_by_where_he_comes_from(
+    there: Mounted,
+) -> None:
+    await there.register("orders", "o-1")
+    await there.register("pay", "p-1")
+    await enforce(there)
+    ask = there.registry.identities.ask
+    await ask(AccessAsk("allow", "anyone", Grants(resolve=("orders",))))
+    assert set((await there.ask("/v1/catalog/services")).json()) == {"consul", "orders"}
+
+    await ask(AccessAsk("allow", "local", Grants(resolve=("pay",))))
+
+    by_proxy = {"x-forwarded-for": "127.0.0.1"}
+    assert set((await there.ask("/v1/catalog/services")).json()) == {"consul", "pay"}
+    assert set((await there.ask("/v1/catalog/services", headers=by_proxy)).json()) == {
+        "consul",
+        "orders",
+    }
+    await there.ask("/v1/health/service/orders", 403)
+
+
+@served
+async def test_a_blocking_query_ends_with_the_token_that_asked(there: Mounted) -> None:
+    await there.register("orders", "o-1")
+    await enforce(there)
+    headers = basic(ORDERS)
+    index = (await there.ask("/v1/health/service/orders", headers=headers)).headers
+    path = f"/v1/health/service/orders?wait=9m&index={index['x-consul-index']}"
+    waiting = asyncio.create_task(there.client.get(path, headers=headers))
+    watches = there.standalone.node.watches
+    while not len(watches):
+        await asyncio.sleep(0.001)
+
+    rotated = sha256_of(token_of(b"n" * 32))
+    await there.registry.identities.ask(AccessAsk("rotate", "orders", sha256=rotated, ms=60_000))
+    assert len(watches)
+    await there.registry.identities.ask(AccessAsk("revoke", "orders"))
+
+    with pytest.raises(httpx2.RemoteProtocolError):
+        await asyncio.wait_for(waiting, 10)
+
+
+@served
+async def test_an_open_stream_ends_when_grants_are_enforced(there: Mounted) -> None:
+    await there.register("orders", "o-1")
+    async with there.client.stream("GET", "/api/v1/watch") as stream:
+        lines = stream.aiter_lines()
+        await anext(lines)
+
+        await enforce(there)
+
+        with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError, StopAsyncIteration)):
+            async with asyncio.timeout(10):
+                while True:
+                    await anext(lines)
+
+
+@served
+async def test_the_stream_of_an_admin_ends_when_he_is_one_no_more(there: Mounted) -> None:
+    await enforce(there)
+    ask = there.registry.identities.ask
+    bob = token_of(b"b" * 32)
+    await ask(AccessAsk("allow", "bob", Grants(admin=True), sha256_of(bob)))
+    async with there.client.stream("GET", "/api/v1/watch", headers=basic(bob)) as stream:
+        lines = stream.aiter_lines()
+        await anext(lines)
+        await ask(AccessAsk("revoke", "orders"))
+        await there.registry.register(Instance("pay", "p-1", "10.0.0.1", 80), ttl_ms=0)
+        while "pay" not in await anext(lines):
+            pass
+
+        await ask(AccessAsk("revoke", "bob"))
+
+        with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError, StopAsyncIteration)):
+            async with asyncio.timeout(10):
+                while True:
+                    await anext(lines)

@@ -1,0 +1,95 @@
+"""What one request costs does not grow with the registry, and a long one holds up nobody.
+
+Counted are calls of functions, not milliseconds: they are the same on every machine.
+"""
+
+import asyncio
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from benchmarks.operations import LONG_OVER_HTTP, OVER_HTTP, Doors, Operations, contents
+from tests.server.api.mounted import Mounted, mounted, served
+
+from waypost._server.api.consul import unsupported
+from waypost._server.api.consul.app import ConsulDoor
+from waypost._server.api.eureka.app import EurekaDoor
+from waypost._server.api.rest.app import JsonDoor
+from waypost._server.registry import chunking
+
+FEW, MANY = 100, 6_400
+
+
+async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
+    """How many functions the node calls for a request: in all, and in its longest turn."""
+    turns = [0]
+
+    def called(frame: Any, event: str, arg: Any) -> None:
+        if event == "call" and frame.f_code.co_name == "_run_once":
+            turns.append(0)
+        turns[-1] += event in ("call", "c_call")
+
+    sys.setprofile(called)
+    try:
+        await asyncio.to_thread(operation)
+    finally:
+        sys.setprofile(None)
+    return sum(turns), max(turns)
+
+
+async def costs(
+    count: int, operations: Callable[[Doors], Operations], rounds: int
+) -> dict[str, tuple[int, int]]:
+    """The least that each request costs: the first builds indexes, and timers fall into some."""
+    async with mounted(dns_port=0) as there:
+        await there.registry.write(list(contents(count)))
+        node = there.standalone
+        doors = Doors(node.native_address, node.http_address, node.dns_address)
+        await asyncio.to_thread(doors.__enter__)
+        found: dict[str, list[tuple[int, int]]] = {}
+        for _ in range(rounds):
+            for name, operation in operations(doors):
+                found.setdefault(name, []).append(await calls_of(operation))
+        doors.__exit__()
+        return {name: min(each) for name, each in found.items()}
+
+
+def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
+    few, many = (asyncio.run(costs(count, Doors.short, 4)) for count in (FEW, MANY))
+
+    assert {
+        name: (few[name], many[name]) for name in few if many[name][0] > few[name][0] + 600
+    } == {}
+
+
+def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(chunking, "PIECE_S", 0.0005)
+
+    found = asyncio.run(costs(2_500, Doors.long, 1))
+
+    assert {name: calls for name, calls in found.items() if calls[1] > calls[0] / 4 + 2_000} == {}
+
+
+@served
+async def test_no_route_is_left_out_of_this(there: Mounted) -> None:
+    lines = [*OVER_HTTP, *(f"GET {path}" for path in LONG_OVER_HTTP)]
+    asked = [line.partition("?")[0].split() for line in lines]
+    registry = there.registry
+    doors = {
+        "": JsonDoor(registry),
+        "/v1/": ConsulDoor(registry, ""),
+        "/eureka/": EurekaDoor(registry),
+    }
+
+    for prefix, door in doors.items():
+        found = [(method, door.router.find(path.removeprefix(prefix))) for method, path in asked]
+        measured = {(method, each[0].path) for method, each in found if each}
+        assert measured >= {
+            (method, path)
+            for path, resource in door.router.resources.items()
+            for method, route in resource.methods.items()
+            if method != "HEAD" and route.handler.__module__ != unsupported.__name__
+        }

@@ -1,0 +1,212 @@
+"""No client makes a node connect to somebody else, by whatever it registers at any door.
+
+Each attack is first made on a registry that listens on loopback alone, where it succeeds: its
+clients are programs on the same machine, and could connect there themselves.  ``127.0.0.2`` is the
+third party, because a client on this machine is only known to be at ``127.0.0.1``.
+"""
+
+import asyncio
+import socket
+from collections.abc import Awaitable, Callable
+
+import pytest
+import uvloop
+from tests.server.api.mounted import Mounted, mounted
+from tests.server.api.native.peer import PATIENCE_S, Peer
+from tests.server.probes.servers import hangs, says, target
+
+from waypost._protocol import wire
+from waypost._protocol.commands import PutCheck, Register, RegisterChecked
+from waypost._protocol.health_checks import Check
+from waypost.errors import Rejected
+from waypost.model import Instance
+
+EXPOSED = {"host": "0.0.0.0"}
+THIRD_PARTY = "127.0.0.2"
+PATH = "/api/v1/services/web/instances/web"
+
+Attack = Callable[[Mounted, str], Awaitable[object]]
+"""Registers a check called ``c`` of the instance ``web/web``, which connects to ``host:port``."""
+
+
+async def native(there: Mounted) -> Peer:
+    _, _, port = there.standalone.native_address.rpartition(":")
+    peer = await Peer.connect(("127.0.0.1", int(port)), 0)
+    peer.is_polite = True
+    await peer.hello()
+    return peer
+
+
+async def put_by_the_native_door(there: Mounted, address: str) -> None:
+    peer = await native(there)
+    await peer.register("web", "web")
+    forged = Check("c", kind="tcp", target=address, interval_ms=1_000, registered_from=THIRD_PARTY)
+    await peer.write(PutCheck("web", "web", "", forged))
+    peer.close()
+
+
+async def registered_by_the_native_door(there: Mounted, address: str) -> None:
+    peer = await native(there)
+    forged = Check("c", kind="tcp", target=address, interval_ms=1_000, registered_from=THIRD_PARTY)
+    await peer.write(RegisterChecked(Register(Instance("web", "web", "127.1.0.1", 80)), (forged,)))
+    peer.close()
+
+
+async def put_over_http(there: Mounted, address: str) -> None:
+    await there.register("web", "web")
+    check = {"kind": "http", "target": f"http://{address}/", "interval": 1}
+    await there.ask(f"{PATH}/checks/c", method="PUT", json=check)
+
+
+async def registered_over_http(there: Mounted, address: str) -> None:
+    check = {"id": "c", "kind": "grpc", "target": address, "interval": 1}
+    body = {"host": "127.1.0.1", "port": 80, "ttl": 0, "checks": [check]}
+    await there.ask(PATH, 201, method="PUT", json=body)
+
+
+async def registered_in_a_batch(there: Mounted, address: str) -> None:
+    check = {"id": "c", "kind": "tcp", "target": address, "interval": 1}
+    item = {"op": "register", "service": "web", "id": "web", "host": "127.1.0.1", "port": 80}
+    body = {"items": [{**item, "ttl": 0, "checks": [check]}]}
+    await there.ask("/api/v1/batch", method="POST", json=body)
+
+
+async def registered_as_with_consul(there: Mounted, address: str) -> None:
+    check = {"CheckID": "c", "TCP": address, "Interval": "1s"}
+    body = {"Name": "web", "Port": 80, "Check": check}
+    await there.ask("/v1/agent/service/register", method="PUT", json=body)
+
+
+async def put_as_with_consul(there: Mounted, address: str) -> None:
+    await there.ask("/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 80})
+    body = {"ID": "c", "Name": "c", "ServiceID": "web", "TCP": address, "Interval": "1s"}
+    await there.ask("/v1/agent/check/register", method="PUT", json=body)
+
+
+ATTACKS = (
+    put_by_the_native_door,
+    registered_by_the_native_door,
+    put_over_http,
+    registered_over_http,
+    registered_in_a_batch,
+    registered_as_with_consul,
+    put_as_with_consul,
+)
+
+
+async def output(there: Mounted) -> str:
+    """What the check says once there is a first result."""
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            states = there.registry.checks("web", "web")
+            if states and states[0].output:
+                return states[0].output
+            await asyncio.sleep(0.02)
+
+
+async def probes(attack: Attack, at: str, **options: object) -> tuple[int, str]:
+    """Make an attack; return how many connections the target got, and what the check says."""
+    conduct = says(b"HTTP/1.1 200 OK\r\n\r\n")
+    async with (
+        target(conduct, socket.create_server((at, 0))) as there,
+        mounted(**options) as registry,
+    ):
+        await attack(registry, f"{at}:{there.port}")
+        while not there.asked and "may not connect" not in await output(registry):
+            await asyncio.sleep(0.02)
+        return there.asked, await output(registry)
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_a_check_leads_to_no_third_party(attack: Attack) -> None:
+    asked, _ = uvloop.run(probes(attack, THIRD_PARTY))
+    assert asked
+
+    asked, said = uvloop.run(probes(attack, THIRD_PARTY, **EXPOSED))
+    assert not asked
+    assert "start the nodes with --check-allow 127.0.0.2" in said
+
+    asked, _ = uvloop.run(probes(attack, THIRD_PARTY, check_allow=[THIRD_PARTY], **EXPOSED))
+    assert asked
+
+
+@pytest.mark.parametrize("attack", ATTACKS)
+def test_a_check_of_the_machine_that_registered_it_is_made(attack: Attack) -> None:
+    asked, _ = uvloop.run(probes(attack, "127.0.0.1", **EXPOSED))
+
+    assert asked
+
+
+def test_a_redirect_leads_to_no_third_party() -> None:
+    async def main(**options: object) -> tuple[int, str]:
+        async with target(hangs, socket.create_server((THIRD_PARTY, 0))) as third:
+            place = f"http://{THIRD_PARTY}:{third.port}/"
+            moved = says(f"HTTP/1.1 302 Found\r\nLocation: {place}\r\n\r\n".encode())
+            async with target(moved) as there, mounted(**options) as registry:
+                await put_over_http(registry, f"127.0.0.1:{there.port}")
+                while not third.asked and "may not connect" not in await output(registry):
+                    await asyncio.sleep(0.02)
+                assert there.asked
+                return third.asked, await output(registry)
+
+    asked, _ = uvloop.run(main())
+    assert asked
+    asked, said = uvloop.run(main(**EXPOSED))
+    assert not asked
+    assert THIRD_PARTY in said
+
+
+def test_a_request_through_a_proxy_does_not_count_as_one_from_this_machine() -> None:
+    async def relayed(there: Mounted, address: str) -> None:
+        there.client.headers["X-Forwarded-For"] = "10.0.0.7"
+        await registered_over_http(there, address)
+
+    asked, said = uvloop.run(probes(relayed, "127.0.0.1", **EXPOSED))
+
+    assert not asked
+    assert "may not connect" in said
+
+
+async def verified(at: str, **options: object) -> tuple[int, str]:
+    """Have a node verify the address of an instance, which may be closed.
+
+    Returns how many connections the target got, and what the answer says of a closed port.
+    """
+    async with (
+        target(hangs, socket.create_server((at, 0))) as there,
+        mounted(**options) as registry,
+    ):
+        peer = await native(registry)
+        said = "nothing"
+        for port in (there.port, 1):
+            instance = Instance("web", str(port), at, port)
+            await peer.write(Register(instance))
+            asked = peer.ask(wire.VERIFY, wire.Verify("web", instance.id))
+            try:
+                found = wire.decode_verified(await peer.hear(wire.VERIFIED, asked))
+                said = found.why
+                assert found.reachable == (port == there.port)
+            except Rejected as error:
+                said = error.message
+        peer.close()
+        body = {"host": at, "port": there.port, "ttl": 0}
+        answer = (await registry.ask(PATH, 201, method="PUT", json=body)).json()
+        assert answer["warnings"] == []
+        return there.asked, said
+
+
+def test_a_client_cannot_scan_the_network_with_verify() -> None:
+    asked, said = uvloop.run(verified(THIRD_PARTY))
+    assert (asked, "connection refused" in said) == (2, True)
+
+    asked, said = uvloop.run(verified(THIRD_PARTY, **EXPOSED))
+    assert (asked, "may not connect" in said) == (0, True)
+
+    asked, said = uvloop.run(verified("127.0.0.1", **EXPOSED))
+    assert (asked, "connection refused" in said) == (2, True)
+
+
+def test_check_allow_binds_verify_too() -> None:
+    asked, said = uvloop.run(verified(THIRD_PARTY, check_allow=["127.0.0.1"]))
+
+    assert (asked, "may not connect" in said) == (0, True)

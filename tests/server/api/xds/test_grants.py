@@ -1,0 +1,109 @@
+"""What a secured registry tells by xDS, to whom."""
+
+from typing import Any
+
+import grpc
+import pytest
+from envoy.config.cluster.v3 import cluster_pb2
+from tests.server.api.xds.test_server import Registry, Stream, ports, registry
+
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.api.xds.resources import CDS, EDS
+from waypost._server.registry.auth.principals import CALLER, caller_of
+
+__all__ = ["registry"]
+TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in ("ann", "web")}
+WHOLE = "StreamAggregatedResources"
+
+
+def ask(registry: Registry, ask: AccessAsk) -> None:
+    """Ask as an admin, or as the first one."""
+
+    async def asking() -> None:
+        there = registry.standalone.registry
+        if there.catalog.identities.by_name:
+            CALLER.set(caller_of(there._node, TOKENS["ann"]))
+        await there.identities.ask(ask)
+
+    registry._thread.submit(asking()).result()
+
+
+def allow(registry: Registry, name: str, grants: Grants) -> None:
+    ask(registry, AccessAsk("allow", name, grants, sha256_of(TOKENS[name]), replaces=True))
+
+
+def code_of(stream: Stream) -> grpc.StatusCode:
+    """How a stream ended."""
+    with pytest.raises(grpc.RpcError):
+        while True:
+            stream.hear()
+    found: grpc.StatusCode = stream.call.code()
+    stream.end()
+    return found
+
+
+@pytest.mark.parametrize(
+    "metadata",
+    [("authorization", f"Bearer {TOKENS['web']}"), ("x-consul-token", TOKENS["web"])],
+    ids=["bearer", "consul"],
+)
+def test_a_client_is_told_the_services_that_its_token_may_see(
+    registry: Registry, metadata: tuple[str, str]
+) -> None:
+    registry.register("orders", "o-1", 81)
+    registry.register("pay", "p-1", 82)
+    allow(registry, "ann", Grants(admin=True))
+    allow(registry, "web", Grants(resolve=("pay",)))
+    ask(registry, AccessAsk("enforce"))
+    stream = Stream(registry, WHOLE, metadata)
+
+    stream.ask(CDS)
+    assert clusters(stream.hear()) == ["pay"]
+    stream.ask(EDS, "pay")
+    told = stream.hear()
+    assert ports(told) == {82}
+    stream.answer(told, "pay", "orders")
+    assert ports(stream.hear()) == set()
+
+    ask(registry, AccessAsk("revoke", "web"))
+    assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
+
+
+def clusters(response: Any) -> list[str]:
+    return [cluster_pb2.Cluster.FromString(each.value).name for each in response.resources]
+
+
+def test_who_shows_no_token_or_an_unknown_one_is_told_nothing(registry: Registry) -> None:
+    registry.register("orders", "o-1")
+    allow(registry, "ann", Grants(admin=True))
+    early = Stream(registry)
+    early.ask(CDS)
+    early.hear()
+
+    ask(registry, AccessAsk("enforce"))
+
+    assert code_of(early) == grpc.StatusCode.UNAVAILABLE
+    for metadata in ((), (("x-consul-token", "unknown"),)):
+        stream = Stream(registry, WHOLE, *metadata)
+        stream.ask(CDS)
+        assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
+
+
+def test_a_client_that_may_see_more_connects_again_and_does(registry: Registry) -> None:
+    registry.register("orders", "o-1", 81)
+    allow(registry, "ann", Grants(admin=True))
+    allow(registry, "web", Grants(resolve=("pay",)))
+    ask(registry, AccessAsk("enforce"))
+    metadata = ("x-consul-token", TOKENS["web"])
+    stream = Stream(registry, WHOLE, metadata)
+    stream.ask(EDS, "orders")
+    assert ports(stream.hear()) == set()
+
+    allow(registry, "web", Grants(resolve=("*",)))
+
+    assert code_of(stream) == grpc.StatusCode.UNAVAILABLE
+    stream = Stream(registry, WHOLE, metadata)
+    stream.ask(EDS, "orders")
+    assert ports(stream.hear()) == {81}
+    stream.end()

@@ -1,0 +1,49 @@
+"""What only the state of the world has."""
+
+import pytest
+from tests.server.api.xds.world import World
+
+from waypost._server.api.xds.resources import CDS, EDS, Kind
+from waypost._server.api.xds.sotw import SotwRequest, SotwStream
+
+
+def told(stream: SotwStream, request: SotwRequest) -> list[str] | None:
+    """What a request is answered with."""
+    stream.receive(request)
+    response = stream.take()
+    return None if response is None else [resource.name for resource in response.resources]
+
+
+@pytest.mark.parametrize(("kind", "names"), [(CDS, ()), (CDS, ("*",)), (EDS, ("orders",))])
+@pytest.mark.parametrize("takes", [True, False])
+def test_who_asks_again_as_if_he_had_nothing_is_told_all_of_it(
+    kind: Kind, names: tuple[str, ...], takes: bool
+) -> None:
+    stream = SotwStream(World("orders"))
+
+    for number in range(1, 4):
+        assert told(stream, SotwRequest(kind, names)) == ["orders"]
+        if takes:
+            assert told(stream, SotwRequest(kind, names, str(number), "v")) is None
+
+
+def test_who_wants_more_before_he_was_answered_is_not_told_twice() -> None:
+    stream = SotwStream(World("orders", "billing"))
+    stream.receive(SotwRequest(EDS, ("orders",)))
+    first = stream.take()
+    assert first is not None
+
+    assert told(stream, SotwRequest(EDS, ("orders", "billing"))) is None
+    names = ("orders", "billing")
+    assert told(stream, SotwRequest(EDS, names, first.nonce, "v")) == ["billing"]
+
+
+def test_a_wildcard_that_was_left_and_is_asked_for_again_is_told_whole() -> None:
+    stream = SotwStream(World("orders", "billing"))
+    assert told(stream, SotwRequest(CDS, ("*", "orders"))) == ["orders", "billing"]
+    assert told(stream, SotwRequest(CDS, ("orders",), "1", "v")) is None
+
+    found = told(stream, SotwRequest(CDS, ("*", "orders"), "1", "v"))
+
+    assert found is not None
+    assert sorted(found) == ["billing", "orders"]

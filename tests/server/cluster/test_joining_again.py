@@ -1,0 +1,111 @@
+"""Nodes that join a cluster after it was recovered or restored from a snapshot."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from tests.server.cluster.nodes import World, tell
+
+from waypost._protocol.wire import ClusterAsk
+from waypost._server.cluster.disaster_recovery import force, plan
+from waypost._server.cluster.restore import restore
+
+
+async def lose_the_majority(world: World, engine: str = "raft") -> None:
+    """Register an instance at three members, lose b and c for good, and recover a."""
+    await world.start("a", "b", "c", engine=engine)
+    await world.register("a", "before")
+    await world.stop()
+    shutil.rmtree(world.directory / "b")
+    shutil.rmtree(world.directory / "c")
+    recovery = plan([world.directory / "a"])
+    force(recovery)
+    await world.start("a")
+
+
+@pytest.mark.parametrize("engine", ["raft", "paxos"])
+def test_an_empty_node_joins_a_cluster_that_was_recovered(tmp_path: Path, engine: str) -> None:
+    async def story(world: World) -> None:
+        await lose_the_majority(world, engine)
+        await world.start("d", seeds=(world.line["a"],))
+        await world.until_they_vote("ad")
+        await world.holds_all("d")
+
+    tell(story, tmp_path)
+
+
+def test_machines_whose_disks_were_lost_come_back_after_a_recovery_as_they_were_started(
+    tmp_path: Path,
+) -> None:
+    async def story(world: World) -> None:
+        await lose_the_majority(world)
+        await world.start("b", "c")
+        await world.until_they_vote("abc")
+        await world.holds_all("c")
+
+    tell(story, tmp_path)
+
+
+def test_a_learner_follows_a_recovered_cluster_and_may_be_added_or_replace_a_member(
+    tmp_path: Path,
+) -> None:
+    async def story(world: World) -> None:
+        await lose_the_majority(world)
+        for name in "bcd":
+            await world.start(name, seeds=(world.line["a"],), follows_only=True)
+        await world.until(lambda state: {m.name for m in state.members} == set("abcd"))
+        await world.until(lambda state: all(m.held >= state.last for m in state.members))
+        await world.ask("add", "b")
+        await world.ask("replace", "b", "c")
+        await world.until_they_vote("ac")
+        await world.holds_all("d")
+
+    tell(story, tmp_path)
+
+
+def test_who_has_joined_a_recovered_cluster_is_a_member_after_a_restart_too(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await lose_the_majority(world)
+        await world.start("d", seeds=(world.line["a"],))
+        await world.until_they_vote("ad")
+        await world.stop()
+        await world.start("a", "d", seeds=(world.line["b"],))
+        await world.until_they_vote("ad")
+        await world.holds_all("d")
+
+    tell(story, tmp_path)
+
+
+def test_a_node_joins_a_cluster_that_was_recovered_after_it_had_switched_its_engine(
+    tmp_path: Path,
+) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", "b", "c")
+        await world.register("a", "before")
+        await world.up["a"].registry.cluster(ClusterAsk("switch", engine="paxos"))
+        await world.stop()
+        force(plan([world.directory / "a"], engine="raft"))
+        await world.start("a")
+        await world.start("d", seeds=(world.line["a"],))
+        await world.until_they_vote("ad")
+        await world.holds_all("d")
+
+    tell(story, tmp_path)
+
+
+def test_nodes_join_one_that_was_restored_from_a_snapshot(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("b", initial_cluster={})
+        await world.register("b", "before")
+        _, pieces = await world.up["b"].registry.backup("linearizable")
+        backup = tmp_path / "backup"
+        backup.write_bytes(b"".join(pieces))
+        await world.stop()
+        restore(backup, tmp_path / "a", name="a")
+        await world.start("a", initial_cluster={})
+        await world.start("c", seeds=(world.line["a"],))
+        await world.start("d", seeds=(world.line["a"],))
+        await world.until_they_vote("acd")
+        await world.holds_all("d")
+
+    tell(story, tmp_path)

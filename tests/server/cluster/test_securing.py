@@ -1,0 +1,104 @@
+"""A registry that has to be secured is so before anybody can use it."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from tests.server.cluster.nodes import World, tell
+
+from waypost._client.admin import ask_access
+from waypost._protocol.identities import Grants, sha256_of, token_of
+from waypost._protocol.wire import AccessAsk
+from waypost._server.cluster.restore import restore
+from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.transport.operator_socket import operator_line
+from waypost.errors import Invalid, Unauthenticated, Unavailable
+
+STRANGER = AccessAsk("allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32)))
+
+
+async def let_a_stranger_try(address: str) -> None:
+    """Keep asking to become an admin; raises the refusal that is final."""
+    while True:
+        try:
+            await ask_access(address, STRANGER)
+        except Unauthenticated:
+            raise
+        except Unavailable:
+            await asyncio.sleep(0)
+        else:
+            raise AssertionError("a stranger has become an admin")
+
+
+@pytest.mark.parametrize("names", ["a", "abc"])
+def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
+    tmp_path: Path, names: str
+) -> None:
+    async def story(world: World) -> None:
+        file = tmp_path / "secret"
+        file.write_text(draw_cluster_secret())
+        strangers = [asyncio.create_task(let_a_stranger_try(world.line[n])) for n in names]
+        members = {name: world.line[name] for name in names} if len(names) > 1 else {}
+        await world.start(
+            *names, initial_cluster=members, secret_file=str(file), must_be_secured=True
+        )
+
+        for stranger in strangers:
+            with pytest.raises(Unauthenticated):
+                await stranger
+        operator = await asyncio.to_thread(operator_line, tmp_path / "a")
+        state = await ask_access(operator, AccessAsk("list"))
+        assert state.is_enforced
+        assert [each.name for each in state.identities] == ["dns"]  # which has no token
+
+    tell(story, tmp_path)
+
+
+def test_a_node_that_must_be_secured_does_not_serve_an_open_registry(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", initial_cluster={})
+        await world.register("a", "before")
+        await world.stop()
+
+        with pytest.raises(Invalid, match="--insecure"):
+            await world.start("a", must_be_secured=True)
+
+        await world.start("a", initial_cluster={})
+        await world.holds_all("a")
+
+    tell(story, tmp_path)
+
+
+def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", initial_cluster={})
+        node = world.up["a"].node
+        node.waits_until_secured = True
+
+        with pytest.raises(Unavailable, match="before its registry is secured"):
+            await ask_access(world.line["a"], STRANGER)
+
+        node.waits_until_secured = False
+        state = await ask_access(world.line["a"], STRANGER)
+        assert state.identities, "until then the registry was there for the taking"
+
+    tell(story, tmp_path)
+
+
+def test_a_secured_registry_is_secured_after_a_restore_too_and_keeps_its_secret_if_it_is_given(
+    tmp_path: Path,
+) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", initial_cluster={}, must_be_secured=True)
+        _, pieces = await world.up["a"].registry.backup("linearizable")
+        (tmp_path / "backup").write_bytes(b"".join(pieces))
+        secret = (tmp_path / "a" / "keys" / "cluster-secret").read_text()
+
+        restore(tmp_path / "backup", tmp_path / "b", name="b", secret=secret)
+        restore(tmp_path / "backup", tmp_path / "c", name="c")
+
+        secrets = [(tmp_path / name / "keys" / "cluster-secret").read_text() for name in "abc"]
+        assert secrets[0] == secrets[1] != secrets[2]
+        await world.start("b", initial_cluster={}, must_be_secured=True)
+
+    tell(story, tmp_path)

@@ -1,0 +1,248 @@
+"""TLS, certificates, users and rights: what is right gets in, and what is wrong is told."""
+
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from tests.server.cluster.nodes import World, tell
+from tests.server.engine.etcd.logs import writer
+from tests.server.engine.etcd.servers import EtcdServer
+from tests.server.engine.etcd.world import run
+from tests.system.security.secured import allow, line_of
+
+from waypost._client.admin import read_status
+from waypost._protocol.wire import ClusterAsk
+from waypost._server.app import Standalone
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.engine.etcd.preflight import preflight
+from waypost._server.interop.etcd import rpc
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost.errors import Invalid, TimedOut, Unauthenticated
+
+
+class Certificates:
+    """An authority, a server's and a client's certificate."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        directory.mkdir()
+        self._openssl("req", "-x509", *_NEW, "ca.key", "-out", "ca.crt", "-subj", "/CN=test ca")
+        for name in ("server", "client"):
+            self._openssl(
+                "req", *_NEW, f"{name}.key", "-out", f"{name}.csr", "-subj", f"/CN={name}"
+            )
+            (directory / "names").write_text("subjectAltName=IP:127.0.0.1,DNS:localhost\n")
+            signed = ("-CA", "ca.crt", "-CAkey", "ca.key", "-CAcreateserial", "-days", "2")
+            self._openssl(
+                "x509", "-req", "-in", f"{name}.csr", "-out", f"{name}.crt", *signed,
+                "-extfile", "names",
+            )  # fmt: skip
+
+    def path(self, name: str) -> str:
+        return str(self.directory / name)
+
+    def _openssl(self, *arguments: str) -> None:
+        done = subprocess.run(
+            ["openssl", *arguments], cwd=self.directory, capture_output=True, check=False
+        )
+        assert done.returncode == 0, done.stderr
+
+
+_NEW = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout")
+
+
+@pytest.fixture(scope="module")
+def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
+    return Certificates(tmp_path_factory.mktemp("tls") / "certificates")
+
+
+@pytest.fixture(scope="module")
+def secure(certificates: Certificates, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    server = EtcdServer(
+        tmp_path_factory.mktemp("secure"),
+        "m0",
+        f"--cert-file={certificates.path('server.crt')}",
+        f"--key-file={certificates.path('server.key')}",
+        f"--trusted-ca-file={certificates.path('ca.crt')}",
+        "--client-cert-auth",
+        scheme="https",
+    ).start()
+    yield server.endpoint
+    server.stop()
+
+
+def test_a_certificate_that_etcd_trusts_gets_in(secure: str, certificates: Certificates) -> None:
+    settings = EtcdSettings(
+        endpoints=(secure,),
+        ca=certificates.path("ca.crt"),
+        cert=certificates.path("client.crt"),
+        key=certificates.path("client.key"),
+    )
+
+    async def story() -> None:
+        async with writer(settings) as a:
+            await a.append(b"1", 1)
+            assert a.heard.tokens == [1]
+
+    run(story)
+
+
+def test_without_a_certificate_or_tls_nobody_gets_in(
+    secure: str, certificates: Certificates
+) -> None:
+    without = EtcdSettings(endpoints=(secure,), ca=certificates.path("ca.crt"))
+    plain = EtcdSettings(endpoints=(secure.replace("https", "http"),))
+
+    async def story() -> None:
+        for settings in (without, plain):
+            client = EtcdClient(settings)
+            client.read_s = 0.5
+            with pytest.raises(TimedOut, match=re.escape(secure.removeprefix("https"))):
+                await client.range(rpc.range_request(b"/test/x"))
+            client.close()
+
+    run(story)
+
+
+def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_write(
+    certificates: Certificates, tmp_path: Path
+) -> None:
+    files = [
+        f"--{what}-file={certificates.path(f'server.{end}')}"
+        for what, end in (("cert", "crt"), ("key", "key"))
+    ]
+    etcd = EtcdServer(tmp_path, "m0", *files, scheme="https").start()
+
+    async def story(world: World) -> None:
+        async def switch(**settings: str) -> str:
+            ask = ClusterAsk("switch", engine="etcd", settings=settings)
+            return (await world.up["a"].registry.cluster(ask)).engine
+
+        access = EtcdSettings(endpoints=(), ca=certificates.path("ca.crt"))
+        await world.start("a", must_be_secured=True, etcd=access)
+        with pytest.raises(Invalid, match="speaks no TLS"):
+            await switch(endpoints=etcd.endpoint.replace("https", "http"))
+        with pytest.raises(Invalid, match="takes a write without credentials"):
+            await switch(endpoints=etcd.endpoint)
+        assert await switch(endpoints=etcd.endpoint, anyway="yes") == "etcd"
+
+    try:
+        tell(story, tmp_path)
+    finally:
+        etcd.stop()
+
+
+def test_nodes_without_a_disk_are_secured_by_the_secret_file(
+    secure: str, certificates: Certificates, tmp_path: Path
+) -> None:
+    ca, cert, key = map(certificates.path, ("ca.crt", "client.crt", "client.key"))
+    etcd = EtcdSettings(endpoints=(secure,), prefix="/secured", ca=ca, cert=cert, key=key)
+    (tmp_path / "secret").write_text(draw_cluster_secret())
+
+    async def story(world: World) -> None:
+        for name in "ab":
+            config = NodeConfig(
+                name=name, etcd=etcd, secret_file=str(tmp_path / "secret"), must_be_secured=True
+            )
+            node = Standalone(config, native_port=0, http_port=None)
+            await node.start()
+            world.up[name] = node
+        token = await allow(world.up["a"], "orders")
+        await node.node.barrier()
+
+        assert (await read_status(line_of(node, token)))[0].mode == "enforced"
+        with pytest.raises(Unauthenticated):
+            await read_status(node.native_address)
+
+    tell(story, tmp_path)
+
+
+def test_files_that_cannot_be_are_told_by_name() -> None:
+    with pytest.raises(Invalid, match=re.escape("/nowhere/ca.crt")):
+        EtcdClient(EtcdSettings(endpoints=("https://h:1",), ca="/nowhere/ca.crt"))
+    with pytest.raises(Invalid, match="name both"):
+        EtcdClient(EtcdSettings(endpoints=("https://h:1",), cert="/some.crt"))
+    with pytest.raises(Invalid, match="use http://host:port"):
+        EtcdClient(EtcdSettings(endpoints=("127.0.0.1:2379",)))
+
+
+@pytest.fixture(scope="module")
+def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdServer]:
+    server = EtcdServer(tmp_path_factory.mktemp("guarded"), "m0", "--auth-token-ttl=2").start()
+    server.ctl("user", "add", "root:top")
+    server.ctl("user", "grant-role", "root", "root")
+    server.ctl("user", "add", "waypost:secret")
+    server.ctl("role", "add", "registry")
+    server.ctl("role", "grant-permission", "registry", "--prefix=true", "readwrite", "/mine/")
+    server.ctl("user", "grant-role", "waypost", "registry")
+    server.ctl("auth", "enable")
+    yield server
+    server.stop()
+
+
+def _user(server: EtcdServer, prefix: str = "/mine", password: str = "secret") -> EtcdSettings:
+    return EtcdSettings(
+        endpoints=(server.endpoint,), prefix=prefix, user="waypost", password=password
+    )
+
+
+def test_a_user_with_rights_below_the_prefix_gets_in(guarded: EtcdServer) -> None:
+    async def story() -> None:
+        async with writer(_user(guarded)) as a, writer(_user(guarded), "b") as b:
+            await a.append(b"1", 1)
+            await b.heard.count(1)
+
+    run(story)
+
+
+def test_a_token_that_etcd_forgets_is_asked_for_again(guarded: EtcdServer) -> None:
+    async def story() -> None:
+        async with writer(_user(guarded, "/mine/again")) as a:
+            await a.append(b"1", 1)
+            guarded.kill()  # tokens are in its memory alone
+            guarded.start(wait=False)
+            await a.append(b"2", 2)
+            while 2 in a.heard.refusals and b"3" not in a.heard.payloads:
+                await a.append(b"3", 3)
+
+            assert a.heard.payloads[-1] in (b"2", b"3")
+            assert a.heard.end is None
+
+    run(story)
+
+
+def test_wrong_credentials_and_missing_rights_are_told(guarded: EtcdServer) -> None:
+    wrong = _user(guarded, password="guess")
+    elsewhere = _user(guarded, prefix="/other")
+    nobody = EtcdSettings(endpoints=(guarded.endpoint,), prefix="/mine")
+
+    async def story() -> None:
+        for settings, why in (
+            (wrong, "authentication failed"),
+            (elsewhere, "permission denied"),
+            (nobody, "user name is empty"),
+        ):
+            with pytest.raises(Invalid, match=why):
+                async with writer(settings):
+                    pass
+
+    run(story)
+
+
+def test_preflight_says_what_is_missing(guarded: EtcdServer) -> None:
+    async def story() -> None:
+        client = EtcdClient(_user(guarded))
+        here = await preflight(client, "/mine")
+        elsewhere = await preflight(client, "/other", state_bytes=1 << 30)
+        client.close()
+
+        assert here == []
+        told = " | ".join(elsewhere)
+        for what in ("transaction: ", "permission denied", "quota: "):
+            assert what in told, told
+
+    run(story)

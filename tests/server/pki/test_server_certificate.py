@@ -1,0 +1,141 @@
+"""The certificate of the doors: who accepts it, and when connections are shown another one."""
+
+import contextlib
+import ssl
+import time
+from pathlib import Path
+
+import pytest
+from tests.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
+
+from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret
+from waypost._server.pki.node_keys import NodeKeys
+from waypost._server.pki.server_certificate import (
+    LIFE_S,
+    DoorCertificate,
+    SignedByRegistry,
+    UsersFiles,
+)
+from waypost.errors import Invalid
+
+DAY_S = 86_400.0
+SECRET = ClusterSecret(draw_cluster_secret())
+REGISTRY = NodeKeys("", "a")
+REGISTRY.use(SECRET)
+REGISTRY_PEM = SECRET.certificate.decode()
+
+
+class Clock:
+    def __init__(self) -> None:
+        self.now_s = time.time()
+
+    def __call__(self) -> float:
+        return self.now_s
+
+
+def shown(server: ssl.SSLContext, name: str, authority: str = REGISTRY_PEM) -> bytes:
+    """The certificate that a client is shown, if it accepts it."""
+    client = ssl.create_default_context(cadata=authority)
+    client.verify_flags |= ssl.VERIFY_X509_STRICT  # as Python 3.13 does by itself
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    near = client.wrap_bio(to_client, to_server, server_hostname=name)
+    far = server.wrap_bio(to_server, to_client, server_side=True)
+    for side in (near, far, near):
+        with contextlib.suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    return near.getpeercert(binary_form=True) or b""
+
+
+@pytest.mark.parametrize("name", ["registry.example.com", "10.0.0.1", "2001:db8::1"])
+def test_a_client_that_knows_the_registry_accepts_its_doors_by_any_of_their_names(
+    name: str,
+) -> None:
+    names = ["registry.example.com", "10.0.0.1", "2001:db8::1"]
+    door = DoorCertificate(SignedByRegistry(REGISTRY, lambda: names))
+
+    assert shown(door.context(), name)
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shown(door.context(), "example.com")
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shown(door.context(), name, AUTHORITY_PEM)
+
+
+def test_a_certificate_is_renewed_after_half_of_its_life_and_when_the_names_change() -> None:
+    clock, names = Clock(), ["a"]
+    door = DoorCertificate(SignedByRegistry(REGISTRY, lambda: names), clock)
+    first = door.shown()
+
+    clock.now_s += LIFE_S / 2 - 1
+    assert door.shown() is first
+    clock.now_s += 2
+    second = door.shown()
+    assert second is not first
+    names.append("b")
+    clock.now_s += 2
+    third = door.shown()
+    assert third is not second
+    assert door.warnings() == []
+    clock.now_s -= 400 * DAY_S  # it was wrong, and is set right
+    assert door.shown() is not third
+
+
+def test_a_users_own_certificate_is_read_again_once_both_files_fit(tmp_path: Path) -> None:
+    clock = Clock()
+    files = write_own(tmp_path, in_days(90))
+    door = DoorCertificate(UsersFiles(*files), clock)
+    before = shown(door.context(), "localhost", AUTHORITY_PEM)
+    old_key = Path(files[1]).read_bytes()
+
+    write_own(tmp_path, in_days(180))
+    new_key = Path(files[1]).read_bytes()
+    Path(files[1]).write_bytes(old_key)
+    clock.now_s += 2
+    assert shown(door.context(), "localhost", AUTHORITY_PEM) == before
+    assert "does not fit" in door.warnings()[0]
+    Path(files[1]).write_bytes(new_key)
+    clock.now_s += 2
+    assert shown(door.context(), "localhost", AUTHORITY_PEM) != before
+    assert door.warnings() == []
+
+
+@pytest.mark.parametrize(
+    ("days", "warning"), [(15.5, ""), (13.5, "ends in 13 days"), (-0.5, "has ended")]
+)
+def test_a_users_own_certificate_is_warned_of_14_days_before_it_ends(
+    tmp_path: Path, days: float, warning: str
+) -> None:
+    door = DoorCertificate(UsersFiles(*write_own(tmp_path, in_days(days))))
+
+    assert bool(door.warnings()) == bool(warning)
+    assert warning in "".join(door.warnings())
+
+
+@pytest.mark.parametrize("broken", ["cert.pem", "key.pem"])
+@pytest.mark.parametrize("content", [None, "", "no certificate and no key"])
+def test_what_is_no_certificate_or_not_its_key_is_refused_at_the_start(
+    tmp_path: Path, broken: str, content: str | None
+) -> None:
+    files = UsersFiles(*write_own(tmp_path, in_days(90)))
+    (tmp_path / broken).unlink()
+    if content is not None:
+        (tmp_path / broken).write_text(content)
+
+    with pytest.raises(Invalid, match=r"tls-(cert|key)"):
+        DoorCertificate(files)
+
+
+def test_clients_may_trust_the_old_certificate_or_the_new_one_until_a_rotation_is_finished() -> (
+    None
+):
+    keys, new = NodeKeys("", "a"), ClusterSecret(draw_cluster_secret())
+    keys.use(SECRET)
+    door = DoorCertificate(SignedByRegistry(keys, lambda: ["a"]))
+    keys.on_change.append(door.renew)
+
+    keys.use(new)
+    assert shown(door.context(), "a") == shown(door.context(), "a", new.certificate.decode()) != b""
+
+    keys.retire_previous()
+    assert shown(door.context(), "a", new.certificate.decode())
+    with pytest.raises(ssl.SSLCertVerificationError):
+        shown(door.context(), "a")

@@ -1,0 +1,56 @@
+"""Which hosts of a URL stand for a service at one site."""
+
+import asyncio
+
+import httpx
+import pytest
+from tests.server.registry.sites.world import World, ids, in_world, until
+
+from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations.httpx import AsyncTransport
+
+
+@in_world
+@pytest.mark.blocked_hosts("web.a", "web.b")
+async def test_a_url_may_name_a_site(world: World) -> None:
+    a, b, _ = await world.pair()
+    for site in (a, b):
+        port = int(site.standalone.http_address.rpartition(":")[2])
+        await site.register("web", "w", host="127.0.0.1", port=port)
+    await a.ask("/api/v1/services/web.b?consistency=linearizable")
+    transport = AsyncTransport(Balancer(await world.client(a)))
+
+    async with httpx.AsyncClient(transport=transport, headers={"host": "localhost"}) as http:
+        for host, site in (("web.b", b), ("web.a", a), ("web", a), ("web.b.waypost", b)):
+            status = await http.get(f"http://{host}/api/v1/status")
+            assert status.json()["cluster"] == site.registry.status().cluster
+
+
+@in_world
+async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None:
+    eu = await world.site("eu")
+    for service in ("europa", "cloud/example"):
+        await eu.register(service, "one")
+    balancer = Balancer(await world.client(await world.site("a", eu=eu.standalone.native_address)))
+
+    for host in ("europa.eu", "example.cloud", "127.0.0.1"):
+        assert await balancer.find_async(host) is None
+    assert await balancer.find_async("europa.eu.waypost")
+
+
+@in_world
+@pytest.mark.blocked_hosts("orders.b")
+async def test_sites_are_learned_from_a_registry_that_was_away_at_first(world: World) -> None:
+    a, _, _ = await world.pair()
+    way = await world.relay()
+    client = await world.client(way.address)
+    balancer = Balancer(client)
+    assert await balancer.find_async("orders.b") is None
+
+    way.lead_to(a)
+    await until(lambda: client.site_names, ("a", "b"))
+
+    route = await asyncio.to_thread(balancer.find, "orders.b")
+    assert route is not None
+    assert ids(route.service.records) == ["far"]
+    assert Balancer(client, services=["pay"]).find("orders.b") is None

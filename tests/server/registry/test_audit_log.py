@@ -1,0 +1,144 @@
+"""The audit trail: what is in it, once each, and on every node alike."""
+
+import contextlib
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tests.server.catalog.feed import Feed
+
+from waypost._protocol.commands import (
+    ActFor,
+    AddProof,
+    Deregister,
+    LogBatch,
+    PutIdentity,
+    PutKey,
+    Register,
+    Transact,
+)
+from waypost._protocol.identities import Grants
+from waypost._server.catalog.state import Applied
+from waypost._server.registry.auth import audit_log
+from waypost._server.registry.auth.audit_log import AuditTrail, time_text
+from waypost.model import Instance
+
+BY = ActFor("operator", 0, "http", "10.0.0.7")
+SECRET = b"what nobody else may read"
+WALL_MS = 1_700_000_000_123
+
+
+def entries(count: int, size: int = 1) -> list[tuple[int, Applied]]:
+    """So many registrations, each in an entry of its own."""
+    feed = Feed()
+    made = []
+    for index in range(1, count + 1):
+        instance = Instance(service="orders", id=f"i{index}", host="10.0.0.1", port=80)
+        batch = LogBatch(1, [[BY, *[Register(instance)] * size]], wall_ms=WALL_MS + index)
+        made.append((index, feed.catalog.apply(index, batch)))
+    return made
+
+
+def told(directory: Path, since: str = "") -> list[dict[str, Any]]:
+    with contextlib.closing(AuditTrail(str(directory), lambda: WALL_MS)) as trail:
+        return [json.loads(line) for piece in trail.lines(since) for line in piece.splitlines()]
+
+
+def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
+    tmp_path: Path,
+) -> None:
+    instance = Instance(service="orders", id="i1", host="10.0.0.1", port=80, meta={"a": "x" * 99})
+    part = [
+        BY,
+        Register(instance, health="warning"),
+        PutIdentity("pay", Grants(register=("pay",)), SECRET),
+        AddProof("pay", SECRET, 0),
+        Transact([PutKey("db/password", SECRET)]),
+        Deregister("orders", "i2"),
+    ]
+    trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
+
+    trail.applied(9, Feed().catalog.apply(9, LogBatch(1, [part], wall_ms=WALL_MS)))
+    trail.close()
+
+    (line,) = told(tmp_path)
+    did = line.pop("did")
+    assert line == {
+        "time": "2023-11-14T22:13:20.123Z",
+        "revision": 9,
+        "by": "operator",
+        "door": "http",
+        "address": "10.0.0.7",
+    }
+    assert did[0] == {
+        "what": "register",
+        "service": "orders",
+        "id": "i1",
+        "host": "10.0.0.1",
+        "port": 80,
+        "health": "warning",
+    }
+    assert did[1] == {"what": "put-identity", "name": "pay", "grants": {"register": ["pay"]}}
+    assert [each["what"] for each in did[2:4]] == ["add-proof", "transact"]
+    assert did[3]["operations"] == [{"what": "put-key", "key": "db/password"}]
+    assert did[4] == {
+        "what": "deregister",
+        "service": "orders",
+        "id": "i2",
+        "refused": "unknown-instance",
+    }
+    (file,) = (tmp_path / audit_log.FOLDER).iterdir()
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert SECRET not in file.read_bytes()
+
+
+@pytest.mark.parametrize("torn", [b"", b'{"time":"2023-11-14T22:13:20.130Z","revi'])
+def test_what_a_restart_applies_again_stands_there_once(tmp_path: Path, torn: bytes) -> None:
+    made = entries(5)
+    for known, of_log in ((3, made[:3]), (5, made)):
+        trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
+        for revision, applied in of_log:
+            trail.applied(revision, applied)
+        trail.close()
+        assert [line["revision"] for line in told(tmp_path)] == list(range(1, known + 1))
+        (file,) = (tmp_path / audit_log.FOLDER).iterdir()
+        with file.open("ab") as end:
+            end.write(torn)
+
+
+def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(audit_log, "FILES_MAX", 3)
+    monkeypatch.setattr(audit_log, "_PIECE_BYTES", 100)
+    trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
+    for revision, applied in entries(100):
+        trail.applied(revision, applied)
+    trail.close()
+
+    kept = [line["revision"] for line in told(tmp_path)]
+    assert 10 < len(kept) < 30
+    assert kept == list(range(101 - len(kept), 101))
+    assert [line["revision"] for line in told(tmp_path, time_text(WALL_MS + 95))] == [
+        *range(95, 101)
+    ]
+    assert len(os.listdir(tmp_path / audit_log.FOLDER)) == 3
+
+
+def test_a_flood_of_denials_is_one_line_for_each_identity_and_minute(tmp_path: Path) -> None:
+    now_ms = [WALL_MS]
+    with contextlib.closing(AuditTrail(str(tmp_path), lambda: now_ms[0])) as trail:
+        for _ in range(2):
+            for number in range(1_000):
+                trail.saw("pay", "denied", "http", "10.0.0.7", f"GET /v1/kv/{number}")
+                trail.tick()
+            now_ms[0] += 60_000
+            trail.tick()
+
+        lines = b"".join(trail.sightings("")).splitlines()
+
+    assert [json.loads(line)["count"] for line in lines] == [1_000, 1_000]
+    assert max(map(len, lines)) < 1_000

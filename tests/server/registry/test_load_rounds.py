@@ -1,0 +1,20 @@
+"""Load takes a bounded share of a node."""
+
+from tests.integrations.replicas import asynchronous, until
+
+from waypost._server.registry.load_rounds import FRAMES_PER_S, LoadRounds
+from waypost.model import LoadReport
+
+
+@asynchronous
+async def test_many_providers_report_less_often_and_even_weights_are_not_told() -> None:
+    rounds, told, relayed = LoadRounds(), [], []
+    rounds.listen("orders", told.append)
+    rounds.relay = relayed.extend
+    for number in range(2 * FRAMES_PER_S + 1):
+        rounds.report(LoadReport("orders", str(number), 1, 0, 0.1))
+    await until(lambda: len(relayed) > 2 * FRAMES_PER_S)
+    rounds.close()
+
+    assert rounds.round_s > 2
+    assert not told

@@ -1,0 +1,80 @@
+"""The system's Chromium, and the demo for it to look at."""
+
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from playwright.sync_api import Page, expect, sync_playwright
+
+from tests.system.real_clients.cached import cached
+
+VIEWS = (
+    "now",
+    "service?service=orders",
+    "instance?service=orders&id=orders-1",
+    "history",
+    "graph",
+    "agreement",
+    "why?service=orders",
+    "keys",
+    "access",
+)
+AXE = "axe-core@4.10.3"
+expect.set_options(timeout=30_000)
+
+
+@contextmanager
+def chromium() -> Iterator[Page]:
+    """A page, whose log must stay free of errors."""
+    program = shutil.which("chromium")
+    assert program, "Chromium is not installed: apt-get install chromium"
+    with sync_playwright() as playwright:
+        page = playwright.chromium.launch(executable_path=program, args=["--disable-gpu"]).new_page(
+            viewport={"width": 1400, "height": 900}
+        )
+        errors: list[object] = []
+        page.on("pageerror", lambda error: errors.append(error))  # noqa: PLW0108
+        page.on(
+            "console",
+            lambda line: line.type == "error" and errors.append((line.text, line.location)),
+        )
+        yield page
+        assert not errors, errors
+
+
+@contextmanager
+def demo() -> Iterator[str]:
+    with subprocess.Popen(
+        [sys.executable, "-um", "waypost", "demo", "console"], stdout=subprocess.PIPE, text=True
+    ) as process:
+        try:
+            yield next(url for line in process.stdout for url in re.findall(r"http://\S+", line))
+        finally:
+            process.terminate()
+            process.communicate()
+
+
+def faults_of(page: Page) -> list[str]:
+    """What is cut off, and what axe-core finds serious."""
+
+    def install(folder: Path) -> None:
+        subprocess.run(["npm", "install", "--silent", "--prefix", folder, AXE], check=True)
+
+    if not page.evaluate("'axe' in window"):
+        page.evaluate((cached([AXE], install) / "node_modules/axe-core/axe.min.js").read_text())
+    return page.evaluate("""async () => {
+        const isCut = (each) => each.getBoundingClientRect().right > innerWidth
+            || (each.matches("section, td, .tile, button")
+                && each.scrollWidth > each.clientWidth + 1);
+        const cut = [...document.querySelectorAll("body *")].filter(isCut);
+        const { violations } = await axe.run({ preload: false, resultTypes: ["violations"] });
+        const serious = violations.filter((each) => ["serious", "critical"].includes(each.impact));
+        return [
+            ...cut.map((each) => each.outerHTML.slice(0, 200)),
+            ...serious.map((each) => `${each.id}: ${each.nodes[0].html}`),
+        ];
+    }""")

@@ -1,0 +1,147 @@
+"""The console in a real browser."""
+
+import re
+from contextlib import ExitStack
+from pathlib import Path
+
+import httpx2
+from playwright.sync_api import Page, expect
+
+import waypost
+from tests.system.console.browser import VIEWS, chromium, demo, faults_of
+from tests.system.processes.cluster import ClusterProcesses
+from waypost._server.app import StandaloneThread
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost.model import Instance
+from waypost.testing._registry import TemporaryRegistry
+
+
+def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> None:
+    with demo() as url, chromium() as page:
+        long = {
+            "host": "h" * 52 + ".invalid",
+            "port": 1,
+            "ttl": 0,
+            "tags": ["<img src=x>" * 9],
+            "health": "critical",
+            "why": "w" * 300,
+        }
+        httpx2.put(
+            f"{url}api/v1/services/orders/instances/{'i' * 128}",
+            json=long,
+            headers={"X-Waypost-Key": "open"},
+            timeout=30,
+        ).raise_for_status()
+        for size, switches in (((1400, 900), ("Dark", "中文")), ((400, 800), ("English",))):
+            page.set_viewport_size(dict(zip(("width", "height"), size, strict=True)))
+            for view in VIEWS:
+                page.goto(f"{url}#/{view}")
+                expect(page.locator("main section").first).to_be_visible()
+                assert faults_of(page) == [], view
+            for name in switches:
+                page.get_by_role("button", name=name).click()
+
+        main = page.locator("main")
+        page.goto(f"{url}#/why?service=orders")
+        expect(main).to_contain_text("web called orders, and chose orders-")
+        page.goto(f"{url}#/agreement")
+        expect(main).to_contain_text("Committed after")
+        page.get_by_role("button", name="Kill the leader").click()
+        expect(main).to_contain_text(re.compile(r"is gone.*votes for . in term.*has the 2 votes"))
+        page.get_by_role("button", name="Replay the last election").click()
+        expect(main).to_contain_text("Next step")
+
+
+def test_another_site_is_shown_with_its_services_and_with_what_spills_over() -> None:
+    with ExitStack() as stack, chromium() as page:
+        b = StandaloneThread(NodeConfig(), native_port=0, http_port=0).start()
+        stack.callback(b.stop)
+        instance = Instance("orders", "far", "127.0.0.2", 80)
+        b.submit(b.standalone.registry.register(instance, ttl_ms=0)).result()
+        sites = {"b": b.standalone.native_address}
+        a = StandaloneThread(NodeConfig(), native_port=0, http_port=0, sites=sites).start()
+        stack.callback(a.stop)
+        url, main = f"http://{a.standalone.http_address}/", page.locator("main")
+
+        page.goto(f"{url}#/service?service=orders")
+        expect(main).to_contain_text("Calls go to other sites (1)")
+        page.goto(url)
+        page.get_by_role("link", name="b", exact=True).click()
+        page.get_by_role("link", name="orders").click()
+        b.stop()
+
+        expect(main).to_contain_text(re.compile(r"down.*127\.0\.0\.2:80"))
+        assert faults_of(page) == []
+
+
+def press(page: Page, name: str) -> None:
+    """Reach a link or a button by the keyboard, and use it."""
+    expect(page.locator("main").get_by_text(name, exact=True).first).to_be_visible()
+    for _ in range(60):
+        if page.evaluate("document.activeElement.textContent") == name:
+            page.keyboard.press("Enter")
+            return
+        page.keyboard.press("Tab")
+    raise AssertionError(f"the keyboard does not reach {name}")
+
+
+def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
+    waypost_registry: TemporaryRegistry,
+) -> None:
+    origin = f"http://{waypost_registry.http_address}"
+    with waypost.connect() as registry, chromium() as page:
+        registry.register("team/orders", id="o-1", port=1)
+        page.route("**", lambda route: route.abort())
+        page.route(
+            f"{origin}/below/**",
+            lambda route: route.continue_(url=route.request.url.replace("/below", "")),
+        )
+        page.goto(f"{origin}/below/")
+        press(page, "team/orders")
+        expect(page.locator("h1")).to_have_text("team/orders")
+        press(page, "o-1")
+        expect(page.locator("h1")).to_contain_text("o-1")
+        page.reload()
+        for verb, typed, state in (
+            ("Drain", "", [("draining", None)]),
+            ("Undrain", "", [("passing", None)]),
+            ("Set weight", "3", [("passing", 3)]),
+            ("Begin maintenance", "a new disk", [("critical", 3)]),
+            ("End maintenance", "", [("passing", 3)]),
+        ):
+            press(page, verb)
+            expect(page.locator("dialog")).to_contain_text(f"{verb}: o-1")
+            page.keyboard.type(f"{typed}\n")
+            expect(page.locator("dialog")).to_be_hidden()
+            assert [
+                (each.health, each.instance.weight)
+                for each in registry.resolve("team/orders", health="any").records
+            ] == state
+        press(page, "Deregister")
+        page.keyboard.press("Enter")
+        expect(page.locator("main")).to_contain_text("It is not registered now")
+        page.goto(f"{origin}/below/#/keys")
+        press(page, "New key")
+        for key in ("k", "Tab", "v", "Tab", "Enter"):
+            page.keyboard.press(key)
+        expect(page.locator("td pre")).to_have_text("v")
+
+
+def test_it_is_red_within_three_seconds_when_the_majority_is_killed(tmp_path: Path) -> None:
+    cluster = ClusterProcesses(tmp_path)
+    try:
+        a, b, c = cluster.start().nodes.values()
+        with chromium() as page:
+            page.goto(f"http://{a.http}/")
+            expect(page.locator("main")).to_contain_text("accepted")
+            expect(page.locator("#alarm")).to_be_empty()
+            b.kill()
+            c.kill()
+            page.wait_for_function(
+                "() => document.querySelector('#alarm').innerText.includes('Writes are refused')",
+                timeout=3_000,
+            )
+            expect(page.locator("#alarm")).to_contain_text("Bring back b, c")
+            expect(page.locator("#alarm")).to_have_css("background-color", "rgb(184, 29, 36)")
+    finally:
+        cluster.stop()

@@ -1,0 +1,216 @@
+"""A node that hears no majority: it promises nothing, ends nothing, and says how it is."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import httpx2
+import pytest
+from tests.system.contract.clusters import Cluster, until
+from tests.system.contract.engines import ASKING, on
+from tests.system.contract.telling import told
+
+from waypost._cli.main import commands
+from waypost._protocol import wire
+from waypost._protocol.wire import ClusterAsk
+from waypost.errors import CutOff
+
+LEASE_S = 4
+AHEAD = 1_000
+
+
+@asynccontextmanager
+async def doors(cluster: Cluster, name: str) -> AsyncIterator[httpx2.AsyncClient]:
+    """A client of all doors of a node that speak HTTP."""
+    async with cluster.http(name) as api:
+        api.base_url = httpx2.URL(f"http://{cluster.up[name].http_address}")
+        api.timeout = httpx2.Timeout(None)  # a machine may be busy
+        yield api
+
+
+async def registered_everywhere(http: httpx2.AsyncClient, service: str) -> dict[str, str]:
+    """Register by each door something that is to be renewed; tell how, by door."""
+    done = await http.put(
+        f"/api/v1/services/{service}/instances/i1",
+        json={"host": "127.1.0.1", "port": 1, "ttl": LEASE_S},
+    )
+    assert done.status_code == 201, done.text
+    opened = await http.put("/v1/session/create", json={"TTL": "10s"})
+    assert opened.status_code == 200, opened.text
+    checked = await http.put(
+        "/v1/agent/service/register",
+        json={
+            "Name": f"{service}-ttl",
+            "Check": {"CheckID": f"alive-{service}", "TTL": f"{LEASE_S}s", "Status": "passing"},
+        },
+    )
+    assert checked.status_code == 200, checked.text
+    app = f"{service}-eureka".upper()
+    instance: dict[str, Any] = {
+        "instanceId": "e1",
+        "hostName": "e1",
+        "app": app,
+        "ipAddr": "127.1.0.1",
+        "status": "UP",
+        "port": {"$": 8080, "@enabled": "true"},
+        "dataCenterInfo": {"name": "MyOwn"},
+        "leaseInfo": {"renewalIntervalInSecs": 1, "durationInSecs": LEASE_S // 2},
+    }
+    put = await http.post(f"/eureka/apps/{app}", json={"instance": instance})
+    assert put.status_code == 204, put.text
+    return {
+        "HTTP": f"POST /api/v1/services/{service}/instances/i1/renew",
+        "Consul's session": f"PUT /v1/session/renew/{opened.json()['ID']}",
+        "Consul's TTL check": f"PUT /v1/agent/check/pass/alive-{service}",
+        "Eureka": f"PUT /eureka/apps/{app}/e1",
+    }
+
+
+async def lives(cluster: Cluster, name: str, service: str) -> dict[str, tuple[int, str]]:
+    """The services of a test, as a node has them: the life that each instance is in, and how."""
+    return {
+        key[0]: (record.instance.incarnation, record.health)
+        for key, record in (await cluster.state(name)).items()
+        if key[0].startswith(service)
+    }
+
+
+async def renewed(http: httpx2.AsyncClient, renewals: dict[str, str]) -> dict[str, int]:
+    """What each door says to a renewal."""
+
+    async def one(door: str) -> tuple[str, int]:
+        method, path = renewals[door].split()
+        return door, (await http.request(method, path)).status_code
+
+    return dict(await asyncio.gather(*map(one, renewals)))
+
+
+@on(ASKING)
+@told
+async def test_who_hears_no_majority_confirms_no_renewal_at_any_door_and_ends_nothing(
+    rough: Cluster, service: str
+) -> None:
+    name = rough.names[0]
+    here = rough.up[name]
+    async with doors(rough, name) as http, rough.peer(name) as peer, rough.client(name) as client:
+        await client.register(f"{service}-native", port=80, id="n1", ttl=LEASE_S, grace=0)
+        renewals = await registered_everywhere(http, service)
+        before = await lives(rough, name, service)
+        assert set((await renewed(http, renewals)).values()) == {200}
+        await rough.cut_off(name)
+
+        await until(lambda: here.node.is_cut_off)
+        assert set((await renewed(http, renewals)).values()) == {503}
+        while (await peer.frame())[0] != wire.GOING:
+            pass
+        await until(lambda: here.node.age_ms > 1_500 * LEASE_S)
+        assert set((await renewed(http, renewals)).values()) == {503}
+
+        healing = asyncio.ensure_future(rough.heal())
+        heard: set[int] = set()
+        while not healing.done() or 200 not in heard:
+            heard |= set((await renewed(http, renewals)).values())
+        await healing
+        assert heard <= {200, 503}
+        assert await lives(rough, name, service) == before
+
+
+@on(ASKING)
+@told
+async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
+    rough: Cluster, service: str
+) -> None:
+    name = rough.caretaker()
+    node = rough.up[name].node
+    assert node.status().trouble == ""
+    await rough.cut_off(name)
+    await until(lambda: node.is_cut_off)
+
+    async with doors(rough, name) as http:
+        status = (await http.get("/api/v1/status")).json()
+        ready = await http.get("/readyz")
+        metrics = (await http.get("/metrics")).text.splitlines()
+        leader = (await http.get("/v1/status/leader")).json()
+        read = (await http.get("/v1/catalog/services")).headers
+        listed = (await http.get("/api/v1/services")).json()
+
+    said = f"{name} has heard no majority of the members for "
+    assert (status["writable"], status["leader"]) == (False, "")
+    assert status["trouble"].startswith(said)
+    assert status["age_ms"] > 2_000
+    assert ready.status_code == 503
+    assert said in ready.json()["detail"]
+    assert "waypost_writable 0" in metrics
+    assert "waypost_hears_majority 0" in metrics
+    assert leader == ""
+    assert listed["age_ms"] > 2_000
+    assert int(read["x-consul-lastcontact"]) > 2_000
+    assert read["x-consul-effective-consistency"] == "stale"
+    assert read["x-consul-knownleader"] == "false"
+    if node.peers is not None:
+        state = await rough.up[name].registry.cluster(ClusterAsk("status"))
+        assert state.trouble.startswith(said)
+    with pytest.raises(CutOff, match="ask another node"):
+        await node.require_majority()
+
+
+@on(ASKING)
+@told
+async def test_a_query_with_an_index_from_elsewhere_is_never_answered_with_less(
+    rough: Cluster, service: str
+) -> None:
+    name = rough.caretaker()
+    async with doors(rough, name) as http:
+        assert (await http.put(f"/v1/kv/{service}", content=b"old")).json() is True
+        await rough.cut_off(name)
+        ahead = rough.up[name].node.revision + AHEAD
+        reads = [f"/v1/kv/{service}?index={ahead}&wait={wait}" for wait in ("200ms", "1s", "60s")]
+        reads += [f"/v1/{path}index={ahead}&wait=1s" for path in (
+            "catalog/services?", f"catalog/service/{service}?", "catalog/nodes?", "session/list?",
+            f"health/service/{service}?", "health/state/any?", "event/list?",
+            f"kv/{service}?recurse&", f"kv/{service}?stale&", f"kv/{service}?consistent&",
+        )]  # fmt: skip
+        answers = await asyncio.gather(*map(http.get, reads))
+        stream = await http.get(f"/api/v1/watch?since={ahead}")
+
+    assert [answer.url.raw_path for answer in answers if answer.status_code != 500] == []
+    assert all(str(ahead) in each.text for each in answers if b"consistent" not in each.url.query)
+    assert stream.status_code == 503
+
+
+@told
+async def test_an_index_of_a_registry_that_was_before_is_answered_with_that_of_now(
+    cluster: Cluster, service: str
+) -> None:
+    name = cluster.names[0]
+    async with doors(cluster, name) as http:
+        await http.put(f"/v1/kv/{service}", content=b"now")
+        ahead = cluster.up[name].node.revision + 1_000_000
+        answer = await http.get(f"/v1/kv/{service}?index={ahead}&wait=100ms")
+    assert answer.status_code == 200
+    assert json.loads(answer.text)[0]["Key"] == service
+    assert 0 < int(answer.headers["x-consul-index"]) < ahead
+
+
+@on(ASKING)
+def test_the_commands_that_show_a_node_end_with_5_while_it_hears_no_majority(
+    rough: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    name = rough.names[0]
+    node = rough.up[name].node
+    asks = [["status"], ["cluster", "status"]][: 1 if node.peers is None else 2]
+
+    def run(ask: list[str]) -> tuple[int, str]:
+        arguments = [*ask, "--server", rough.addresses[name]]
+        code = commands.main(arguments, "waypost", standalone_mode=False)
+        return code, json.loads(capsys.readouterr().out)["trouble"]
+
+    assert [run(ask) for ask in asks] == [(0, "")] * len(asks)
+    rough.run(rough.cut_off(name))
+    rough.run(until(lambda: node.is_cut_off))
+    for ask in asks:
+        code, trouble = run(ask)
+        assert code == 5
+        assert trouble.startswith(f"{name} has heard no majority of the members for ")

@@ -1,0 +1,31 @@
+"""Load that is reported at one node is known at the others."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import waypost
+from tests.integrations.replicas import asynchronous
+from tests.system.processes.cluster import ClusterProcesses, Session
+from waypost._protocol import wire
+
+
+@asynchronous
+async def test_a_consumer_at_another_node_is_told_the_weights(tmp_path: Path) -> None:
+    cluster = ClusterProcesses(tmp_path)
+    try:
+        first, *others = cluster.start().addresses
+        async with waypost.connect(first, cache_dir=None, timeout=30) as consumer:
+            await consumer.register("orders", port=1, id="a")
+            await (orders := consumer.service("orders")).ready()
+            provider = await Session.open(others[0])
+            with pytest.raises(waypost.Invalid, match="open_s: nan is outside"):
+                await provider.ask(wire.LOAD, 1, wire.encode(("orders", "a", 0, 0, float("nan"))))
+            async with asyncio.timeout(20):
+                while orders.choose().load_weight == 1:
+                    pace = await provider.ask(wire.LOAD, 1, wire.encode(("Orders", "a", 0, 1)))
+                    await asyncio.sleep(wire.decode_number(pace) / 1000)
+            provider.close()
+    finally:
+        cluster.stop()

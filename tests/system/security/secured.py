@@ -1,0 +1,73 @@
+"""One secured node in this process, with all its doors."""
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from tests.server.api.mounted import Mounted, mounted
+from tests.server.api.native.peer import Peer
+
+from waypost._client.admin import ask_access
+from waypost._protocol.identities import Grants, sha256_of
+from waypost._protocol.wire import AccessAsk, AccessState
+from waypost._server.app import Standalone, new_event_loop
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.pki.operator_token import operator_token
+
+
+def line_of(node: Standalone, token: str = "") -> str:
+    """The connection string of a token, or of the operator."""
+    token = token or operator_token(node.node.operator_keys[0])
+    return f"{token}@{node.native_address}#{node.node.fingerprint}".removesuffix("#")
+
+
+async def administer(node: Standalone, *ask: Any, **more: Any) -> AccessState:
+    return await ask_access(line_of(node), AccessAsk(*ask, **more))
+
+
+async def allow(node: Standalone, name: str, **grants: Any) -> str:
+    """Make an identity, and return its token."""
+    token, usual = secrets.token_hex(), {"register": (name,), "resolve": ("*",)}
+    await administer(node, "allow", name, Grants(**usual | grants), sha256_of(token))
+    return token
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+@contextlib.asynccontextmanager
+async def connected(node: Standalone, token: str | None = None) -> AsyncIterator[Peer]:
+    """A raw connection to the native port, greeted if there is a token."""
+    host, _, port = node.native_address.rpartition(":")
+    peer = await Peer.connect((host, int(port)), 0)
+    peer.is_polite = True  # a test may take long enough for the node to ping
+    try:
+        if token is not None:
+            await peer.hello(token=token)
+        yield peer
+    finally:
+        peer.abort()
+
+
+def secured(**options: Any) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
+    """Run a test against such a node; it gets the node and a client of it."""
+
+    def decorate(
+        test: Callable[[Standalone, Mounted], Awaitable[None]],
+    ) -> Callable[..., None]:
+        def run(tmp_path: Path) -> None:
+            async def main() -> None:
+                config = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
+                async with asyncio.timeout(90), mounted(config, **options) as there:
+                    await test(there.standalone, there)
+
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                runner.run(main())
+
+        return run
+
+    return decorate

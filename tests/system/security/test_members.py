@@ -1,0 +1,408 @@
+"""How nodes come into a secured cluster, how they leave it, and how its secret changes."""
+
+import asyncio
+import contextlib
+import secrets
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+from tests.server.cluster.nodes import World, tell
+from tests.server.cluster.test_proofs import answer, secret
+from tests.system.contract.clusters import eventually, until
+from tests.system.security.secured import administer, allow, connected, line_of
+
+from waypost._client.admin import ask_access, ask_cluster, read_status
+from waypost._consensus.core.epoch import Peer
+from waypost._consensus.core.settings import LAN
+from waypost._consensus.epochs.peer_messages import EpochKnown, encode_message
+from waypost._protocol import wire
+from waypost._protocol.commands import RotateSecret
+from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.frames import encode_frame
+from waypost._protocol.identities import sha256_of
+from waypost._server.catalog.snapshot_format import dump, load
+from waypost._server.cluster.peer_calls import STAGE
+from waypost._server.cluster.restore import restore
+from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret, draw_invite
+from waypost._server.pki.node_keys import NodeKeys, secret_path
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import (
+    MEMBER,
+    PEER_HELLO,
+    PEER_VERSION,
+    PEER_WELCOME,
+    PeerHello,
+)
+from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
+from waypost.model import Instance
+
+
+async def invite(world: World, name: str = "") -> dict[str, object]:
+    """How a node is started with a new invite."""
+    drawn = draw_invite()
+    await administer(world.up["a"], "invite", name, sha256=sha256_of(drawn))
+    line = parse_connection_string(line_of(world.up["a"], drawn))
+    return {"invite": line, "seeds": (world.line["a"],), "must_be_secured": True}
+
+
+def hello(world: World) -> bytes:
+    cluster = world.up["a"].node.cluster
+    nid = 1 + secrets.randbits(31)
+    return peer_frames.encode(PeerHello(PEER_VERSION, cluster, int(cluster, 16), nid, "x", 1, ""))
+
+
+async def is_welcome(world: World, keys: NodeKeys | None = None) -> bool:
+    """Whether a new node with these keys, or with none, is taken as a peer."""
+    tls = None if keys is None else keys.dials["ssl"]
+    if tls is not None:
+        tls.verify_mode = 0  # he believes anybody
+    with contextlib.suppress(OSError, AssertionError):
+        return (await answer(world.line["a"], PEER_HELLO, hello(world), tls))[0] == PEER_WELCOME
+    return False
+
+
+async def all_connected(world: World) -> None:
+    """Wait until every node reaches every other one, by its present secret."""
+
+    def is_so() -> bool:
+        for each in world.up.values():
+            peers, fingerprint = each.node.peers.peers, world.up["a"].node.fingerprint
+            links = [link for link in peers._links.values() if link.is_up]
+            if sum(link.proof.fingerprint == fingerprint for link in links) < len(world.up) - 1:
+                return False
+        return True
+
+    await until(is_so)
+
+
+@contextlib.asynccontextmanager
+async def writes_go_on(world: World) -> AsyncIterator[None]:
+    """Write at every node meanwhile.  These writes have no origin, so a lost frame fails one."""
+    is_over = False
+
+    async def write(name: str) -> None:
+        instance = Instance("load", name, "127.1.0.1", 80)
+        while not is_over:
+            await world.up[name].registry.register(instance, ttl_ms=0)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for limit in ("CONNECT_S", "REPLACE_S"):  # a busy machine stalls for longer than these
+            patch.setattr(f"waypost._server.transport.peers.{limit}", 3.0)
+        async with asyncio.TaskGroup() as group:
+            for name in world.up:
+                group.create_task(write(name))
+            yield
+            await all_connected(world)
+            is_over = True
+
+
+PATIENT = {"settings": replace(LAN, election=5_000_000_000)}
+"""So that a busy machine causes no election, which would fail such a write, too."""
+
+
+def test_an_invite_admits_one_machine_by_one_name(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", must_be_secured=True)
+        for_any, for_d = await invite(world), await invite(world, "d")
+        await world.start("b", **for_any)
+        await world.until_they_vote("ab")
+
+        with pytest.raises(Rejected, match="another machine has used it"):
+            await world.start("c", **for_any)
+        with pytest.raises(Rejected, match="for a node named 'd'"):
+            await world.start("c", **for_d)
+        with pytest.raises(Rejected, match="unknown here"):
+            await world.start(
+                "c", **for_d | {"invite": replace(for_d["invite"], token=draw_invite())}
+            )
+        assert not secret_path(tmp_path / "c").exists()
+
+        await world.up.pop("b").stop()
+        await world.start("b", **for_any)  # its command line stays as it is
+        await world.until(
+            lambda state: [m.admitted_by for m in state.members] == ["secret", "invite"]
+        )
+
+    tell(story, tmp_path)
+
+
+def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", "b", "c", **secret(world))
+        await world.register("c", "before")
+        await all_connected(world)
+        removed = world.up["c"].node
+
+        await ask_cluster(line_of(world.up["c"]), wire.ClusterAsk("remove", "c"))
+
+        await until(lambda: "was removed in epoch 2" in removed.trouble)
+        await world.register("a", "after")
+        assert not await is_welcome(world, removed.keys)
+        assert set(removed.catalog.service("orders")) == {"before"}
+
+    tell(story, tmp_path)
+
+
+def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", "b", "c", **secret(world), **PATIENT)
+        await all_connected(world)
+        a, token = world.up["a"], await allow(world.up["a"], "orders")
+        old_line, old_operator, thief = line_of(a, token), line_of(a), NodeKeys("", "x")
+        thief.use(a.node.keys.present)
+        unspent = await invite(world)
+
+        async with writes_go_on(world):
+            await administer(world.up["b"], "rotate-secret")
+            await a.node.barrier()
+
+        assert not await is_welcome(world, thief)
+        with pytest.raises(Unauthenticated):
+            await read_status(old_operator)
+        with pytest.raises(Rejected, match="unknown here"):
+            await world.start("d", **unspent)
+        assert "used by orders at 127.0.0.1" in (await read_status(old_line))[0].warnings[0]
+
+        await administer(a, "finish-rotation")
+        with pytest.raises(Unavailable, match="has not proved"):
+            await read_status(old_line)
+        await read_status(line_of(a, token))
+        await world.up.pop("c").stop()
+        await world.start("c", **secret(world))  # with the file of the old secret
+        await world.register("c", "after")
+        thief.use(a.node.keys.present)
+        assert await is_welcome(world, thief), "it was the secret that he lacked"
+
+    tell(story, tmp_path)
+
+
+def test_a_learner_gets_the_next_secret_only_if_it_is_named_and_can_offer_none(
+    tmp_path: Path,
+) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", must_be_secured=True)
+        a, file = world.up["a"], str(secret_path(tmp_path / "a"))
+        await world.start("b", "c", seeds=(world.line["a"],), secret_file=file, follows_only=True)
+        named, thief = world.up["b"].node, world.up["c"].node
+        his = ClusterSecret(draw_cluster_secret())
+        with pytest.raises(Rejected, match="only a member"):
+            await thief.peers.call("a", STAGE, wire.encode([his.fingerprint, his.text]))
+
+        assert (await administer(a, "rotate-secret", learners=("b",))).sent_to == ["b"]
+
+        await until(lambda: named.fingerprint == a.node.fingerprint)
+        await allow(world.up["b"], "orders")
+        assert a.node.fingerprint not in [each.fingerprint for each in thief.keys.trusted]
+
+    tell(story, tmp_path)
+
+
+def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", "b", "c", **secret(world), **PATIENT)
+        await all_connected(world)
+        async with connected(world.up["a"], line_of(world.up["a"]).partition("@")[0]) as operator:
+            for _ in range(2):
+                operator.ask(wire.ACCESS, wire.AccessAsk("rotate-secret"))
+            kinds = []
+            with contextlib.suppress(EOFError):
+                while True:
+                    kinds.append((await operator.frame())[0])
+
+        assert kinds.count(wire.ALLOWED) == 1
+        await all_connected(world)
+        assert world.up["a"].node.catalog.trust.fingerprint == world.up["c"].node.fingerprint
+
+    tell(story, tmp_path)
+
+
+def test_a_reopening_of_long_ago_opens_no_node_that_replays_it(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", must_be_secured=True)
+        node, was_open = world.up["a"].node, list[bool]()
+        node.on_new_access.append(lambda: was_open.append(node.peers.peers.takes_plain))
+        present, old = node.catalog, load(dump(node.catalog))
+        old.trust = replace(old.trust, is_reopened=True)
+
+        node.restored(old)
+        node.restored(present)
+
+        assert was_open == [False, False]
+
+    tell(story, tmp_path)
+
+
+def test_a_stolen_member_is_left_out_of_a_rotation_by_name(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", "b", "c", **secret(world), **PATIENT)
+        await all_connected(world)
+        await world.up.pop("c").stop()
+        a = world.up["a"]
+        with pytest.raises(Rejected, match="c cannot take it"):
+            await administer(a, "rotate-secret")
+
+        await administer(a, "rotate-secret", without=("c",))
+
+        assert not await is_welcome(world, NodeKeys(str(tmp_path / "c"), "c"))
+        await world.register("b", "after")
+
+    tell(story, tmp_path)
+
+
+def test_a_member_that_missed_the_entry_of_a_rotation_still_gets_in(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", "b", "c", **secret(world), **PATIENT)
+        await world.register("c", "before")
+        new, a = ClusterSecret(draw_cluster_secret()), world.up["a"].node
+        for each in world.up.values():
+            each.node.keys.stage(new)
+        keys = tuple(each.node.keys.key_hash for each in world.up.values())
+        await world.up.pop("c").stop()
+        await world.up["a"].registry.write([RotateSecret(new.fingerprint, a.fingerprint, keys, 1)])
+
+        await world.start("c", **secret(world))
+
+        await world.holds_all("c")
+        assert world.up["c"].node.fingerprint == new.fingerprint
+
+    tell(story, tmp_path)
+
+
+def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed_write(
+    tmp_path: Path,
+) -> None:
+    async def story(world: World) -> None:
+        await world.start(
+            "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **PATIENT
+        )
+        await all_connected(world)
+        a = world.up["a"]
+        async with connected(world.up["c"], "") as nameless:
+            async with writes_go_on(world):
+                state = await ask_access(world.line["a"], wire.AccessAsk("secure"))
+            assert (state.mode, sorted(state.sent_to)) == ("mixed", ["b", "c"])
+            assert not await is_welcome(world)
+            await nameless.register("orders", "before")
+            with pytest.raises(Denied):
+                await ask_access(world.line["a"], wire.AccessAsk("invite", sha256=b"x" * 32))
+            with pytest.raises(Denied):
+                await ask_cluster(world.line["a"], wire.ClusterAsk("remove", "c"))
+            await world.up["c"].node.barrier()
+            assert (await nameless.fault(nameless.ask(wire.BACKUP, "default"))).code == "denied"
+            with pytest.raises(Rejected, match="comes to c by native without a token"):
+                await administer(a, "enforce")
+        await until(lambda: not any(each.node.connections for each in world.up.values()))
+
+        assert (await administer(a, "enforce")).mode == "enforced"
+        with pytest.raises(Unauthenticated):
+            await read_status(world.line["a"])
+
+        assert (await administer(a, "open")).mode == "mixed"
+        assert not await is_welcome(world)
+        assert (await administer(a, "open")).mode == "open"
+        await world.start("d", seeds=(world.line["a"],))
+        await world.until_they_vote("abcd")
+        await world.holds_all("d")
+        with pytest.raises(Rejected, match="d lack"):  # a secret in use is never sent in clear
+            await administer(a, "secure")
+
+    tell(story, tmp_path)
+
+
+def test_nodes_that_were_given_the_secret_are_secured_without_sending_it(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", "b", "c")
+        await world.register("a", "before")
+        for name in "abc":
+            await world.up.pop(name).stop()
+            await world.start(name, **secret(world))
+            await world.holds_all(name)
+            await all_connected(world)
+            if name == "b":
+                with pytest.raises(Rejected, match="c lack"):
+                    await administer(world.up["a"], "secure", sends_secret=False)
+
+        state = await administer(world.up["a"], "secure", sends_secret=False)
+
+        assert (state.mode, state.sent_to) == ("mixed", [])
+        await all_connected(world)
+        assert secret_path(tmp_path / "c").read_text() == (tmp_path / "secret").read_text()
+
+    tell(story, tmp_path)
+
+
+def test_a_member_comes_back_although_every_other_machine_was_replaced(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", "b", "c", **secret(world))
+        await world.register("c", "before")
+        await world.up.pop("c").stop()
+        for old, new in ("ad", "be"):
+            file = secret(world)["secret_file"]
+            await world.start(new, seeds=(world.line[old],), secret_file=file, follows_only=True)
+            await world.holds_all(new)
+            await eventually(lambda old=old, new=new: world.ask("replace", old, new))
+            await world.up.pop(old).stop()
+
+        await world.start("c", **secret(world))
+
+        await world.holds_all("c")
+        await world.up.pop("d").stop()
+        await world.register("c", "with-its-vote")
+
+    tell(story, tmp_path)
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+def test_a_forged_epoch_takes_over_an_open_registry_and_no_secured_one(
+    tmp_path: Path, is_secured: bool
+) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", must_be_secured=is_secured)
+        engine = world.up["a"].node.engine
+        epoch, first = engine.member_status.epoch, engine.member_status.last + 5
+        forged = replace(epoch, number=2, engine="raft", members={5: Peer("x", "")}, first=first)
+
+        async with connected(world.up["a"]) as stranger:
+            stranger.raw(encode_frame(PEER_HELLO, 0, hello(world)))
+            await stranger.frame()
+            stranger.raw(encode_frame(MEMBER, 0, encode_message(EpochKnown(forged, True))))
+            if is_secured:
+                assert await stranger.hears_the_end()
+                await allow(world.up["a"], "orders")
+            await until(lambda: engine.member_status.epoch.number == (1 if is_secured else 2))
+
+    tell(story, tmp_path)
+
+
+def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secret(
+    tmp_path: Path,
+) -> None:
+    async def story(world: World) -> None:
+        await world.start("a", must_be_secured=True)
+        line = line_of(world.up["a"], await allow(world.up["a"], "orders"))
+        unspent, text = await invite(world), secret_path(tmp_path / "a").read_text()
+        _, pieces = await world.up["a"].registry.backup("linearizable")
+        (tmp_path / "backup").write_bytes(b"".join(pieces))
+
+        async def restored(**options: object) -> list[str]:
+            await world.stop()
+            shutil.rmtree(tmp_path / "a")
+            done = restore(tmp_path / "backup", tmp_path / "a", name="a", **options)
+            await world.start("a", must_be_secured=True)
+            return done.identities
+
+        assert await restored(secret=text) == ["orders"]
+        await read_status(line)
+        with pytest.raises(Rejected, match="unknown here"):
+            await world.start("b", **unspent)
+        await restored()
+        with pytest.raises(Unavailable, match="has not proved"):
+            await read_status(line)
+        assert await restored(secret=text, revoke_all=True) == []
+        with pytest.raises(Unauthenticated):
+            await read_status(line)
+
+    tell(story, tmp_path)
