@@ -18,7 +18,7 @@ WEB = "/v1/health/service/web"
 def waits_of(there: Mounted) -> Waits:
     door = there.standalone._http.doors._mounted["v1"]  # type: ignore[union-attr]
     assert isinstance(door, ConsulDoor)
-    return door.waits
+    return door.state.waits
 
 
 async def index_of(there: Mounted, path: str) -> int:

@@ -84,7 +84,7 @@ class Agent:
     @property
     def is_server(self) -> bool:
         """Whether it is one of the registry's own nodes."""
-        return self.node in dict(self._call.door.servers())
+        return self.node in dict(self._call.state.servers())
 
     @property
     def is_registered(self) -> bool:
@@ -128,12 +128,12 @@ class Agent:
 
     def instance_id(self, service: str, service_id: str) -> str:
         """The id of a service's instance in the registry: see ``names``."""
-        door = self._call.door
+        state = self._call.state
         return instance_id(
             self._call.registry.catalog.service(service) or {},
             service_id,
             self.node,
-            is_alone=len(door.servers()) == 1 and self.node == self._call.registry.name,
+            is_alone=len(state.servers()) == 1 and self.node == self._call.registry.name,
         )
 
 
@@ -166,12 +166,12 @@ def _node_of_call(call: Call) -> str:
 
 async def self_(call: Call) -> WholeAnswer:
     """Describe the agent: its node, and this server."""
-    agent, door = Agent(call), call.door
+    agent, state = Agent(call), call.state
     shown = agent.nodes.shown(agent.node, agent.address)
-    leader = dict(door.servers()).get(call.registry.leader, "")
+    leader = dict(state.servers()).get(call.registry.leader, "")
     config = {
-        "Datacenter": door.datacenter,
-        "PrimaryDatacenter": door.datacenter,
+        "Datacenter": state.datacenter,
+        "PrimaryDatacenter": state.datacenter,
         "NodeName": agent.node,
         "NodeID": shown["ID"],
         "Partition": "",
@@ -182,7 +182,7 @@ async def self_(call: Call) -> WholeAnswer:
     }
     consul = {
         "bootstrap": "false",
-        "known_datacenters": str(1 + len(door.sites)),
+        "known_datacenters": str(1 + len(state.sites)),
         "leader": str(call.registry.source == "leader").lower(),
         "leader_addr": leader,
         "server": str(agent.is_server).lower(),
@@ -193,7 +193,7 @@ async def self_(call: Call) -> WholeAnswer:
             "DebugConfig": {},
             "Coord": {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-05},
             "Member": _member(
-                agent.node, f"{shown['Address']}:{port_of(door.address)}", door.datacenter
+                agent.node, f"{shown['Address']}:{port_of(state.address)}", state.datacenter
             ),
             "Stats": {"consul": consul, "waypost": {"version": __version__}},
             "Meta": shown["Meta"],
@@ -203,8 +203,8 @@ async def self_(call: Call) -> WholeAnswer:
 
 
 async def members(call: Call) -> WholeAnswer:
-    door = call.door
-    return call.plain([_member(*server, door.datacenter) for server in door.servers()])
+    state = call.state
+    return call.plain([_member(*server, state.datacenter) for server in state.servers()])
 
 
 async def version(call: Call) -> WholeAnswer:
@@ -241,8 +241,8 @@ async def service(call: Call) -> WholeAnswer:
     shown = _hashed(call, record)
     while known == shown["ContentHash"] and (seconds := left_s()) > 0:
         name = record.instance.service
-        await call.hold(call.door.topic(name), call.registry.revision, seconds)
-        if call.door.waits.is_closing:
+        await call.hold(call.state.topic(name), call.registry.revision, seconds)
+        if call.state.waits.is_closing:
             break
         record = agent.find(call.rest)
         if record is None:
@@ -321,12 +321,12 @@ def _told(call: Call, code: int, reason: str, shown: Any) -> WholeAnswer:
 
 async def leader(call: Call) -> WholeAnswer:
     """The address of the leader; empty while there is none."""
-    return call.plain(dict(call.door.servers()).get(call.registry.leader, ""))
+    return call.plain(dict(call.state.servers()).get(call.registry.leader, ""))
 
 
 async def peers(call: Call) -> WholeAnswer:
     """The addresses of all servers."""
-    return call.plain([address for _, address in call.door.servers()])
+    return call.plain([address for _, address in call.state.servers()])
 
 
 # What changes a service or the node

@@ -6,7 +6,7 @@ Numbers are JSON numbers, lists are never null, and an index is never 0: clients
 
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from starlette.requests import Request
@@ -21,6 +21,7 @@ from waypost._server.api.consul.catalog_view import CatalogView
 from waypost._server.api.consul.errors import ConsulError, NoLeader
 from waypost._server.api.consul.filters import Test, parse
 from waypost._server.api.consul.query import ConsulQuery
+from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Answer, Header, Headers, LongAnswer, WholeAnswer
 from waypost._server.api.http_server.requests import read_body, sender_of
 from waypost._server.registry.operations.checks import validate_check_command
@@ -37,9 +38,6 @@ from waypost.errors import (
 )
 from waypost.model import PLAIN_QUERY, Revision
 
-if TYPE_CHECKING:
-    from waypost._server.api.consul.app import ConsulDoor
-
 JSON: Final = b"application/json"
 LEADER_AGE_MS_MAX: Final = 500
 """A leader without contact to a majority for longer may have been replaced; Consul's steps down."""
@@ -54,18 +52,18 @@ encode_json: Final = msgspec.json.Encoder().encode
 class Call:
     """One request, as its handler sees it."""
 
-    __slots__ = ("_age_ms", "_request", "caller", "door", "query", "registry", "rest")
+    __slots__ = ("_age_ms", "_request", "caller", "query", "registry", "rest", "state")
 
     def __init__(
         self,
-        door: "ConsulDoor",
+        state: ConsulState,
         rest: str,
         query: ConsulQuery,
         caller: str,
         request: Request,
     ) -> None:
-        self.door = door
-        self.registry = door.registry
+        self.state = state
+        self.registry = state.registry
         self.rest = rest
         """The part of the path that the operation leaves open, percent-decoded."""
         self.query = query
@@ -111,12 +109,12 @@ class Call:
             await self._make_fresh()
         return max(index, topic.index())
 
-    async def read_service(self, name: str) -> tuple[Revision, str, list["ConsulDoor"]]:
-        """The same for a name.  Also returns its service, and the doors of its sites."""
-        door, sites, query = self.door, self.registry.sites, self.query
+    async def read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
+        """The same for a name.  Also returns its service, and the states of its sites."""
+        state, sites, query = self.state, self.registry.sites, self.query
         if sites is None or query.datacenter or name == OWN_SERVICE:
-            return await self.read(door.topic_at_site(name, query.index)), name, [door]
-        topic = door.topic_across_sites(name, query.index)
+            return await self.read(state.topic_at_site(name, query.index)), name, [state]
+        topic = state.topic_across_sites(name, query.index)
         if query.consistency == "consistent":
             await sites.catch_up(name)
         index = await self.read(topic)
@@ -124,9 +122,9 @@ class Call:
             name, query.max_stale_ms if query.consistency == "stale" else -1
         )
         found = sites.find(name)
-        doors = [door] if found.includes_here else []
-        doors += [door.sites[site.name] for site in found.sites]
-        return index, found.service, doors if found.instances else []
+        states = [state] if found.includes_here else []
+        states += [state.sites[site.name] for site in found.sites]
+        return index, found.service, states if found.instances else []
 
     async def read_digests(self, table: DigestTable) -> Revision:
         """The same for a table that takes a while to bring up to date."""
@@ -138,7 +136,7 @@ class Call:
 
     async def hold(self, topic: Topic, since: Revision, wait_s: float) -> Revision:
         """Wait until a topic has changed since that revision, or the time is up."""
-        return await self.door.waits.hold(topic, since, wait_s, self._request.receive)
+        return await self.state.waits.hold(topic, since, wait_s, self._request.receive)
 
     async def _make_fresh(self) -> None:
         registry, consistency = self.registry, self.query.consistency
@@ -187,12 +185,12 @@ class Call:
     def check_datacenter(self, name: str = "") -> None:
         """Refuse any datacenter but this one."""
         for each in (name, self.query.datacenter):
-            if each and each.lower() != self.door.datacenter.lower():
+            if each and each.lower() != self.state.datacenter.lower():
                 raise ConsulError(500, "No path to datacenter")
 
     def view(self) -> CatalogView:
         """The catalog as it is now, in Consul's JSON."""
-        return self.door.view()
+        return self.state.view()
 
     def filter(self, fields: Mapping[str, Any]) -> Test | None:
         """Compile the request's filter for data with these fields."""
@@ -208,7 +206,7 @@ class Call:
     ) -> Answer:
         """Answer a read of a whole table; ``make`` makes its JSON if none is cached."""
         is_own = self.query.is_narrowed or "filter" in self.query
-        parts = await (make() if is_own else self.door.kept(name, table, make))
+        parts = await (make() if is_own else self.state.kept(name, table, make))
         if self.query.is_pretty:
             return self.reply(msgspec.Raw(b"".join(parts)), index)
         return LongAnswer(parts, JSON, self.headers(index))

@@ -49,7 +49,7 @@ _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 
 async def datacenters(call: Call) -> WholeAnswer:
-    return call.plain([call.door.datacenter, *call.door.sites])
+    return call.plain([call.state.datacenter, *call.state.sites])
 
 
 async def services(call: Call) -> Answer:
@@ -57,16 +57,16 @@ async def services(call: Call) -> Answer:
     test = call.filter(FLAT_FIELDS)
     meta = wanted_meta(call.query)
     if test is None and not meta:
-        index = await call.read_digests(call.door.tags)
+        index = await call.read_digests(call.state.tags)
 
         async def make() -> list[bytes]:
-            rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.door.tags.rows)
+            rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.state.tags.rows)
             shows = call.registry.catalog.shows
             shown = dict(row for name, row in rows.items() if shows(name))
             return [encode_json(dict(sorted({**shown, OWN_SERVICE: ()}.items())))]
 
-        return await call.reply_kept("services", call.door.tags, index, make)
-    index = await call.read(call.door.checks)
+        return await call.reply_kept("services", call.state.tags, index, make)
+    index = await call.read(call.state.checks)
     catalog = call.registry.catalog
     listed: dict[str, list[str]] = {}
     async for name in in_pieces((OWN_SERVICE, *catalog.service_names())):
@@ -83,14 +83,14 @@ async def service(call: Call) -> WholeAnswer:
         raise ConsulError(400, "Missing service name")
     name = service_of(call.rest)
     test = call.filter(FLAT_FIELDS)
-    index, name, doors = await call.read_service(name)
-    entries = [each for door in doors for each in door.view().catalog_entries(name)]
+    index, name, sites = await call.read_service(name)
+    entries = [each for site in sites for each in site.view().catalog_entries(name)]
     return call.reply(chosen_flat(call.query, entries, test), index)
 
 
 async def nodes(call: Call) -> Answer:
     test = call.filter(NODE_FIELDS)
-    index = await call.read_digests(call.door.nodes)
+    index = await call.read_digests(call.state.nodes)
 
     async def make() -> list[bytes]:
         view, meta = call.view().nodes, wanted_meta(call.query)
@@ -101,13 +101,13 @@ async def nodes(call: Call) -> Answer:
                 found.append(encode_json(shown))
         return await json_array(found)
 
-    return await call.reply_kept("nodes", call.door.nodes, index, make)
+    return await call.reply_kept("nodes", call.state.nodes, index, make)
 
 
 async def node(call: Call) -> WholeAnswer:
     """One node and the services on it, by id; null for an unknown one."""
     test = call.filter(SERVICE_FIELDS)
-    index = await call.read(call.door.checks)
+    index = await call.read(call.state.checks)
     found = await _on_node(call)
     if found is None:
         return call.reply(None, index)
@@ -118,7 +118,7 @@ async def node(call: Call) -> WholeAnswer:
 async def node_services(call: Call) -> WholeAnswer:
     """One node and the services on it, as a list."""
     test = call.filter(SERVICE_FIELDS)
-    index = await call.read(call.door.checks)
+    index = await call.read(call.state.checks)
     found = await _on_node(call)
     if found is None:
         return call.reply({"Node": None, "Services": []}, index)
@@ -131,8 +131,8 @@ async def _on_node(call: Call) -> tuple[dict[str, Any], list[dict[str, Any]]] | 
     name, view = call.rest, call.view()
     if not name:
         raise ConsulError(400, "Missing node name")
-    records = await call.door.on_node(name)
-    if not records and not call.door.has_node(name):
+    records = await call.state.on_node(name)
+    if not records and not call.state.has_node(name):
         return None
     found = [view.service(record) for record in records]
     if name in view.nodes.servers:
@@ -214,7 +214,7 @@ async def deregister(call: Call) -> WholeAnswer:
         if held is not None:
             commands.append(DropCheck(held.service, held.id, held.node, form.checkid))
     else:
-        records = await call.door.on_node(form.node, form.serviceid)
+        records = await call.state.on_node(form.node, form.serviceid)
         commands = [Deregister(each.instance.service, each.instance.id) for each in records]
         is_known = form.node in catalog.nodes.entries or catalog.checks.of_node(form.node)
         if not form.serviceid and is_known:
@@ -254,7 +254,7 @@ async def _check_commands(
     service, instance, of_node = "", "", node
     if form.serviceid:
         if form.serviceid not in placed:
-            held = await call.door.on_node(node, form.serviceid)
+            held = await call.state.on_node(node, form.serviceid)
             if not held:
                 raise ConsulError(
                     500, f'ServiceID "{form.serviceid[:200]}" is not registered on the node'

@@ -1,7 +1,7 @@
 """``/v1/health``: services with their nodes and checks, and checks by node, service and state."""
 
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from waypost._server.api.consul.call import JSON, Call, encode_json
 from waypost._server.api.consul.catalog_view import CatalogView, check, only_passing
@@ -15,11 +15,9 @@ from waypost._server.api.consul.filters import (
     wanted_meta,
 )
 from waypost._server.api.consul.names import service_of
+from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import Answer, WholeAnswer
 from waypost._server.registry.chunking import in_pieces, json_array, sorted_in_pieces
-
-if TYPE_CHECKING:
-    from waypost._server.api.consul.app import ConsulDoor
 
 _STATES: Final = ("any", "passing", "warning", "critical")
 
@@ -29,11 +27,11 @@ async def service(call: Call) -> WholeAnswer:
     name = _name(call)
     test = call.filter(ENTRY_FIELDS)
     is_passing = call.query.is_set("passing")
-    index, name, doors = await call.read_service(name)
-    if test is None and not call.query.is_narrowed and len(doors) == 1:
-        body = doors[0].entries(name, is_passing=is_passing)
+    index, name, sites = await call.read_service(name)
+    if test is None and not call.query.is_narrowed and len(sites) == 1:
+        body = sites[0].entries(name, is_passing=is_passing)
         return WholeAnswer.of(body, 200, JSON, call.headers(index))
-    entries = [each for view in _views(doors) for each in view.health_entries(name)]
+    entries = [each for view in _views(sites) for each in view.health_entries(name)]
     entries = chosen_entries(call.query, entries, test)
     if is_passing:
         entries = only_passing(entries)
@@ -43,11 +41,11 @@ async def service(call: Call) -> WholeAnswer:
 async def node(call: Call) -> WholeAnswer:
     """All checks of a node, and of what runs on it."""
     test = call.filter(CHECK_FIELDS)
-    index = await call.read(call.door.checks)
+    index = await call.read(call.state.checks)
     view = call.view()
     name = call.rest
-    records = await call.door.on_node(name)
-    if not records and not call.door.has_node(name):
+    records = await call.state.on_node(name)
+    if not records and not call.state.has_node(name):
         return call.reply([], index)
     own = [each for record in records for each in view.own_checks(record)]
     found = [*view.node_checks(name), *sorted(own, key=by_check)]
@@ -58,8 +56,8 @@ async def checks(call: Call) -> WholeAnswer:
     """The checks of a service's instances."""
     name = _name(call)
     test = call.filter(CHECK_FIELDS)
-    index, name, doors = await call.read_service(name)
-    found = [each for view in _views(doors) for each in _checks_of(view, name)]
+    index, name, sites = await call.read_service(name)
+    found = [each for view in _views(sites) for each in _checks_of(view, name)]
     return call.reply(_chosen(call, found, test), index)
 
 
@@ -69,7 +67,7 @@ async def state(call: Call) -> Answer:
     if not wanted:
         raise ConsulError(400, "Missing check state")
     test = call.filter(CHECK_FIELDS)
-    index = await call.read(call.door.checks)
+    index = await call.read(call.state.checks)
     if wanted not in _STATES:  # no check is in it
         return call.reply([], index)
 
@@ -84,7 +82,7 @@ async def state(call: Call) -> Answer:
         if wanted in ("critical", "warning"):
             async for name, states in in_pieces(catalog.checks.nodes.copy().items()):
                 others += encoded([check(each, name) for each in states if each.status == wanted])
-            async for record in in_pieces(await call.door.by_trouble.find(True)):
+            async for record in in_pieces(await call.state.by_trouble.find(True)):
                 if catalog.shows(record.instance.service):
                     others += encoded(view.own_checks(record))
         else:
@@ -96,7 +94,7 @@ async def state(call: Call) -> Answer:
             json for *_, json in chain(of_nodes, await sorted_in_pieces(others))
         )
 
-    return await call.reply_kept(f"state {wanted}", call.door.checks, index, make)
+    return await call.reply_kept(f"state {wanted}", call.state.checks, index, make)
 
 
 def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list[dict[str, Any]]:
@@ -107,11 +105,11 @@ def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list
     return checks if test is None else [each for each in checks if test(each)]
 
 
-def _views(doors: list["ConsulDoor"]) -> list[CatalogView]:
+def _views(sites: list[ConsulState]) -> list[CatalogView]:
     """A service has spilled over because nothing here is to be used, not even a suspect."""
-    views = [door.view() for door in doors]
-    for door, view in zip(doors, views, strict=True):
-        view.has_last_resort = len(doors) == 1 or not door.sites
+    views = [site.view() for site in sites]
+    for site, view in zip(sites, views, strict=True):
+        view.has_last_resort = len(sites) == 1 or not site.sites
     return views
 
 

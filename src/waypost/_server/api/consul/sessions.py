@@ -91,7 +91,7 @@ async def create(call: Call) -> WholeAnswer:
     node_checks = asked.nodechecks if asked.checks is None else asked.checks
     node_checks = [SERF] if node_checks is None else node_checks
     service_checks = [check.id for check in asked.servicechecks]
-    if asked.node and not call.door.has_node(asked.node):
+    if asked.node and not call.state.has_node(asked.node):
         raise ConsulError(500, "Missing node registration")
     opened = OpenLockSession(
         "",

@@ -8,38 +8,47 @@ to date, whatever the clock of the node that it asked before.
 
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from waypost._server.api.consul.blocking_queries import TIMED, Topic, Wake, WakingReader
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Revision, ServiceName
-
-if TYPE_CHECKING:
-    from waypost._server.api.consul.app import ConsulDoor
 
 _CHECKSUMS: Final = 1 << 20
 _KEPT_MAX: Final = 100_000
+
+TimedIndexes = dict[ServiceName, tuple[object, Revision]]
+"""For each service that has spilled over, its last returned state and the index of that state."""
 
 
 class SpillTopic:
     """What one query reads: the instances that a name stands for, at whichever sites."""
 
-    def __init__(self, door: "ConsulDoor", name: ServiceName, here: Topic, since: Revision) -> None:
-        assert door.registry.sites is not None
-        self._door = door
-        self._sites = door.registry.sites
+    def __init__(
+        self,
+        registry: NodeRegistry,
+        timed_indexes: TimedIndexes,
+        name: ServiceName,
+        here: Topic,
+        since: Revision,
+    ) -> None:
+        assert registry.sites is not None
+        self._registry = registry
+        self._timed_indexes = timed_indexes
+        self._sites = registry.sites
         self._name = name
         self._here = here
         self._since = since
 
     def _is_timed(self) -> bool:
         found = self._sites.find(self._name)
-        return self._since >= TIMED or not found.is_plain or self._name in self._door.timed_indexes
+        return self._since >= TIMED or not found.is_plain or self._name in self._timed_indexes
 
     def index(self) -> Revision:
         if not self._is_timed():
             return self._here.index()
-        found, kept = self._sites.find(self._name), self._door.timed_indexes
-        checks = self._door.registry.catalog.checks.revisions.get(found.service, 0)
+        found, kept = self._sites.find(self._name), self._timed_indexes
+        checks = self._registry.catalog.checks.revisions.get(found.service, 0)
         state = (found.version, checks) if found.instances else None
         before, index = kept.get(self._name, (None, TIMED))
         if state != before:
@@ -58,7 +67,7 @@ class SpillTopic:
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         stop_here = self._here.watch(wake)
-        stop = self._door.registry.across_sites().listen(self._name, WakingReader(wake))
+        stop = self._registry.across_sites().listen(self._name, WakingReader(wake))
 
         def end() -> None:
             stop_here()

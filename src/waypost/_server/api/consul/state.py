@@ -1,0 +1,175 @@
+"""Caches, indexes and blocking-query topics that the Consul handlers share."""
+
+import asyncio
+import copy
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.health_checks import NodeName
+from waypost._server.api.consul.blocking_queries import (
+    CONSTANT,
+    DigestTable,
+    ServiceTopics,
+    Table,
+    Topic,
+    Waits,
+    nodes_digest,
+    service_index,
+    tags_digest,
+)
+from waypost._server.api.consul.catalog_view import CatalogView, only_passing, services_on
+from waypost._server.api.consul.spill_over import SpillTopic, TimedIndexes
+from waypost._server.api.http_server.cache import Cache
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.reads.instance_index import InstanceIndex
+from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
+
+_SPARE: Final = 64
+"""The size of the list cache, and the service cache's headroom beyond two responses per service."""
+
+
+class ConsulState:
+    """The state of the Consul API for one datacenter."""
+
+    def __init__(self, registry: NodeRegistry, address: str, datacenter: str) -> None:
+        self.registry = registry
+        self.datacenter = datacenter
+        self.address = address
+        """The address of this node's native port."""
+        self.waits = Waits(registry)
+        self._services = ServiceTopics(registry)
+        self._entries = Cache[bytes](lambda: 2 * len(registry.catalog.services) + _SPARE)
+        self._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
+        self.tags = DigestTable(registry, tags_digest, lambda: 0)
+        """Which services there are, and their tags."""
+        self.nodes = DigestTable(registry, nodes_digest, registry.nodes_revision)
+        """Which nodes there are."""
+        self.checks = Table(
+            registry,
+            lambda: max(registry.nodes_revision(), registry.checks_revision()),
+        )
+        """All services, nodes and checks."""
+        self._hosts = InstanceIndex(registry, _host_without_node)
+        self.by_trouble = InstanceIndex(registry, _trouble_of)
+        """Finds, under True, the instances of which a check may not pass."""
+        self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        others = registry.sites.others if registry.sites else {}
+        self._is_elsewhere = datacenter in others
+        self.sites: dict[str, ConsulState] = {
+            name: ConsulState(registry.at_site(name), address, name)
+            for name in (() if self._is_elsewhere else others)
+        }
+        """The state of each other datacenter."""
+        self.timed_indexes: TimedIndexes = {}
+
+    def seen_by(self, registry: NodeRegistry) -> "ConsulState":
+        """Return a copy that reads through a filtered registry.
+
+        The copy shares the topics and the service cache. It has its own list cache, because
+        lists depend on the principal's grants.
+        """
+        seen = copy.copy(self)
+        seen.registry = registry
+        seen.sites = {
+            name: site.seen_by(registry.at_site(name)) for name, site in self.sites.items()
+        }
+        seen._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
+        return seen
+
+    def servers(self) -> list[tuple[str, str]]:
+        """The nodes of this registry and their native addresses, by name."""
+        if self._is_elsewhere:
+            return []
+        return self.registry.servers() or [(self.registry.name, self.address)]
+
+    def view(self) -> CatalogView:
+        """The catalog as it is now, in Consul's JSON."""
+        return CatalogView(self.registry.catalog, self.servers(), self.datacenter)
+
+    async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
+        """What is on a node: all of it, or what has that id there.
+
+        It names the node, or it names none and has the node's name for a host.
+        """
+        if service_id and (found := services_on(self.registry.catalog, name, service_id)):
+            return found
+        nameless = await self._hosts.find(name)
+        catalog = self.registry.catalog
+        nameless = [each for each in nameless if catalog.shows(each.instance.service)]
+        if service_id:
+            return [each for each in nameless if each.instance.id == service_id]
+        keys = catalog.nodes.on(name)
+        return [(catalog.service(service) or {})[each] for service, each in keys] + nameless
+
+    def has_node(self, name: NodeName) -> bool:
+        """Whether there is such a node even if nothing is on it."""
+        return name in self.registry.catalog.nodes.entries or name in dict(self.servers())
+
+    async def kept(
+        self, name: str, table: Table, make: Callable[[], Awaitable[list[bytes]]]
+    ) -> list[bytes]:
+        """What ``make`` makes of a table: made again only when the table changes."""
+        needed = table.index()
+        async with self._making[name]:  # those who waited here get what was made meanwhile
+            servers = self.servers()
+            kept = self._lists.get(name, servers)
+            if kept is None or kept[0] < needed:
+                kept = self._lists.put(name, servers, (table.index(), await make()))
+            return kept[1]
+
+    def entries(self, service: ServiceName, *, is_passing: bool) -> bytes:
+        """A service as ``health/service`` shows it: encoded again only when it changes.
+
+        All entries, or those of which every check passes.
+        """
+        catalog = self.registry.catalog
+        key = service, is_passing, catalog.shows_checks(service), catalog.shows_checks("")
+        state = service_index(catalog, service), catalog.nodes.revision
+        body = self._entries.get(key, state)
+        if body is None:
+            entries = self.view().health_entries(service)
+            body = msgspec.json.encode(only_passing(entries) if is_passing else entries)
+            if catalog.service(service) is not None:  # there is no limit to unknown names
+                self._entries.put(key, state, body)
+        return body
+
+    def topic(self, service: str) -> Topic:
+        """The topic of one service; that of the servers does not change.
+
+        Raises ``Denied`` at once, and not after the wait.
+        """
+        if service == OWN_SERVICE:
+            return CONSTANT
+        self.registry.catalog.service(service)
+        return self._services.topic(service)
+
+    def topic_at_site(self, service: ServiceName, since: Revision) -> Topic:
+        """Return the topic of a service, which may be a copy from another site.
+
+        Nodes number their copies differently once that site was restored or has lost its data.
+        """
+        topic = self.topic(service)
+        if not self._is_elsewhere or service == OWN_SERVICE:
+            return topic
+        name = service + AT_SITE + self.datacenter
+        return SpillTopic(self.registry, self.timed_indexes, name, topic, since)
+
+    def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
+        """The same for a name that may stand for instances of other sites."""
+        self.registry.across_sites().catalog.service(name)
+        return SpillTopic(
+            self.registry, self.timed_indexes, name, self._services.topic(name), since
+        )
+
+
+def _host_without_node(record: Record) -> list[str]:
+    """The host of an instance that names no node: for Consul's clients, that is its node."""
+    return [] if record.instance.node else [record.instance.host]
+
+
+def _trouble_of(record: Record) -> list[bool]:
+    return [] if record.health == "passing" and is_pickable(record) else [True]
