@@ -17,8 +17,8 @@ from waypost._cli.recover import recover
 from waypost._cli.terminal import say, warn
 from waypost._client.admin import ask_access, ask_cluster
 from waypost._protocol.identities import sha256_of
+from waypost._protocol.member_names import validate_member_name
 from waypost._protocol.wire import AccessAsk, ClusterAsk, ClusterState, ClusterVerb, MemberView
-from waypost._server.cluster.directory_identity import validate_member_name
 from waypost._server.pki.cluster_secret import draw_cluster_secret, draw_invite, read_cluster_secret
 
 _STYLES: Final = {

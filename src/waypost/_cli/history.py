@@ -10,15 +10,15 @@ from waypost._cli import output
 from waypost._cli.client_calls import asks
 from waypost._cli.options import moment
 from waypost._cli.terminal import warn
-from waypost._protocol.json_views import InstanceView, instance_view
-from waypost._protocol.queries import select
-from waypost._protocol.wire import Inspect
-from waypost._server.registry.diagnostics.history import (
+from waypost._protocol.diagnostics import (
     LIMIT_MAX,
     PastChange,
     PastChanges,
     PastService,
 )
+from waypost._protocol.json_views import InstanceView, instance_view
+from waypost._protocol.queries import select
+from waypost._protocol.wire import Inspect
 from waypost.errors import NoInstance, UnknownService
 from waypost.model import Query
 

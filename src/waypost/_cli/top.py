@@ -15,9 +15,8 @@ from waypost._cli import output
 from waypost._cli.client_calls import asks
 from waypost._cli.history import HEADINGS, rows_of
 from waypost._cli.output import styled
+from waypost._protocol.diagnostics import Overview, PastChange, PastChanges
 from waypost._protocol.wire import Inspect
-from waypost._server.registry.diagnostics.history import PastChange, PastChanges
-from waypost._server.registry.diagnostics.overview import Overview
 from waypost.errors import Overloaded, Unavailable
 
 

@@ -27,13 +27,13 @@ from waypost._consensus.storage.disk import Disk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
 from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.member_names import validate_member_name
 from waypost._server.catalog.snapshot_format import load
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.directory_identity import (
     DirectoryIdentity,
     draw_nid,
     read_identity,
-    validate_member_name,
     write_identity,
 )
 from waypost._server.cluster.founding import FoundCluster, NewNode, find_cluster

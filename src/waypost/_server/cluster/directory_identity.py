@@ -3,7 +3,6 @@
 It is written before anything else, either whole or not at all.
 """
 
-import re
 import secrets
 from pathlib import Path
 from typing import Final
@@ -13,11 +12,10 @@ import msgspec
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
-from waypost.errors import CorruptData, Invalid
+from waypost.errors import CorruptData
 
 IDENTITY: Final = "identity.json"
 FORMAT: Final = 2
-_NODE_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 
 
 class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,16 +39,6 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
 def draw_nid() -> int:
     """Draw the node id of a new directory: a random number of 32 bits, but not 0."""
     return secrets.randbelow((1 << 32) - 1) + 1
-
-
-def validate_member_name(name: str) -> None:
-    """Raise ``Invalid`` unless this is a valid name for a node."""
-    if not _NODE_NAME.fullmatch(name):
-        raise Invalid(
-            f"name: {name!r} is not a node name: use 1 to 63 lower-case letters, digits and inner "
-            "hyphens",
-            field="name",
-        )
 
 
 def read_identity(disk: Disk, directory: str) -> DirectoryIdentity | None:

@@ -19,13 +19,13 @@ from waypost._consensus.storage.disk import RealDisk
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import SnapshotStore, chunks_of, read_snapshot_info
 from waypost._consensus.storage.wal import Wal
+from waypost._protocol.member_names import validate_member_name
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.trust import Trust
 from waypost._server.cluster.directory_identity import (
     DirectoryIdentity,
     draw_nid,
-    validate_member_name,
     write_identity,
 )
 from waypost._server.cluster.inspection import Contents, contents_of

@@ -14,7 +14,7 @@ import msgspec
 from waypost._protocol.certificates import key_hash, requested_key
 from waypost._protocol.commands import AdmitNode, Command, DismissNode, RotateSecret, Secure
 from waypost._protocol.identities import sha256_of
-from waypost._server.cluster.directory_identity import validate_member_name
+from waypost._protocol.member_names import validate_member_name
 from waypost._server.cluster.peer_calls import STAGE, UNSECURED, PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret

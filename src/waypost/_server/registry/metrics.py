@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 
 from waypost import __version__
+from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.identities import WARN_OF_END_MS
 from waypost._server.catalog import speedups
 from waypost._server.registry.diagnostics.consensus_trace import SYNC_BUCKETS_S
-from waypost._server.registry.reads.response_cache import ServiceHealth
 
 if TYPE_CHECKING:
     from waypost._server.registry.node import Node

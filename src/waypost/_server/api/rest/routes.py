@@ -6,6 +6,7 @@ other does not.
 
 from typing import Final
 
+from waypost._protocol.diagnostics import Overview, PastChanges
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import handlers
@@ -32,8 +33,7 @@ from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Operation, Parameter
 from waypost._server.catalog.instances import INCARNATION_MAX
-from waypost._server.registry.diagnostics.history import PastChanges
-from waypost._server.registry.diagnostics.overview import Agreement, Graph, Overview, SampledCalls
+from waypost._server.registry.diagnostics.overview import Agreement, Graph, SampledCalls
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"

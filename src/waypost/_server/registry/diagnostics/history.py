@@ -8,54 +8,18 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-import msgspec
-
-from waypost._protocol.json_views import InstanceView, instance_view
+from waypost._protocol.diagnostics import LIMIT_MAX, PastChange, PastChanges, PastService
+from waypost._protocol.json_views import instance_view
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.chunking import in_pieces
 from waypost.errors import Invalid, TooOld
-from waypost.model import ChangeKind, InstanceId, Record, Revision, ServiceName
+from waypost.model import ChangeKind, InstanceId, ServiceName
 
-LIMIT_MAX: Final = 1_000
 NOW_MS: Final = 1 << 53
 """Stands for the present, whatever any clock says."""
-
-
-class PastChange(msgspec.Struct, frozen=True):
-    """One change of an instance."""
-
-    revision: Revision
-    time_ms: int
-    """Unix time."""
-    kind: ChangeKind
-    door: str
-    """Empty if the registry has made the change itself, as when a lease ends."""
-    by: str
-    """The identity.  Like ``address``, it is told only to those who may operate the service."""
-    address: str
-    instance: InstanceView
-    """As it was afterwards; its ``why`` has the reason."""
-
-
-class PastChanges(msgspec.Struct, frozen=True):
-    """Changes, the newest first."""
-
-    changes: list[PastChange]
-    before: Revision = 0
-    """Ask with this for the older ones; 0 if there are none."""
-    is_complete: bool = True
-    """False if the history no longer reaches back as far as was asked."""
-
-
-class PastService(msgspec.Struct, frozen=True):
-    """The instances of a service at some moment."""
-
-    records: list[Record]
-    uncertain: list[InstanceId]
-    """They were there, but their state is forgotten: they are shown as after their next change."""
 
 
 async def changes_of(

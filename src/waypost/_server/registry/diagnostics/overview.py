@@ -6,6 +6,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from waypost._protocol import wire
+from waypost._protocol.diagnostics import (
+    MemberHealth,
+    Overview,
+    PastChanges,
+    PastService,
+    ServiceHealth,
+)
 from waypost._protocol.queries import select
 from waypost._server.registry.auth.principals import CALLER, require_request
 from waypost._server.registry.chunking import in_pieces
@@ -13,42 +20,12 @@ from waypost._server.registry.diagnostics import history as past
 from waypost._server.registry.diagnostics.consensus_trace import AgreementEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
 from waypost._server.registry.diagnostics.node_reports import NodeReport, gather_reports
-from waypost._server.registry.reads.response_cache import ServiceHealth
 from waypost.model import Query, Revision
 
 if TYPE_CHECKING:
     from waypost._server.registry.node import Node
 
 _SILENT_MS: Final = 1_000
-
-
-class MemberHealth(msgspec.Struct, frozen=True):
-    """A node of the cluster."""
-
-    name: str
-    role: str
-    """``leader``, ``follower``, ``candidate``, ``learner``, ``member`` (on an etcd) or ``away``."""
-    votes: bool
-    round: int = 0
-    lag: int | None = None
-    """How many committed entries are not on its disk yet; None if it has not said."""
-    trouble: str = ""
-
-
-class Overview(msgspec.Struct, frozen=True):
-    """How the registry and its services are now."""
-
-    status: wire.NodeStatus
-    members: list[MemberHealth]
-    """Only for an admin."""
-    quorum: int
-    """How many members must be up; 0 on an etcd."""
-    down: int
-    """How many of the matching services have no pickable instance."""
-    degraded: int
-    matching: int
-    services: list[ServiceHealth]
-    """The worst first."""
 
 
 class Agreement(msgspec.Struct, frozen=True):
@@ -83,14 +60,14 @@ class Insight:
         self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
         """The latest filter.  A page asks with the same one every second."""
 
-    async def history(self, ask: wire.Inspect) -> past.PastChanges:
+    async def history(self, ask: wire.Inspect) -> PastChanges:
         self._require(ask.service)
         node = self._node
         return await past.changes_of(
             node.whole_catalog.history, ask, node.catalog.shows, _may_operate
         )
 
-    async def service_at(self, service: str, time_ms: int) -> past.PastService:
+    async def service_at(self, service: str, time_ms: int) -> PastService:
         self._require(service)
         return await past.service_at(self._node.whole_catalog, service, time_ms)
 

@@ -9,22 +9,11 @@ Invariant: a kept answer equals what ``select`` and the encoder would give for t
 from collections import Counter
 from collections.abc import Iterable
 
-import msgspec
-
+from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary, encode
 from waypost._server.catalog.state import Catalog
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
-
-
-class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
-    """How many instances a service has, which may be none."""
-
-    service: str
-    instances: int
-    pickable: int
-    by_health: dict[str, int]
-    """``suspect`` counts as a health here."""
 
 
 class ServiceHealths(dict[str, ServiceHealth]):
