@@ -10,8 +10,8 @@ from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.httpx import AsyncTransport
 
 
-@in_world
 @pytest.mark.blocked_hosts("web.a", "web.b")
+@in_world
 async def test_a_url_may_name_a_site(world: World) -> None:
     a, b, _ = await world.pair()
     for site in (a, b):
@@ -38,8 +38,8 @@ async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None
     assert await balancer.find_async("europa.eu.waypost")
 
 
-@in_world
 @pytest.mark.blocked_hosts("orders.b")
+@in_world
 async def test_sites_are_learned_from_a_registry_that_was_away_at_first(world: World) -> None:
     a, _, _ = await world.pair()
     way = await world.relay()
