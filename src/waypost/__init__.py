@@ -23,7 +23,7 @@ _HOMES = {
     "explain": "waypost.integrations._outbound.call_report",
     "description_of": "waypost._protocol.agents.descriptions",
     "LoadReport": "waypost.model",
-    "Answer": "waypost._client.registry",
+    "ResolveResult": "waypost._client.registry",
     "Registration": "waypost._client.registration",
     "Registry": "waypost._client.registry",
     "Service": "waypost._client.service",

@@ -6,8 +6,8 @@ from waypost._client.check import Check as Check
 from waypost._client.connect import connect as connect
 from waypost._client.live_views import Watch as Watch
 from waypost._client.registration import Registration as Registration
-from waypost._client.registry import Answer as Answer
 from waypost._client.registry import Registry as Registry
+from waypost._client.registry import ResolveResult as ResolveResult
 from waypost._client.registry import ServiceList as ServiceList
 from waypost._client.service import Service as Service
 from waypost._protocol.agents.descriptions import description_of as description_of

@@ -64,7 +64,7 @@ TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
 
 
-class Answer(msgspec.Struct, frozen=True, gc=False):
+class ResolveResult(msgspec.Struct, frozen=True, gc=False):
     """The instances of a service, and how fresh that is."""
 
     records: tuple[Record, ...]
@@ -299,7 +299,7 @@ class Registry:
         meta: Mapping[str, str] | None = None,
         consistency: wire.Consistency = "default",
         max_stale: float | None = None,
-    ) -> Answer:
+    ) -> ResolveResult:
         """Ask which instances of a service there are, by default those that should be used.
 
         Never older than what this client has seen.  ``linearizable`` sees every write that was
@@ -330,7 +330,7 @@ class Registry:
             self._cache.remember(
                 self._cache.known(service, self._channel.cluster, as_of_ms, resolved.records)
             )
-        return Answer(tuple(resolved.records), resolved.revision, age_s, resolved.source)
+        return ResolveResult(tuple(resolved.records), resolved.revision, age_s, resolved.source)
 
     @on_client_loop
     async def services(self, site: str = "") -> ServiceList:
@@ -500,19 +500,21 @@ class Registry:
         self._session.disconnected()
         self._views.disconnected()
 
-    def _recall(self, service: ServiceName) -> Answer | None:
+    def _recall(self, service: ServiceName) -> ResolveResult | None:
         """Return what is known of a service without a request, or None."""
         live_view = self._views.find(service)
         if live_view is not None:
             view = live_view.view
             source: Source = "disk" if view.source == "disk" else "cache"
-            return Answer(tuple(view.records.values()), view.revision, live_view.age_s, source)
+            return ResolveResult(
+                tuple(view.records.values()), view.revision, live_view.age_s, source
+            )
         recalled = self._cache.recall(service)
         if recalled is None:
             return None
         known, source = recalled
         age = max(0.0, time.time() - known.as_of_ms / 1000)
-        return Answer(tuple(known.records), 0, age, source)
+        return ResolveResult(tuple(known.records), 0, age, source)
 
 
 def open_registry(
