@@ -9,13 +9,13 @@ Imported by every run of pytest wherever Waypost is installed, so nothing is imp
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from waypost.testing._registry import Opening
+    from waypost.testing._registry import RegistryContext
 
 __all__ = ["registry"]
 
 
-def registry() -> "Opening":
+def registry() -> "RegistryContext":
     """Start a registry: ``with`` gives a ``TemporaryRegistry``, ``async with`` one to await."""
-    from waypost.testing._registry import Opening
+    from waypost.testing._registry import RegistryContext
 
-    return Opening()
+    return RegistryContext()

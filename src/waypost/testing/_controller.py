@@ -26,7 +26,7 @@ _TURNS: Final = 50
 """Of the event loop, in which nearly every client has answered, and no time need be slept."""
 
 
-class StandingClock:
+class FakeClock:
     """The registry's clock in a test: it stands still until it is moved, and never goes back."""
 
     def __init__(self) -> None:
@@ -64,10 +64,10 @@ Provider = str | RegisteredInstance | Providing
 """Which provider: its id, its URL or ``host:port``, its registration or its ``ServiceProvider``."""
 
 
-class Steering:
+class RegistryController:
     """The verbs of ``TemporaryRegistry``."""
 
-    def __init__(self, standalone: Standalone, clock: StandingClock) -> None:
+    def __init__(self, standalone: Standalone, clock: FakeClock) -> None:
         assert standalone.native is not None, "it has been started"
         self._standalone = standalone
         self._native: NativeServer = standalone.native

@@ -1,6 +1,6 @@
 """The registry that a test controls, in two forms: for blocking code, and to await.
 
-Both run each verb of ``Steering`` on the registry's own event loop: so a test may block, and the
+Both run each verb of ``RegistryController`` on the registry's own event loop: so a test may block, and the
 registry goes on.
 """
 
@@ -11,28 +11,28 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from waypost._server.app import StandaloneThread
 from waypost._server.cluster.bootstrap import NodeConfig
-from waypost.testing._controller import StandingClock, Steering
+from waypost.testing._controller import FakeClock, RegistryController
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
-_Verb = Callable[Concatenate[Steering, _P], Coroutine[Any, Any, _T]]
+_Verb = Callable[Concatenate[RegistryController, _P], Coroutine[Any, Any, _T]]
 
 
 class _Running:
     """A registry on its thread, until it is stopped."""
 
     def __init__(self) -> None:
-        clock = StandingClock()
+        clock = FakeClock()
         thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None, clock=clock)
         self.thread = thread.start()
         self._is_stopped = False
-        self.steering = Steering(thread.standalone, clock)
-        thread.submit(self.steering.take_over()).result()
+        self.controller = RegistryController(thread.standalone, clock)
+        thread.submit(self.controller.take_over()).result()
 
     def stop(self) -> None:
         if not self._is_stopped:
             self._is_stopped = True
-            self.thread.submit(self.steering.hang_up()).result()
+            self.thread.submit(self.controller.hang_up()).result()
             self.thread.stop()
 
 
@@ -50,7 +50,7 @@ def _blocking(verb: _Verb[_P, _T]) -> Callable[Concatenate[_Controls, _P], _T]:
             asyncio.get_running_loop()
         except RuntimeError:
             running = self._running  # pyright: ignore[reportPrivateUsage]
-            return running.thread.submit(verb(running.steering, *args, **kwargs)).result()
+            return running.thread.submit(verb(running.controller, *args, **kwargs)).result()
         raise RuntimeError(
             "this would block the event loop of the test, and with it every client that runs "
             "there: use 'async with waypost.testing.registry()', or await it by asyncio.to_thread"
@@ -67,7 +67,7 @@ def _awaited(
     @wraps(verb)
     async def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         running = self._running  # pyright: ignore[reportPrivateUsage]
-        work = verb(running.steering, *args, **kwargs)
+        work = verb(running.controller, *args, **kwargs)
         return await asyncio.wrap_future(running.thread.submit(work))
 
     return call
@@ -76,7 +76,7 @@ def _awaited(
 class Clock(_Controls):
     """The time of a registry in a test: it stands still until it is moved."""
 
-    advance = _blocking(Steering.advance)
+    advance = _blocking(RegistryController.advance)
 
 
 class TemporaryRegistry(_Controls):
@@ -88,13 +88,13 @@ class TemporaryRegistry(_Controls):
         """Where clients connect, as ``host:port``."""
         self.clock = Clock(running)
 
-    _open_http = _blocking(Steering.open_http)
-    instances = _blocking(Steering.instances)
-    wait_for = _blocking(Steering.wait_for)
-    settle = _blocking(Steering.settle)
-    silence = _blocking(Steering.silence)
-    kill = _blocking(Steering.kill)
-    revive = _blocking(Steering.revive)
+    _open_http = _blocking(RegistryController.open_http)
+    instances = _blocking(RegistryController.instances)
+    wait_for = _blocking(RegistryController.wait_for)
+    settle = _blocking(RegistryController.settle)
+    silence = _blocking(RegistryController.silence)
+    kill = _blocking(RegistryController.kill)
+    revive = _blocking(RegistryController.revive)
 
     @property
     def http_address(self) -> str:
@@ -109,7 +109,7 @@ class TemporaryRegistry(_Controls):
 class AsyncClock(_Controls):
     """The time of a registry in a test: it stands still until it is moved."""
 
-    advance = _awaited(Steering.advance)
+    advance = _awaited(RegistryController.advance)
 
 
 class AsyncTemporaryRegistry(_Controls):
@@ -121,20 +121,20 @@ class AsyncTemporaryRegistry(_Controls):
         """Where clients connect, as ``host:port``."""
         self.clock = AsyncClock(running)
 
-    open_http = _awaited(Steering.open_http)
-    instances = _awaited(Steering.instances)
-    wait_for = _awaited(Steering.wait_for)
-    settle = _awaited(Steering.settle)
-    silence = _awaited(Steering.silence)
-    kill = _awaited(Steering.kill)
-    revive = _awaited(Steering.revive)
+    open_http = _awaited(RegistryController.open_http)
+    instances = _awaited(RegistryController.instances)
+    wait_for = _awaited(RegistryController.wait_for)
+    settle = _awaited(RegistryController.settle)
+    silence = _awaited(RegistryController.silence)
+    kill = _awaited(RegistryController.kill)
+    revive = _awaited(RegistryController.revive)
 
     async def stop(self) -> None:
         """Stop as a registry that crashed.  Stopping twice does nothing."""
         await asyncio.to_thread(self._running.stop)
 
 
-class Opening:
+class RegistryContext:
     """A registry that is not started yet: use it in ``with`` or in ``async with``."""
 
     def __init__(self) -> None:
