@@ -11,7 +11,7 @@ from yarl import URL
 
 from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import AsyncCall, Mishap
+from waypost.integrations._outbound.balanced_call import AsyncCall, FailureKind
 from waypost.integrations._outbound.balancer import IDEMPOTENT_METHODS, SAFE_METHODS, Balancer
 from waypost.integrations._outbound.route import Route
 
@@ -92,14 +92,14 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     async def discard(self, answer: ClientResponse) -> None:
         answer.close()
 
-    def mishap_of(self, error: Exception) -> Mishap:
+    def classify(self, error: Exception) -> FailureKind:
         if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):
-            return "unsent"
+            return "connect"
         if isinstance(error, TimeoutError):
             if not isinstance(error, aiohttp.ServerTimeoutError):
                 self.ends_s = 0  # it is the session's total timeout
-            return "late"
-        return "lost" if isinstance(error, aiohttp.ClientError | OSError) else "callers"
+            return "timeout"
+        return "reset" if isinstance(error, aiohttp.ClientError | OSError) else "client_error"
 
     def no_instance(self, why: str) -> Exception:
         return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))

@@ -26,7 +26,7 @@ from waypost._protocol.agents.mcp_messages import (
     message_in,
 )
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import Mishap
+from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.httpx_transports import AsyncHttpxCall
 from waypost.integrations._outbound.route import Route
@@ -140,8 +140,8 @@ class _McpCall(AsyncHttpxCall):
     def first(self) -> Endpoint:
         return self._replica or super().first()
 
-    def another(self, mishap: Mishap, otherwise: Endpoint | None = None) -> Endpoint | None:
-        return None if self._replica else super().another(mishap, otherwise)
+    def another(self, failure: FailureKind, otherwise: Endpoint | None = None) -> Endpoint | None:
+        return None if self._replica else super().another(failure, otherwise)
 
     def addressed(self, endpoint: Endpoint, limit_s: float) -> tuple[Any, Any]:
         pool, sent = super().addressed(endpoint, limit_s)

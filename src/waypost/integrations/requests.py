@@ -8,7 +8,7 @@ import requests
 from requests.adapters import HTTPAdapter
 
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import Mishap
+from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
@@ -109,9 +109,9 @@ class _RequestsCall(Urllib3Call[requests.Response]):
     def discard(self, answer: requests.Response) -> None:
         answer.close()
 
-    def mishap_of(self, error: Exception) -> Mishap:
+    def classify(self, error: Exception) -> FailureKind:
         is_wrapped = isinstance(error, requests.RequestException) and error.args
-        return super().mishap_of(error.args[0]) if is_wrapped else "callers"
+        return super().classify(error.args[0]) if is_wrapped else "client_error"
 
     def no_instance(self, why: str) -> Exception:
         return requests.ConnectionError(why, request=self._request)

@@ -70,8 +70,8 @@ class _ServicePool(HTTPConnectionPool):
         try:
             response = call.run()
         except exceptions.HTTPError as error:
-            mishap = call.mishap_of(error)
-            was_retried = mishap == "unsent" or (mishap != "callers" and call.is_idempotent)
+            failure = call.classify(error)
+            was_retried = failure == "connect" or (failure != "client_error" and call.is_idempotent)
             if retries.total is False or not was_retried:
                 raise
             raise exceptions.MaxRetryError(self, url, error) from error

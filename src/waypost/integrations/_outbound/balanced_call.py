@@ -40,10 +40,16 @@ WRITE_PATIENCE: Final = 10
 UNSENT_MAX: Final = 10
 _SHORTEST_S: Final = 0.001
 
-Mishap = Literal["unsent", "lost", "late", "failed", "answered", "callers"]
-"""What an error means.  ``unsent``: there was no connection.  ``lost``: it broke.  ``late``: the
-time was over.  ``failed``: the instance said that it had failed.  ``answered``: it said something
-else.  ``callers``: the instance had no part in it."""
+FailureKind = Literal["connect", "reset", "timeout", "server_error", "response", "client_error"]
+"""The cause of an exception, which decides whether the call is retried.
+
+- ``connect``: No connection was established, so nothing was sent.
+- ``reset``: The connection broke.
+- ``timeout``: The instance did not respond in time.
+- ``server_error``: The instance reported its own failure.
+- ``response``: The exception carries a regular response, such as gRPC's ``NOT_FOUND``.
+- ``client_error``: The calling code caused it, and the instance was not involved.
+"""
 _R = TypeVar("_R")
 
 
@@ -53,7 +59,7 @@ class BalancedCall(ABC, Generic[_R]):
     status_field = ""
     """Where an answer has its HTTP status; empty if every answer is a success."""
     _unsent = 0
-    _has_been_late = False
+    _has_timed_out = False
     _cut_short: Endpoint | None = None
 
     def __init__(
@@ -90,7 +96,7 @@ class BalancedCall(ABC, Generic[_R]):
             self._try_reports: dict[StartedCall, TryReport] = {}
 
     @abstractmethod
-    def mishap_of(self, error: Exception) -> Mishap: ...
+    def classify(self, error: Exception) -> FailureKind: ...
 
     @abstractmethod
     def no_instance(self, why: str) -> Exception:
@@ -156,7 +162,7 @@ class BalancedCall(ABC, Generic[_R]):
                 endpoint.in_flight -= 1
             return None
         self.end(started, False, str(status))
-        return self.another("failed")
+        return self.another("server_error")
 
     def after_error(
         self, started: StartedCall, error: BaseException, *, is_hedge: bool = False
@@ -165,37 +171,39 @@ class BalancedCall(ABC, Generic[_R]):
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
             return None
-        mishap = self.mishap_of(error)
-        if mishap == "callers":
+        failure = self.classify(error)
+        if failure == "client_error":
             self.release(started, type(error).__name__)
             return None
-        if mishap == "answered":
+        if failure == "response":
             self.end(started, True)
             return None
         self.end(started, False, self.name_of(error))
-        if mishap == "late" and is_hedge:
+        if failure == "timeout" and is_hedge:
             self._cut_short = started.endpoint
             self.route.take_retry()  # it was cut short, so it is tried again in any case
             return self._untried() or started.endpoint
-        if mishap == "late" and self._cut_short is not None:  # so the first may not have hung
+        if failure == "timeout" and self._cut_short is not None:  # so the first may not have hung
             self.route.note_time(monotonic() - self._began_s)
             self._cut_short = None
         # A connection that was kept may have been closed just now, and a new one would work.
-        same = started.endpoint if mishap == "lost" and len(self.tried) == 1 else None
-        endpoint = self.another(mishap, same)
+        same = started.endpoint if failure == "reset" and len(self.tried) == 1 else None
+        endpoint = self.another(failure, same)
         if endpoint is None:
             error.add_note(f"Waypost tried {', '.join(self.tried)} of {started.service.name}.")
         return endpoint
 
-    def another(self, mishap: Mishap, otherwise: Endpoint | None = None) -> Endpoint | None:
+    def another(self, failure: FailureKind, otherwise: Endpoint | None = None) -> Endpoint | None:
         """Return the instance for one more try, or None."""
-        is_sent = mishap != "unsent"
+        is_sent = failure != "connect"
         self._unsent += not is_sent
         if is_sent and not self.is_idempotent:
             why = "it may not be sent twice"
         elif len(self.tried) - self._unsent >= self.balancer.tries or self._unsent >= UNSENT_MAX:
             why = "it has had all its tries"
-        elif monotonic() + _SHORTEST_S >= self.ends_s or (mishap == "late" and self._has_been_late):
+        elif monotonic() + _SHORTEST_S >= self.ends_s or (
+            failure == "timeout" and self._has_timed_out
+        ):
             why = "its time is over"
         elif (endpoint := self._untried() or otherwise) is None:
             why = "there is no other instance"
@@ -203,7 +211,7 @@ class BalancedCall(ABC, Generic[_R]):
             why = "the retry budget is used up"
         else:
             # The library's timeout is what its user means to wait, so it is granted only twice.
-            self._has_been_late |= mishap == "late" and self.balancer.try_timeout_s is None
+            self._has_timed_out |= failure == "timeout" and self.balancer.try_timeout_s is None
             return endpoint
         if self._report is not None:
             self._report.gave_up = why
@@ -321,7 +329,7 @@ class AsyncCall(BalancedCall[_R]):
             endpoint, limit_s = following, self.limit_s()
 
     def _begin_hedge(self) -> None:
-        if (endpoint := self.another("late")) is not None:
+        if (endpoint := self.another("timeout")) is not None:
             self._hedge = asyncio.create_task(
                 self._tries(endpoint, self.limit_s()), context=self._context
             )
@@ -336,7 +344,7 @@ class AsyncCall(BalancedCall[_R]):
 
     def _is_good(self, outcome: _R | BaseException) -> bool:
         if isinstance(outcome, BaseException):
-            return isinstance(outcome, Exception) and self.mishap_of(outcome) == "answered"
+            return isinstance(outcome, Exception) and self.classify(outcome) == "response"
         return getattr(outcome, self.status_field, 200) not in FAILING_STATUSES
 
     async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:

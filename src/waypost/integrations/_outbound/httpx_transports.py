@@ -14,7 +14,7 @@ from waypost.integrations._outbound.balanced_call import (
     CONNECT_S,
     AsyncCall,
     BalancedCall,
-    Mishap,
+    FailureKind,
     SyncCall,
     shorter,
 )
@@ -125,13 +125,13 @@ class _HttpxCall(BalancedCall[Any]):
         )
         super().__init__(balancer, route, is_idempotent, method in SAFE_METHODS)
 
-    def mishap_of(self, error: Exception) -> Mishap:
+    def classify(self, error: Exception) -> FailureKind:
         library = self.library
         if isinstance(error, library.ConnectError | library.ConnectTimeout | library.PoolTimeout):
-            return "unsent"
+            return "connect"
         if isinstance(error, library.NetworkError | library.RemoteProtocolError):
-            return "lost"
-        return "late" if isinstance(error, library.TimeoutException) else "callers"
+            return "reset"
+        return "timeout" if isinstance(error, library.TimeoutException) else "client_error"
 
     def no_instance(self, why: str) -> Exception:
         error: Exception = self.library.ConnectError(why, request=self.request)

@@ -7,7 +7,7 @@ from typing import Any, Final, TypeVar
 
 from urllib3 import Timeout, exceptions
 
-from waypost.integrations._outbound.balanced_call import CONNECT_S, Mishap, SyncCall, shorter
+from waypost.integrations._outbound.balanced_call import CONNECT_S, FailureKind, SyncCall, shorter
 from waypost.integrations._outbound.balancer import SAFE_METHODS, Balancer
 from waypost.integrations._outbound.route import Route
 
@@ -32,14 +32,14 @@ class Urllib3Call(SyncCall[_R]):
         is_idempotent = size < inf and balancer.may_repeat(method, target, headers)
         super().__init__(balancer, route, is_idempotent, method in SAFE_METHODS)
 
-    def mishap_of(self, error: Exception) -> Mishap:
+    def classify(self, error: Exception) -> FailureKind:
         if isinstance(error, exceptions.MaxRetryError):
             error = error.reason or error
         if isinstance(error, exceptions.ConnectTimeoutError):  # a refused connection is one, too
-            return "unsent"
+            return "connect"
         if isinstance(error, exceptions.ProtocolError | exceptions.SSLError):
-            return "lost"
-        return "late" if isinstance(error, exceptions.ReadTimeoutError) else "callers"
+            return "reset"
+        return "timeout" if isinstance(error, exceptions.ReadTimeoutError) else "client_error"
 
     def timeout(self, given: Any, limit_s: float) -> Timeout:
         """``given`` is a number, None, a pair of these, or a ``Timeout``."""

@@ -12,7 +12,7 @@ import grpc
 
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.server_registration import ServerRegistration
-from waypost.integrations.grpc.sub_channels import MISHAPS
+from waypost.integrations.grpc.sub_channels import FAILURE_KINDS
 
 ORCA_KEY: Final = "endpoint-load-metrics"
 """With ``-bin`` it is the trailer for gRPC's own balancers, which Python is never shown."""
@@ -77,7 +77,7 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
                 has_returned = True
             finally:
                 code = context.code()
-                self.meter.end(has_returned if code is None else code not in MISHAPS)
+                self.meter.end(has_returned if code is None else code not in FAILURE_KINDS)
             context.set_trailing_metadata((*context.trailing_metadata(), *self._orca()))
             return answer
 

@@ -13,7 +13,7 @@ from grpc import StatusCode
 from waypost._client.service import StartedCall
 from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balanced_call import BalancedCall, Mishap
+from waypost.integrations._outbound.balanced_call import BalancedCall, FailureKind
 from waypost.integrations._outbound.balancer import SUFFIX, Balancer
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
@@ -22,12 +22,12 @@ from waypost.model import Instance, validate_service
 LOOK_S: Final = 0.05
 """How often whoever waits for an instance looks for one."""
 Options = Sequence[tuple[str, Any]]
-MISHAPS: Final[dict[StatusCode, Mishap]] = {
-    StatusCode.UNAVAILABLE: "failed",
-    StatusCode.INTERNAL: "failed",
-    StatusCode.UNKNOWN: "failed",
-    StatusCode.CANCELLED: "lost",  # a server that stops says so
-    StatusCode.DEADLINE_EXCEEDED: "late",
+FAILURE_KINDS: Final[dict[StatusCode, FailureKind]] = {
+    StatusCode.UNAVAILABLE: "server_error",
+    StatusCode.INTERNAL: "server_error",
+    StatusCode.UNKNOWN: "server_error",
+    StatusCode.CANCELLED: "reset",  # a server that stops says so
+    StatusCode.DEADLINE_EXCEEDED: "timeout",
 }
 
 
@@ -183,10 +183,14 @@ class GrpcCall(BalancedCall[Any]):
         ):
             self._unsent_error = error
 
-    def mishap_of(self, error: Any) -> Mishap:
+    def classify(self, error: Any) -> FailureKind:
         if not hasattr(error, "trailing_metadata"):
-            return "callers"
-        return "unsent" if error is self._unsent_error else MISHAPS.get(error.code(), "answered")
+            return "client_error"
+        return (
+            "connect"
+            if error is self._unsent_error
+            else FAILURE_KINDS.get(error.code(), "response")
+        )
 
     def name_of(self, error: Any) -> str:
         return str(error.code().name)
@@ -206,8 +210,8 @@ class GrpcCall(BalancedCall[Any]):
 
     def closed(self, started: StartedCall, code: StatusCode) -> None:
         """End that try.  How long a stream has lasted says nothing about its instance."""
-        if MISHAPS.get(code) == "failed":
+        if FAILURE_KINDS.get(code) == "server_error":
             self.end(started, False, code.name)
         else:
-            self.release(started, code.name if code in MISHAPS else "")
+            self.release(started, code.name if code in FAILURE_KINDS else "")
         self.finish()
