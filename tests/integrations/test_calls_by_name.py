@@ -46,7 +46,7 @@ async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
 
 
 @asynchronous
-async def test_a_hedge_that_fails_leaves_the_first_try_alone() -> None:
+async def test_a_hedge_that_fails_leaves_the_first_attempt_alone() -> None:
     async with (
         replicas("slow", "503", "closes") as there,
         caller("aiohttp", there.balancer(hedge=0.1)) as call,
@@ -59,7 +59,7 @@ async def test_a_stream_is_neither_held_back_nor_cut_off() -> None:
     import httpx
 
     async with replicas("streams") as there:
-        transport = waypost.httpx.AsyncTransport(there.balancer(try_timeout=0.3))
+        transport = waypost.httpx.AsyncTransport(there.balancer(attempt_timeout=0.3))
         async with (
             httpx.AsyncClient(transport=transport) as client,
             client.stream("GET", URL) as answer,
@@ -93,8 +93,8 @@ async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
         end()
 
     (report,), (span,) = reports, spans.get_finished_spans()
-    assert [each.error for each in report.tries] == ["503", ""]
-    assert {each.id for each in report.tries[0].choice.compared} == {"a", "b"}
+    assert [each.error for each in report.attempts] == ["503", ""]
+    assert {each.id for each in report.attempts[0].choice.compared} == {"a", "b"}
     for text in (str(report), caplog.text, span.events[0].attributes["waypost.choice"]):
         assert "c gets 0%: critical: no database" in text
     assert span.attributes["server.service.name"] == "orders"
@@ -114,7 +114,7 @@ def test_a_name_that_only_the_resolver_knows_is_no_service(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(
-    "wrong", [{"tries": 0}, {"hedge": True}, {"idempotent": "POST"}, {"policy": "best"}]
+    "wrong", [{"max_attempts": 0}, {"hedge": True}, {"idempotent": "POST"}, {"policy": "best"}]
 )
 def test_a_wrong_setting_is_refused_at_once_by_its_name(wrong: dict[str, object]) -> None:
     with pytest.raises(waypost.Invalid, match=f"^{next(iter(wrong))}: "):

@@ -47,7 +47,7 @@ async def test_an_idempotent_call_is_answered_by_another_instance(name: str, fau
 async def test_a_post_or_a_generator_is_sent_once(name: str, method: str, fault: str) -> None:
     async with (
         replicas(fault) as there,
-        caller(name, there.balancer(hedge=0.01, try_timeout=0.4)) as call,
+        caller(name, there.balancer(hedge=0.01, attempt_timeout=0.4)) as call,
     ):
         body = b"body" if method == "POST" else iter([b"body"])
         (outcome,) = await asyncio.gather(call(method, URL, body), return_exceptions=True)

@@ -17,7 +17,7 @@ from waypost.integrations._outbound.route import Route
 
 
 def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
-    """Make the middleware.  Those after it in the list see each try, with the instance's address.
+    """Create the middleware. Later middlewares see each attempt, with the instance's address.
 
     A service without an instance is an ``aiohttp.ClientConnectorError``.
     """
@@ -36,7 +36,7 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
                 or request.method not in IDEMPOTENT_METHODS
             ):
                 raise
-            # After these two, aiohttp would make all the tries once more.
+            # After these two, aiohttp would make all the attempts once more.
             raise aiohttp.ClientConnectionError(f"{host}: {error}") from error
 
     return middleware
@@ -66,7 +66,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     async def send(self, endpoint: Endpoint, limit_s: float) -> ClientResponse:
         if limit_s < inf:
             return await self._send_within(endpoint, limit_s)
-        # A hedge is under way together with the first try.
+        # A hedge is under way together with the first attempt.
         request = self._request if len(self.tried) == 1 else copy.copy(self._request)
         instance = endpoint.record.instance
         url = self._url

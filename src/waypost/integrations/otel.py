@@ -18,18 +18,20 @@ def instrument(
 ) -> Callable[[], None]:
     """Record a span and metrics for each call, by default with the global providers.
 
-    The span has an event for each try, which explains its choice.  The metrics are
-    ``waypost.call.duration`` and ``waypost.call.tries``.  Returns the function that ends this.
+    The span has an event for each attempt, which explains its choice.  The metrics are
+    ``waypost.call.duration`` and ``waypost.call.attempts``.  Returns the function that ends this.
     """
     tracer = trace.get_tracer("waypost", __version__, tracer_provider)
     meter = metrics.get_meter("waypost", __version__, meter_provider)
     duration = meter.create_histogram(
         "waypost.call.duration",
         "s",
-        "Calls by name, with all their tries",
+        "Calls by name, with all their attempts",
         explicit_bucket_boundaries_advisory=_BUCKETS_S,
     )
-    tries = meter.create_counter("waypost.call.tries", "{try}", "Tries of calls by name")
+    attempts = meter.create_counter(
+        "waypost.call.attempts", "{attempt}", "Attempts of calls by name"
+    )
 
     def record(report: CallReport) -> None:
         def labels(error: str) -> dict[str, str]:
@@ -37,17 +39,19 @@ def instrument(
                 {"error.type": error} if error else {}
             )
 
-        of_call = labels(report.gave_up and report.tries[-1].error)
+        of_call = labels(report.gave_up and report.attempts[-1].error)
         duration.record(report.seconds, of_call)
         began_ns = time.time_ns() - int(report.seconds * 1e9)
         span = tracer.start_span(f"call {report.service}", attributes=of_call, start_time=began_ns)
-        for each in report.tries:
-            tries.add(1, labels(each.error))
-            span.add_event("waypost.try", labels(each.error) | {"waypost.choice": str(each.choice)})
+        for each in report.attempts:
+            attempts.add(1, labels(each.error))
+            span.add_event(
+                "waypost.attempt", labels(each.error) | {"waypost.choice": str(each.choice)}
+            )
             if (chosen := each.choice.chosen) is not None and not each.error:
                 host, _, port = chosen.address.rpartition(":")
                 span.set_attributes({"network.peer.address": host, "network.peer.port": int(port)})
-        span.set_attribute("waypost.tries", len(report.tries))
+        span.set_attribute("waypost.attempts", len(report.attempts))
         if report.gave_up:
             span.set_status(trace.StatusCode.ERROR, report.gave_up)
         span.end()

@@ -1,7 +1,7 @@
 """The registry that a test controls, in two forms: for blocking code, and to await.
 
-Both run each verb of ``RegistryController`` on the registry's own event loop: so a test may block, and the
-registry goes on.
+Both run the methods of ``RegistryController`` on the registry's own event loop, so the registry
+keeps running while a test blocks.
 """
 
 import asyncio

@@ -1,11 +1,11 @@
-"""One call by name: picks an instance, sends, learns from the result, and tries another.
+"""One call by name: picks an instance, sends, learns from the result, and retries on another.
 
-Invariants: a call that is not idempotent is tried again only if nothing of it was sent.  Every try
-that begins is ended.  The caller gets the answer or the error of the last try, as its library made
-it.  An instance whose try was cut short for a hedge is asked again if no other answers.
+Invariants: a call that is not idempotent is retried only if nothing was sent. Every attempt that
+begins is ended. The call returns the response of its last attempt, or raises the library's error.
+An instance whose attempt was cut short for a hedge is retried if no other instance responds.
 
 A call runs this code with cold caches, where each function costs a microsecond.  So the path of a
-first try that succeeds has few of them.
+first attempt that succeeds has few of them.
 """
 
 import asyncio
@@ -22,8 +22,8 @@ from waypost.balance.pool import KNOWN_S
 from waypost.errors import NoInstance
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations._outbound.call_report import (
+    AttemptReport,
     CallReport,
-    TryReport,
     collected,
     log,
     observers,
@@ -36,7 +36,7 @@ FAILING_STATUSES: Final = frozenset((500, 502, 503, 504))
 CONNECT_S: Final = 2.0
 """How long a connection may take while there is another instance.  It allows for one lost SYN."""
 WRITE_PATIENCE: Final = 10
-"""A write is hedged so much later: its first try may still take effect, after the next write."""
+"""Hedge a write this many times later, as its first attempt may land after the next write."""
 UNSENT_MAX: Final = 10
 _SHORTEST_S: Final = 0.001
 
@@ -70,7 +70,7 @@ class BalancedCall(ABC, Generic[_R]):
         is_read: bool,
         timeout_s: float | None = None,
     ) -> None:
-        """``timeout_s`` is for all tries together, if the library has such a thing."""
+        """``timeout_s`` is for all attempts together, if the library has such a thing."""
         self.balancer = balancer
         self.route = route
         self.is_idempotent = is_idempotent
@@ -78,11 +78,11 @@ class BalancedCall(ABC, Generic[_R]):
         self._began_s = now_s = monotonic()
         self.ends_s = self._first_limit_s = inf
         self._hedge_s = inf
-        if is_idempotent and balancer.tries > 1 and len(route.service.pool.endpoints) > 1:
+        if is_idempotent and balancer.max_attempts > 1 and len(route.service.pool.endpoints) > 1:
             self._hedge_s = balancer.hedge_s or (
                 route.hedge_s if is_read else WRITE_PATIENCE * route.hedge_s
             )
-        if timeout_s is not None or balancer.deadline_s or balancer.try_timeout_s:
+        if timeout_s is not None or balancer.deadline_s or balancer.attempt_timeout_s:
             self.ends_s = now_s + min(
                 balancer.deadline_s or inf, inf if timeout_s is None else timeout_s
             )
@@ -93,7 +93,7 @@ class BalancedCall(ABC, Generic[_R]):
         self._report: CallReport | None = None
         if observers or collected.get() or log.isEnabledFor(DEBUG):
             self._report = CallReport(route.service.name)
-            self._try_reports: dict[StartedCall, TryReport] = {}
+            self._attempt_reports: dict[StartedCall, AttemptReport] = {}
 
     @abstractmethod
     def classify(self, error: Exception) -> FailureKind: ...
@@ -112,8 +112,8 @@ class BalancedCall(ABC, Generic[_R]):
         except NoInstance as none:
             error = none if service.is_ready else self.route.error or none
             if self._report is not None:
-                self._report.tries.append(
-                    TryReport(service.pool.explain(None), type(error).__name__)
+                self._report.attempts.append(
+                    AttemptReport(service.pool.explain(None), type(error).__name__)
                 )
                 self._report.gave_up = str(error)
             raise self.no_instance(f"{service.name}: {error}") from error
@@ -123,17 +123,19 @@ class BalancedCall(ABC, Generic[_R]):
         return len(self.route.service.pool.endpoints) > len(self.tried)
 
     def limit_s(self) -> float:
-        """How long the next try may take; infinite if only the library's own timeouts count."""
-        return max(min(self.balancer.try_timeout_s or inf, self.ends_s - monotonic()), _SHORTEST_S)
+        """How long the next attempt may take; infinite if only the library's own timeouts count."""
+        return max(
+            min(self.balancer.attempt_timeout_s or inf, self.ends_s - monotonic()), _SHORTEST_S
+        )
 
     def begin(self, endpoint: Endpoint) -> StartedCall:
         self.tried += (endpoint.id,)
         service = self.route.service
         if self._report is None:
             return service.begin(endpoint)
-        report, started = TryReport(service.pool.explain(endpoint)), service.begin(endpoint)
-        self._report.tries.append(report)
-        self._try_reports[started] = report
+        report, started = AttemptReport(service.pool.explain(endpoint)), service.begin(endpoint)
+        self._report.attempts.append(report)
+        self._attempt_reports[started] = report
         return started
 
     def end(self, started: StartedCall, ok: bool | None, error: str = "") -> None:
@@ -141,17 +143,17 @@ class BalancedCall(ABC, Generic[_R]):
         if ok and self.is_idempotent:
             self.route.note_time(elapsed_s)
         if self._report is not None:
-            report = self._try_reports[started]
+            report = self._attempt_reports[started]
             report.error, report.seconds = error, elapsed_s
 
     def release(self, started: StartedCall, error: str) -> None:
-        """End a try that says nothing about its instance."""
+        """End an attempt that says nothing about its instance."""
         started.service.release(started)
         if self._report is not None:
-            self._try_reports[started].error = error
+            self._attempt_reports[started].error = error
 
     def after_answer(self, started: StartedCall, answer: _R) -> Endpoint | None:
-        """End a try, and return the instance for the next one if there is to be one."""
+        """End an attempt, and return the instance for the next one if there is to be one."""
         status = self.status_field and getattr(answer, self.status_field)
         if status not in FAILING_STATUSES:
             endpoint, now_s = started.endpoint, monotonic()
@@ -167,7 +169,7 @@ class BalancedCall(ABC, Generic[_R]):
     def after_error(
         self, started: StartedCall, error: BaseException, *, is_hedge: bool = False
     ) -> Endpoint | None:
-        """The same for an error.  ``is_hedge`` says that the try had less time than it may take."""
+        """End an attempt that raised. ``is_hedge`` means that its timeout was shortened."""
         if not isinstance(error, Exception):
             self.end(started, None, "abandoned")
             return None
@@ -194,13 +196,16 @@ class BalancedCall(ABC, Generic[_R]):
         return endpoint
 
     def another(self, failure: FailureKind, otherwise: Endpoint | None = None) -> Endpoint | None:
-        """Return the instance for one more try, or None."""
+        """Return the instance for one more attempt, or None."""
         is_sent = failure != "connect"
         self._unsent += not is_sent
         if is_sent and not self.is_idempotent:
             why = "it may not be sent twice"
-        elif len(self.tried) - self._unsent >= self.balancer.tries or self._unsent >= UNSENT_MAX:
-            why = "it has had all its tries"
+        elif (
+            len(self.tried) - self._unsent >= self.balancer.max_attempts
+            or self._unsent >= UNSENT_MAX
+        ):
+            why = "max_attempts was reached"
         elif monotonic() + _SHORTEST_S >= self.ends_s or (
             failure == "timeout" and self._has_timed_out
         ):
@@ -211,7 +216,7 @@ class BalancedCall(ABC, Generic[_R]):
             why = "the retry budget is used up"
         else:
             # The library's timeout is what its user means to wait, so it is granted only twice.
-            self._has_timed_out |= failure == "timeout" and self.balancer.try_timeout_s is None
+            self._has_timed_out |= failure == "timeout" and self.balancer.attempt_timeout_s is None
             return endpoint
         if self._report is not None:
             self._report.gave_up = why
@@ -232,7 +237,7 @@ class BalancedCall(ABC, Generic[_R]):
     def finish(self) -> None:
         if (report := self._report) is not None:
             report.seconds = monotonic() - self._began_s
-            has_failed = all(each.error for each in report.tries)
+            has_failed = all(each.error for each in report.attempts)
             report.gave_up = (report.gave_up or "its caller has ended it") if has_failed else ""
             publish(report)
 
@@ -276,7 +281,7 @@ class SyncCall(BalancedCall[_R]):
 
 
 class AsyncCall(BalancedCall[_R]):
-    """A call under asyncio.  Its tries run in the caller's task, and only a hedge gets its own."""
+    """An asyncio call. Attempts run in the calling task, and only a hedge gets its own task."""
 
     _hedge: "asyncio.Task[_R] | None" = None
     _has_hedge_won = False
@@ -301,7 +306,7 @@ class AsyncCall(BalancedCall[_R]):
             if due_s < timer.wakes_s:
                 timer.wake_at(due_s)
         try:
-            answer = await self._tries(self.first(), self._first_limit_s)
+            answer = await self._run_attempts(self.first(), self._first_limit_s)
         except BaseException as error:
             if self._hedge is None:
                 raise
@@ -314,7 +319,7 @@ class AsyncCall(BalancedCall[_R]):
             if self._report is not None:
                 self.finish()
 
-    async def _tries(self, endpoint: Endpoint, limit_s: float) -> _R:
+    async def _run_attempts(self, endpoint: Endpoint, limit_s: float) -> _R:
         while True:
             started = self.begin(endpoint)
             try:
@@ -331,7 +336,7 @@ class AsyncCall(BalancedCall[_R]):
     def _begin_hedge(self) -> None:
         if (endpoint := self.another("timeout")) is not None:
             self._hedge = asyncio.create_task(
-                self._tries(endpoint, self.limit_s()), context=self._context
+                self._run_attempts(endpoint, self.limit_s()), context=self._context
             )
             self._hedge.add_done_callback(self._interrupt_waiter)
         elif len(self.tried) == 1:  # the budget may allow it in a moment
@@ -348,7 +353,7 @@ class AsyncCall(BalancedCall[_R]):
         return getattr(outcome, self.status_field, 200) not in FAILING_STATUSES
 
     async def _settle(self, hedge: "asyncio.Task[_R]", own: _R | BaseException) -> _R:
-        """Choose between the outcome of the caller's own tries and that of the hedge."""
+        """Choose between the outcome of the caller's own attempts and that of the hedge."""
         waiter, self._waiter = self._waiter, None
         assert waiter is not None
         is_cancelled = isinstance(own, BaseException) and not isinstance(own, Exception)

@@ -38,8 +38,8 @@ class Balancer:
         registry: str | Registry | BlockingRegistry | None = None,
         *,
         policy: str = DEFAULT_POLICY,
-        tries: int = 3,
-        try_timeout: float | None = None,
+        max_attempts: int = 3,
+        attempt_timeout: float | None = None,
         deadline: float | None = None,
         hedge: float | None = None,
         idempotent: Collection[str] = (),
@@ -54,11 +54,11 @@ class Balancer:
 
         ``registry`` is a client or an address, by default ``$WAYPOST``.
 
-        A call is sent to at most ``tries`` instances.  ``try_timeout`` limits how long each may
-        take to begin its answer, and ``deadline`` all of them together.  An idempotent call that
-        has no answer after ``hedge`` is sent to a second instance.  By default that is twice the
-        slowest recent answer, at least a second, and ten times that for a write; ``math.inf`` is
-        never.
+        A call is sent to at most ``max_attempts`` instances. ``attempt_timeout`` limits how long
+        each may take to begin its response, and ``deadline`` limits the whole call. An idempotent
+        call without a response after ``hedge`` is sent to a second instance. By default that is
+        twice the slowest recent response time, at least a second, and ten times that for a write.
+        ``math.inf`` disables hedging.
 
         ``idempotent`` has patterns of further calls that may be sent twice: ``"POST /search*"``
         for HTTP, ``"/shop.Orders/Get*"`` for gRPC, ``"*"`` for all.  With ``services``, only these
@@ -67,7 +67,12 @@ class Balancer:
         The others are those of ``Registry.service``.
         """
         validate_policy(policy)
-        numbers = {"tries": tries, "try_timeout": try_timeout, "deadline": deadline, "hedge": hedge}
+        numbers = {
+            "max_attempts": max_attempts,
+            "attempt_timeout": attempt_timeout,
+            "deadline": deadline,
+            "hedge": hedge,
+        }
         for field, number in numbers.items():
             if number is not None and (isinstance(number, bool) or not number > 0):
                 raise Invalid(
@@ -78,8 +83,8 @@ class Balancer:
         for field, given in lists.items():
             if isinstance(given, str | bool):
                 raise Invalid(f"{field}: {given!r} is no list: give a list of strings", field=field)
-        self.tries, self.hedge_s = tries, hedge
-        self.try_timeout_s, self.deadline_s = try_timeout, deadline
+        self.max_attempts, self.hedge_s = max_attempts, hedge
+        self.attempt_timeout_s, self.deadline_s = attempt_timeout, deadline
         self.is_idempotent = re.compile("|".join(map(translate, idempotent)) or "(?!)").match
         self._registry = registry
         self._services = services and {name.lower() for name in services}

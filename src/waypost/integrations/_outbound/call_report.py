@@ -16,8 +16,8 @@ from waypost.balance.explanation import Choice
 log = logging.getLogger("waypost.calls")
 
 
-class TryReport(msgspec.Struct):
-    """One try of a call."""
+class AttemptReport(msgspec.Struct):
+    """One attempt of a call."""
 
     choice: Choice
     error: str = "abandoned"
@@ -29,16 +29,16 @@ class CallReport(msgspec.Struct):
     """One call."""
 
     service: str
-    tries: list[TryReport] = []
+    attempts: list[AttemptReport] = []
     seconds: float = 0.0
     gave_up: str = ""
-    """Why there was no further try; empty if the call succeeded."""
+    """Why there was no further attempt; empty if the call succeeded."""
 
     def __str__(self) -> str:
         lines = [f"{self.service}, {self.seconds * 1000:.1f} ms: {self.gave_up or 'answered'}"]
         lines += [
             f"  {each.error or 'answered'} after {each.seconds * 1000:.1f} ms: {each.choice}"
-            for each in self.tries
+            for each in self.attempts
         ]
         return "\n".join(lines)
 

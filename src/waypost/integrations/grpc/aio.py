@@ -34,7 +34,7 @@ def channel(
     compression: grpc.Compression | None = None,
     interceptors: Sequence[grpc.aio.ClientInterceptor] | None = None,
 ) -> grpc.aio.Channel:
-    """Make a channel as ``waypost.grpc.channel`` does.  ``interceptors`` see each try."""
+    """Make a channel as ``waypost.grpc.channel`` does.  ``interceptors`` see each attempt."""
     return _AioChannel(
         grpc.aio,
         name,
@@ -49,7 +49,7 @@ def channel(
 class _AioGrpcCall(GrpcCall, AsyncCall[Any]):
     async def send(self, endpoint: Endpoint, limit_s: float) -> Any:
         timeout = None if limit_s == inf else limit_s
-        options = self.options and self.options_of_try()
+        options = self.options and self.attempt_options()
         call = self.method.at(self.route, endpoint)(self.request, timeout=timeout, **options)
         try:
             return call, await call

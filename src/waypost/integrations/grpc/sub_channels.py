@@ -163,7 +163,7 @@ class GrpcCall(BalancedCall[Any]):
     def code_of_none(self) -> StatusCode:
         return StatusCode.DEADLINE_EXCEEDED if self.left_s == 0 else StatusCode.UNAVAILABLE
 
-    def options_of_try(self) -> dict[str, Any]:
+    def attempt_options(self) -> dict[str, Any]:
         """Only the last instance is worth waiting for."""
         return self.options | {"wait_for_ready": False} if self.has_others else self.options
 
@@ -196,7 +196,7 @@ class GrpcCall(BalancedCall[Any]):
         return str(error.code().name)
 
     def open(self, verb: str = "__call__") -> tuple[StartedCall, Any]:
-        """Begin the only try of a call that its caller drives, such as a stream."""
+        """Begin the only attempt of a call that its caller drives, such as a stream."""
         started = None
         try:
             started = self.begin(self.first())
@@ -209,7 +209,7 @@ class GrpcCall(BalancedCall[Any]):
             raise
 
     def closed(self, started: StartedCall, code: StatusCode) -> None:
-        """End that try.  How long a stream has lasted says nothing about its instance."""
+        """End that attempt.  How long a stream has lasted says nothing about its instance."""
         if FAILURE_KINDS.get(code) == "server_error":
             self.end(started, False, code.name)
         else:

@@ -35,7 +35,7 @@ def channel(
     """Make a channel to all instances of a service, for any stub.
 
     With ``credentials``, certificates are verified for ``name``.  A call's ``timeout`` is for all
-    of its tries.  A service without an instance is the status ``UNAVAILABLE``.
+    of its attempts.  A service without an instance is the status ``UNAVAILABLE``.
     """
     return _SyncChannel(grpc, name, balancer, credentials, options, compression=compression)
 
@@ -85,7 +85,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
         start = self.method.at(self.route, endpoint)
         if self.with_call:
             start = start.with_call
-        options = self.options and self.options_of_try()
+        options = self.options and self.attempt_options()
         try:
             return start(self.request, None if limit_s == inf else limit_s, **options)
         except grpc.RpcError as error:
