@@ -27,7 +27,7 @@ from math import floor
 
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.latency import ALIKE
-from waypost.balance.policy import Chance
+from waypost.balance.policy import Rng
 from waypost.balance.shares import lottery
 
 
@@ -36,7 +36,7 @@ class LeastResponseTime:
 
     __slots__ = ("_endpoints", "_random", "compared")
 
-    def __init__(self, random: Chance) -> None:
+    def __init__(self, random: Rng) -> None:
         self._random = random
         self._endpoints: Sequence[Endpoint] = ()
         self.compared: tuple[Endpoint, ...] = ()

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from waypost.balance.endpoint import Endpoint
 
-Chance = Callable[[], float]
+Rng = Callable[[], float]
 """Returns a uniform random number in [0, 1), such as ``random.random``."""
 
 

@@ -20,7 +20,7 @@ from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
 from waypost.balance.latency import Latency
 from waypost.balance.least_response_time import LeastResponseTime
-from waypost.balance.policy import Chance, Policy
+from waypost.balance.policy import Policy, Rng
 from waypost.balance.random import Random
 from waypost.balance.refusal import why_none
 from waypost.balance.round_robin import RoundRobin
@@ -29,7 +29,7 @@ from waypost.balance.weighted import Weighted
 from waypost.errors import Invalid, NoInstance, did_you_mean
 from waypost.model import InstanceId, Record, ServiceName, resolvable
 
-POLICIES: Mapping[str, Callable[[Chance], Policy]] = {
+POLICIES: Mapping[str, Callable[[Rng], Policy]] = {
     "least_response_time": LeastResponseTime,
     "random": Random,
     "round_robin": RoundRobin,
@@ -60,7 +60,7 @@ class Pool:
         self,
         policy: str,
         *,
-        random: Chance,
+        random: Rng,
         clock: Callable[[], int],
         service: ServiceName = "this service",
         zone: str = "",

@@ -9,7 +9,7 @@ Source: Mitzenmacher and Upfal, Probability and Computing, section 5.2.
 from collections.abc import Sequence
 
 from waypost.balance.endpoint import Endpoint
-from waypost.balance.policy import Chance
+from waypost.balance.policy import Rng
 from waypost.balance.shares import lottery
 
 
@@ -18,7 +18,7 @@ class Random:
 
     __slots__ = ("_endpoints", "_random")
 
-    def __init__(self, random: Chance) -> None:
+    def __init__(self, random: Rng) -> None:
         self._random = random
         self._endpoints: Sequence[Endpoint] = ()
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from itertools import cycle
 
 from waypost.balance.endpoint import Endpoint
-from waypost.balance.policy import Chance
+from waypost.balance.policy import Rng
 from waypost.balance.weighted import rotation, slots_of
 
 
@@ -22,7 +22,7 @@ class RoundRobin:
 
     _next: Callable[[], Endpoint]
 
-    def __init__(self, random: Chance) -> None:
+    def __init__(self, random: Rng) -> None:
         self._random = random
         self._last: Endpoint | None = None
 

@@ -31,7 +31,7 @@ from itertools import accumulate, cycle
 from math import gcd, lcm
 
 from waypost.balance.endpoint import Endpoint
-from waypost.balance.policy import Chance
+from waypost.balance.policy import Rng
 
 SLOTS_MIN = 256
 SLOTS_MAX = 16_384
@@ -47,7 +47,7 @@ class Weighted:
 
     _next: Callable[[], Endpoint]
 
-    def __init__(self, random: Chance) -> None:
+    def __init__(self, random: Rng) -> None:
         self._random = random
         self._shares: dict[Endpoint, int] = {}
 
