@@ -8,7 +8,7 @@
     │   ├── UnknownCheck       the instance or node has no check with that id
     │   ├── UnknownNode        no node of that name is registered
     │   ├── UnknownSession     the session has ended; open a new one and register again
-    │   ├── UnknownHolder      the lock session has ended; open a new one and acquire again
+    │   ├── UnknownLockSession the lock session has ended; open a new one and acquire again
     │   ├── Superseded         a newer incarnation has this id; the older one must stop
     │   └── TooOld             a repeated write whose outcome is no longer known
     ├── NoInstance         no instance can be picked; the message says why
@@ -89,7 +89,7 @@ class UnknownSession(Rejected):
     code = "unknown-session"
 
 
-class UnknownHolder(Rejected):
+class UnknownLockSession(Rejected):
     """The lock session has ended or never existed: open a new one and acquire again."""
 
     code = "unknown-holder"
@@ -195,7 +195,7 @@ ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
         UnknownCheck,
         UnknownNode,
         UnknownSession,
-        UnknownHolder,
+        UnknownLockSession,
         Superseded,
         TooOld,
         NoInstance,

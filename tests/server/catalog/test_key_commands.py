@@ -43,7 +43,7 @@ from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX, session_of
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.transactions import OPERATIONS_MAX, Transacted, decode_transacted
-from waypost.errors import UnknownHolder
+from waypost.errors import UnknownLockSession
 from waypost.model import Instance
 
 
@@ -143,7 +143,7 @@ def test_who_is_not_open_acquires_nothing() -> None:
     outcome = world.do(PutKey("lock", b"", acquire="nobody"))
 
     assert isinstance(outcome, Refused)
-    assert outcome.code == UnknownHolder.code
+    assert outcome.code == UnknownLockSession.code
     assert world.do(PutKey("lock", b"", release="nobody")) == 0
 
 

@@ -20,7 +20,7 @@ from waypost._protocol.commands import (
 from waypost._protocol.health_checks import NodeEntry
 from waypost._server.catalog.keys import Pair
 from waypost._server.registry.operations.keys import KeyVerbs
-from waypost.errors import Unavailable, UnknownHolder, WaypostError
+from waypost.errors import Unavailable, UnknownLockSession, WaypostError
 from waypost.model import Instance
 
 TTL_MS = 1_000
@@ -141,7 +141,7 @@ async def test_a_holder_lives_as_long_as_it_is_renewed_at_whichever_node(
     assert found is not None
     assert found.holder == ""
     for name in cluster.names:
-        with contextlib.suppress(UnknownHolder):
+        with contextlib.suppress(UnknownLockSession):
             await keys(cluster, name).renew(holder)
             raise AssertionError("it is gone")
 

@@ -19,7 +19,7 @@ import msgspec
 from waypost._protocol.commands import CloseLockSession, OpenLockSession, Outcome, Refused
 from waypost._protocol.health_checks import NodeName
 from waypost._server.catalog.ownership import LOCK_SESSION
-from waypost.errors import Invalid, UnknownHolder
+from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import Revision, SessionId
 
 if TYPE_CHECKING:
@@ -182,7 +182,7 @@ def end_without_checks(catalog: "Catalog", node: NodeName) -> None:
 def unknown_lock_session(lock_session_id: str) -> Refused:
     """Refuse what names a lock session that is not there."""
     return Refused(
-        UnknownHolder.code,
+        UnknownLockSession.code,
         f"holder: {lock_session_id!r} is not open, it ended or never was: open one, and acquire "
         "again",
     )

@@ -16,7 +16,7 @@ from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.http_server.app import WholeAnswer
 from waypost._server.catalog.keys import VALUE_BYTES_MAX, Pair
-from waypost.errors import UnknownHolder
+from waypost.errors import UnknownLockSession
 from waypost.model import Revision
 
 _NUMBER: Final = re.compile(r"[0-9]{1,20}")
@@ -90,7 +90,7 @@ async def put(call: Call) -> WholeAnswer:
     command = PutKey(key, value, flags, cas, holder, query.one("release"))
     try:
         revision, done = await call.registry.keys.put(command)
-    except UnknownHolder:
+    except UnknownLockSession:
         raise ConsulError(500, f'invalid session "{holder}"') from None
     await call.written(revision)
     return call.plain(done)

@@ -17,7 +17,7 @@ from waypost._server.api.consul.durations import parse_ns, read_ns, shown
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.app import WholeAnswer
 from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX, LockSession
-from waypost.errors import Invalid, UnknownHolder
+from waypost.errors import Invalid, UnknownLockSession
 
 _LOCK_DELAY_NS: Final = 15 * 10**9
 _SMALL: Final = 1_000
@@ -124,7 +124,7 @@ async def renew(call: Call) -> WholeAnswer:
     lock_session_id = _id_of(call)
     try:
         lock_session = await call.registry.keys.renew(lock_session_id)
-    except UnknownHolder:
+    except UnknownLockSession:
         raise ConsulError(404, f"Session id '{lock_session_id[:200]}' not found") from None
     return call.plain([session_view(lock_session)])
 

@@ -57,7 +57,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.writes.errors import unwrap
-from waypost.errors import Invalid, Rejected, Unavailable, UnknownHolder, UnknownSession
+from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
 from waypost.model import Attachment, Revision, validate_instance
 
 PAYLOAD_BYTES_MAX: Final = 512
@@ -166,7 +166,7 @@ class KeyVerbs:
         return done.revision
 
     async def renew(self, lock_session_id: str) -> LockSession:
-        """Give a lock session a full lease from now on, or raise ``UnknownHolder``."""
+        """Give a lock session a full lease from now on, or raise ``UnknownLockSession``."""
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
         await self._node.require_majority()
         lock_session = self.catalog.lock_sessions.find(lock_session_id)
@@ -205,7 +205,7 @@ class KeyVerbs:
     def _open_one(self, lock_session_id: str) -> LockSession:
         lock_session = self.catalog.lock_sessions.find(lock_session_id)
         if lock_session is None:
-            raise UnknownHolder(unknown_lock_session(lock_session_id).message)
+            raise UnknownLockSession(unknown_lock_session(lock_session_id).message)
         return lock_session
 
     # Events
