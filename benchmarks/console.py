@@ -27,7 +27,7 @@ async def change(server: Ours, is_full: threading.Event, is_over: threading.Even
     async with waypost.connect(server.native, cache_dir=None, timeout=60) as registry:
         held = await asyncio.gather(
             *(
-                registry.register(f"s-{n}", port=server.native_address[1], tags=["http"]).start()
+                registry.register(f"s-{n}", port=server.native_address[1], tags=["http"])
                 for n in range(SERVICES)
             )
         )

@@ -246,7 +246,7 @@ def test_calls_teach_the_consumer_whom_to_avoid(registry: ServiceRegistry) -> No
                 consumer.call_service(consumer.get_service_url("s7"))
 
             assert len(bad.asked) < 10
-            service = registry.view("s7").wrapped()
+            service = registry._view("s7")._wrapped()
             assert all(endpoint.in_flight == 0 for endpoint in service.pool.endpoints)
     finally:
         good.close()
@@ -282,7 +282,7 @@ def test_a_callers_mistake_is_not_held_against_the_provider(
             with pytest.raises(TypeError, match="jsn"):
                 consumer.call_service(consumer.get_service_url("s17"), jsn={})
 
-        service = registry.view("s17").wrapped()
+        service = registry._view("s17")._wrapped()
         assert all(endpoint.failed_at_ns is None for endpoint in service.pool.endpoints)
 
 

@@ -23,12 +23,13 @@ from http.cookiejar import CookieJar
 from typing import TYPE_CHECKING, Any, Final, Self
 from urllib.parse import urlsplit
 
-from waypost._client.blocking import BlockingRegistration, BlockingService
+from waypost._client.blocking import BlockingRegistration, BlockingService, live_service_of
 from waypost._client.check import Check
 from waypost._client.connect import connect
 from waypost._client.options import TIMEOUT_S
-from waypost._client.service import Service
-from waypost.balance import DEFAULT_POLICY, Endpoint
+from waypost._client.service import LiveService
+from waypost.balance import DEFAULT_POLICY, Endpoint, PolicyName
+from waypost.balance.pool import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService
 from waypost.model import Instance, validate_host, validate_service
 
@@ -139,21 +140,21 @@ class ServiceRegistry:
                 with suppress(UnknownInstance, UnknownService):  # it went by itself meanwhile
                     self._client.deregister(name, instance.id)
 
-    def get_service(self, name: str, policy: str = DEFAULT_POLICY) -> str | None:
+    def get_service(self, name: str, policy: PolicyName = DEFAULT_POLICY) -> str | None:
         """Choose one of the URLs that provide the service, or None if there is none.
 
         ``policy``: ``least_response_time``, ``random``, ``round_robin`` or ``weighted``.
         """
         try:
-            return url_of(self.view(name, policy).pick())
+            return url_of(self._view(name, policy).pick())
         except NoInstance:
             return None
 
     def get_services(self, name: str) -> list[str]:
         """List the URLs that provide the service and may be called now."""
-        return list(dict.fromkeys(map(url_of, self.view(name).instances)))
+        return list(dict.fromkeys(map(url_of, self._view(name).instances)))
 
-    def view(self, name: str, policy: str = DEFAULT_POLICY) -> BlockingService:
+    def _view(self, name: str, policy: PolicyName = DEFAULT_POLICY) -> BlockingService:
         """Give the live view of a service that the answers come from."""
         with self._lock:
             view = self._views.get((name, policy))
@@ -303,7 +304,7 @@ class ServiceConsumer:
         name: "str | ServiceRegistry | None" = None,
         registry: ServiceRegistry | None = None,
         *,
-        policy: str = DEFAULT_POLICY,
+        policy: PolicyName = DEFAULT_POLICY,
     ) -> None:
         """Consume the service ``name``, or with a registry alone, whichever is asked for.
 
@@ -313,11 +314,12 @@ class ServiceConsumer:
             name, registry = None, name
         if name is not None:
             validate_service(name)
+        validate_policy(policy)
         self.name = name
         self._given = registry
         self._registry = registry or ServiceRegistry()
-        self._policy = policy
-        self._chosen: dict[str, tuple[Service, Endpoint]] = {}
+        self._policy: PolicyName = policy
+        self._chosen: dict[str, tuple[LiveService, Endpoint]] = {}
         """By origin: what ``call_service`` was told to call, and whom that teaches something."""
         self._http = _Http()
         self._lock = threading.Lock()
@@ -339,7 +341,9 @@ class ServiceConsumer:
                 "name: say which service, here or once and for all: ServiceConsumer('orders')",
                 field="name",
             )
-        service, endpoint = (registry or self._registry).view(name, self._policy).choose()
+        view = (registry or self._registry)._view(name, self._policy)  # pyright: ignore[reportPrivateUsage]
+        service = live_service_of(view)
+        endpoint = service.pool.pick()
         url = url_of(endpoint.instance)
         with self._lock:
             self._chosen.pop(_origin(url), None)

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+from waypost._client.core import ClientCore
 from waypost._client.options import ConnectOptions
 from waypost._client.registry import Registry
 from waypost._protocol import wire
@@ -25,7 +26,7 @@ async def connect_here(
     options = ConnectOptions(
         addresses=parse_addresses(addresses), timeout_s=timeout, cache_dir=cache_dir
     )
-    async with Registry(options) as registry:
+    async with Registry(ClientCore(options)) as registry:
         yield registry
 
 

@@ -62,7 +62,7 @@ def test_a_view_is_picked_from_without_waiting(registry: waypost.BlockingRegistr
 
     with view.call() as instance:
         assert instance.port == 1
-        (endpoint,) = view.wrapped().pool.endpoints
+        (endpoint,) = view._wrapped().pool.endpoints
         assert endpoint.in_flight == 1
     with pytest.raises(ZeroDivisionError), view.call():
         _ = 1 / 0
@@ -133,7 +133,7 @@ def test_any_number_of_threads_may_use_one_client(registry: waypost.BlockingRegi
         list(threads.map(work, range(1, 9)))
 
     assert ports(registry, "b5") == {9999}
-    assert all(e.in_flight == 0 for e in view.wrapped().pool.endpoints)
+    assert all(e.in_flight == 0 for e in view._wrapped().pool.endpoints)
 
 
 def test_two_clients_that_want_the_same_id_do_not_fight(

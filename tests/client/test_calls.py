@@ -9,7 +9,7 @@ import pytest
 from tests.balance.records import record
 
 from waypost._client.live_views import LiveView
-from waypost._client.service import Service, went_well
+from waypost._client.service import LiveService, went_well
 from waypost._client.thread import ClientLoop
 from waypost.balance import DEFAULT_POLICY, POLICIES
 from waypost.model import Query
@@ -57,12 +57,12 @@ class Consumer:
         self.calls: Counter[str] = Counter()
         live_view = LiveView("orders", Nobody())
         live_view.view.replace("", 1, [record(name) for name in answers])
-        self.service = Service(
+        self.service = LiveService(
             live_view,
             Query(health="any"),
             policy,
             client_loop=ClientLoop(loop),
-            draw=Random(seed).random,
+            random=Random(seed).random,
             clock_ns=lambda: self.now_ns,
             timeout_s=1,
         )
@@ -71,7 +71,7 @@ class Consumer:
         """Make so many calls; return who got them."""
         before = self.calls.copy()
         for _ in range(count):
-            endpoint = self.service.choose()
+            endpoint = self.service.pool.pick()
             begun = self.service.begin(endpoint)
             took_ms = self.answers[endpoint.id](self.calls[endpoint.id])
             self.calls[endpoint.id] += 1

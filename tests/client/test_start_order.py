@@ -87,9 +87,7 @@ def test_a_plain_provider_starts_without_a_registry_and_is_registered_when_there
 def test_who_waits_for_a_registry_that_starts_late_is_registered_when_it_returns(port: int) -> None:
     async def run() -> None:
         async with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry:
-            registering = asyncio.ensure_future(
-                registry.register("orders", port=1, wait=60).start()
-            )
+            registering = asyncio.ensure_future(registry.register("orders", port=1, wait=60))
             with pytest.raises(Unavailable):
                 await registry.status()  # by then its first attempts have failed
             assert not registering.done()

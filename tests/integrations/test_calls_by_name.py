@@ -41,7 +41,7 @@ async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
 
             assert task.cancelled()
             assert not any(
-                each.in_flight for each in balancer.find("orders").service.pool.endpoints
+                each.in_flight for each in balancer._router.find("orders").service.pool.endpoints
             )
 
 
@@ -110,7 +110,7 @@ def test_a_name_that_only_the_resolver_knows_is_no_service(monkeypatch: pytest.M
         (["db"], ["db", "db.waypost"]),
     ):
         balancer = waypost.Balancer("static:orders=127.0.0.1:1", services=services)
-        assert list(filter(balancer.find, hosts)) == expected
+        assert list(filter(balancer._router.find, hosts)) == expected
 
 
 @pytest.mark.parametrize(

@@ -173,8 +173,8 @@ def test_the_binary_trailer_is_an_orca_load_report() -> None:
 
     load = waypost.grpc.aio.LoadInterceptor()
     for ok in (True, True, False):
-        load.meter.begin()
-        load.meter.end(ok)
+        load._meter.begin()
+        load._meter.end(ok)
     report = OrcaLoadReport.FromString(dict(load._orca())["endpoint-load-metrics-bin"])
 
     assert report.rps_fractional == pytest.approx(3 * report.eps)
@@ -199,7 +199,8 @@ async def test_a_blocking_call_leaves_a_hung_or_dead_host_and_a_dropped_stream_e
             await until(
                 lambda: (
                     not any(
-                        each.in_flight for each in balancer.find("orders").service.pool.endpoints
+                        each.in_flight
+                        for each in balancer._router.find("orders").service.pool.endpoints
                     )
                 ),
                 5,

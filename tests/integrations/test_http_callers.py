@@ -37,7 +37,9 @@ async def test_an_idempotent_call_is_answered_by_another_instance(name: str, fau
 
         assert len(set(there.asked)) == 2
         assert there.bodies == [b"body"] * 2
-        assert not any(each.in_flight for each in balancer.find("orders").service.pool.endpoints)
+        assert not any(
+            each.in_flight for each in balancer._router.find("orders").service.pool.endpoints
+        )
         assert not asyncio.current_task().cancelling()
 
 

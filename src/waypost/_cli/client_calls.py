@@ -14,6 +14,7 @@ from waypost._cli.exits import PIPE_CLOSED, exit_code_of
 from waypost._cli.options import json_option, server_option
 from waypost._cli.output import is_json_chosen
 from waypost._cli.terminal import visible_json, warn
+from waypost._client.registry import core_of
 from waypost._protocol.connection_string import without_token
 from waypost.errors import (
     Invalid,
@@ -59,7 +60,7 @@ async def _connected(
 
 async def _nearest(registry: "waypost.Registry", service: str, instance_id: str) -> str:
     """The service or the instance that was probably meant, as the end of a sentence."""
-    if instance_id and registry.site_names:
+    if instance_id and core_of(registry).site_names:
         for record in (await registry.resolve(service, health="any")).records:
             if record.site and record.instance.id == instance_id:
                 return f"; it is registered at site {record.site}: name a node there with --server"

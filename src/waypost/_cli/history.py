@@ -10,6 +10,7 @@ from waypost._cli import output
 from waypost._cli.client_calls import asks
 from waypost._cli.options import moment
 from waypost._cli.terminal import warn
+from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import (
     LIMIT_MAX,
     PastChange,
@@ -53,7 +54,7 @@ async def history(
     changes, before = list[PastChange](), 0
     while len(changes) < limit:
         ask = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
-        page = msgspec.json.decode(await registry.inspect(ask), type=PastChanges)
+        page = msgspec.json.decode(await core_of(registry).inspect(ask), type=PastChanges)
         changes += page.changes
         if not page.is_complete:
             warn("older changes are no longer kept")
@@ -100,7 +101,7 @@ async def print_service_at(
     registry: "waypost.Registry", name: str, at_ms: int, query: Query
 ) -> None:
     past = msgspec.json.decode(
-        await registry.inspect(Inspect("at", name, time_ms=at_ms)), type=PastService
+        await core_of(registry).inspect(Inspect("at", name, time_ms=at_ms)), type=PastService
     )
     records, then = select(past.records, query), output.time_text(at_ms)
     if past.uncertain:

@@ -12,7 +12,7 @@ from waypost._cli.options import Word, duration, moment, pair
 from waypost._cli.terminal import warn
 from waypost._client.rng import draw
 from waypost._protocol.json_views import instance_view
-from waypost.balance import DEFAULT_POLICY, POLICIES, Pool
+from waypost.balance import DEFAULT_POLICY, POLICIES, PolicyName, Pool
 from waypost.balance.refusal import why_none
 from waypost.errors import NoInstance, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
@@ -58,7 +58,7 @@ async def resolve(
     registry: "waypost.Registry",
     name: str,
     one: bool,
-    policy: str | None,
+    policy: PolicyName | None,
     meta: tuple[tuple[str, str], ...],
     at_ms: int | None,
     **conditions: Any,

@@ -15,6 +15,7 @@ from waypost._cli import output
 from waypost._cli.client_calls import asks
 from waypost._cli.history import HEADINGS, rows_of
 from waypost._cli.output import styled
+from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import Overview, PastChange, PastChanges
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
@@ -27,7 +28,7 @@ async def top(registry: "waypost.Registry") -> None:
 
     In a pipe, it prints the overview once, as JSON.
     """
-    first = await registry.inspect(Inspect("overview", limit=100))
+    first = await core_of(registry).inspect(Inspect("overview", limit=100))
     if not output.is_for_people():
         output.print_json(msgspec.Raw(first))
         return
@@ -36,8 +37,8 @@ async def top(registry: "waypost.Registry") -> None:
             rows = max(2, (live.console.height - 12) // 2)
             try:
                 async with asyncio.timeout(2):
-                    now = await registry.inspect(Inspect("overview", limit=rows))
-                    past = await registry.inspect(Inspect("history", limit=rows))
+                    now = await core_of(registry).inspect(Inspect("overview", limit=rows))
+                    past = await core_of(registry).inspect(Inspect("history", limit=rows))
                 changes = msgspec.json.decode(past, type=PastChanges).changes[:rows]
                 screen = _screen(msgspec.json.decode(now, type=Overview), changes)
             except (Unavailable, Overloaded, TimeoutError) as error:

@@ -3,7 +3,8 @@
 What users hold: ``registry`` (the verbs), ``service`` (a live view to pick from), ``registration``
 (one registered instance), ``Watch`` in ``live_views``, and ``blocking`` (the same for threads).
 
-What does the work, for each client: ``channel`` (always one ``connection``, by ``failover``),
+The ``core`` of each client holds the parts that do the work:
+``channel`` (always one ``connection``, by ``failover``),
 ``session`` (keeps its instances registered), ``live_views`` (keep what it watches current),
 ``write_sender`` and ``request_sender`` (send until there is an answer, with one ``backoff``), and
 ``service_cache`` (what was last known, on disk).

@@ -18,15 +18,16 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar
 
 from waypost._client.check import Check
-from waypost._client.desired_state import State
-from waypost._client.live_views import Watch
+from waypost._client.core import ClientCore, open_core
+from waypost._client.desired_state import RegistrationState
+from waypost._client.live_views import ChangeQueue
 from waypost._client.options import ConnectOptions
-from waypost._client.registration import Registration
-from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, open_registry
-from waypost._client.service import Service, StartedCall, went_well
-from waypost._client.thread import CLOSED, OnClientLoop
+from waypost._client.registration import Registration, request_of
+from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
+from waypost._client.service import LiveService, StartedCall, went_well
+from waypost._client.thread import CLOSED, OnClientLoop, client_loop_of
 from waypost._protocol.agents.descriptions import Description
-from waypost.balance import DEFAULT_POLICY, Endpoint
+from waypost.balance import DEFAULT_POLICY, PolicyName
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Change, Health, Instance, Record, Revision, ServiceName, Source
 
@@ -39,7 +40,7 @@ _Wrapped_co = TypeVar("_Wrapped_co", bound=OnClientLoop, covariant=True)
 class _Blocking(Protocol[_Wrapped_co]):
     """A blocking object, and the asyncio object that does its work."""
 
-    def wrapped(self) -> _Wrapped_co:
+    def _wrapped(self) -> _Wrapped_co:
         """Return that object; make it if necessary."""
         ...
 
@@ -51,45 +52,48 @@ def _waits_for(
 
     @wraps(verb)
     def wait(self: _Blocking[_Wrapped], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        wrapped = self.wrapped()
-        return wrapped.client_loop.wait(verb(wrapped, *args, **kwargs))
+        wrapped = self._wrapped()  # pyright: ignore[reportPrivateUsage]
+        return client_loop_of(wrapped).wait(verb(wrapped, *args, **kwargs))
 
     return wait
 
 
 class _Living(Generic[_Wrapped]):
-    """Something that belongs to a registry, and begins anew in another one, as after a fork."""
+    """Wraps an object that belongs to a client, and recreates it after a fork."""
 
-    def __init__(
-        self, registry: Callable[[], Registry], begin: Callable[[Registry], _Wrapped]
-    ) -> None:
-        self._registry = registry
-        self._begin = begin
+    def __init__(self, client: "ForkSafeClient", create: Callable[[ClientCore], _Wrapped]) -> None:
+        self._registry = client.registry
+        self._create = create
         self._live: tuple[Registry, _Wrapped] | None = None
-        self.wrapped()
+        self._wrapped()
 
-    def wrapped(self) -> _Wrapped:
-        """The asyncio object that does the work."""
+    def _wrapped(self) -> _Wrapped:
         registry = self._registry()
         if self._live is None or self._live[0] is not registry:
-            self._live = registry, self._begin(registry)
+            self._live = registry, self._create(core_of(registry))
         return self._live[1]
 
 
-class BlockingService(_Living[Service]):
+class BlockingService(_Living[LiveService]):
     """The instances of a service, as this process knows them now: see ``Service``."""
 
-    ready = _waits_for(Service.ready)
+    def ready(self) -> None:
+        """Wait until the instances are known, from the registry or from the cache.
+
+        Raises:
+            Unavailable: The registry is unreachable and nothing is cached.
+        """
+        self._ready()
 
     @property
     def name(self) -> ServiceName:
         """Which service it is."""
-        return self.wrapped().name
+        return self._wrapped().name
 
     @property
-    def policy(self) -> str:
+    def policy(self) -> PolicyName:
         """How one is chosen."""
-        return self.wrapped().policy
+        return self._wrapped().policy
 
     @property
     def records(self) -> tuple[Record, ...]:
@@ -99,60 +103,60 @@ class BlockingService(_Living[Service]):
     @property
     def instances(self) -> tuple[Instance, ...]:
         """Those that may be picked now."""
-        return self._ready().instances
+        return tuple(endpoint.instance for endpoint in self._ready().pool.endpoints)
 
     def pick(self) -> Instance:
         """Choose an instance by the policy; ``NoInstance`` says why there is none."""
-        return self._ready().pick()
+        return self._ready().pool.pick().instance
 
     def call(self) -> "BlockingCall":
         """Pick an instance for the body of a ``with``, and learn from how that goes."""
-        return BlockingCall(self)
-
-    def choose(self) -> tuple[Service, Endpoint]:
-        """Choose as ``pick`` does, for ``Service.begin``."""
-        service = self._ready()
-        return service, service.choose()
+        return BlockingCall(self._ready)
 
     @property
     def revision(self) -> Revision:
         """The registry's revision that this is as of; 0 if it is not known."""
-        return self.wrapped().revision
+        return self._wrapped().live_view.view.revision
 
     @property
     def source(self) -> Source | None:
         """``follower`` while live, ``cache`` or ``disk`` while the registry is away."""
-        return self.wrapped().source
+        return self._wrapped().live_view.view.source
 
     @property
     def as_of(self) -> float:
         """Unix time, in seconds, at which it was last known to be current."""
-        return self.wrapped().as_of
+        return self._wrapped().live_view.as_of_s
 
     @property
     def age(self) -> float:
         """Seconds since it was last known to be current."""
-        return self.wrapped().age
+        return self._wrapped().live_view.age_s
 
-    def _ready(self) -> Service:
-        service = self.wrapped()
+    def _ready(self) -> LiveService:
+        service = self._wrapped()
         if not service.is_ready:
-            service.client_loop.wait(service.ready())
+            client_loop_of(service).wait(service.ready())
         return service
+
+
+def live_service_of(service: BlockingService) -> LiveService:
+    """Wait until a service is ready and return its internals, for use within the package."""
+    return service._ready()  # pyright: ignore[reportPrivateUsage]
 
 
 class BlockingCall:
     """One call of one instance, from pick to release, for ``with``."""
 
-    __slots__ = ("_service", "_started")
+    __slots__ = ("_ready", "_started")
 
-    def __init__(self, service: BlockingService) -> None:
-        self._service = service
+    def __init__(self, ready: Callable[[], LiveService]) -> None:
+        self._ready = ready
         self._started: StartedCall | None = None
 
     def __enter__(self) -> Instance:
-        service, endpoint = self._service.choose()
-        self._started = service.begin(endpoint)
+        service = self._ready()
+        self._started = service.begin(service.pool.pick())
         return self._started.endpoint.instance
 
     def __exit__(
@@ -165,7 +169,7 @@ class BlockingCall:
         self._started.service.end(self._started, went_well(error))
 
 
-class BlockingWatch(_Living[Watch]):
+class BlockingWatch(_Living[ChangeQueue]):
     """Every change of a service, for ``for``: see ``Watch``.  Iterate over it in one thread.
 
     In a forked child it starts again, with what is there.
@@ -177,30 +181,37 @@ class BlockingWatch(_Living[Watch]):
     def __next__(self) -> Change:
         if self._live is not None and self._live[1].is_closed:
             raise StopIteration
-        watch = self.wrapped()
+        watch = self._wrapped()
         if not watch.taken:
-            watch.client_loop.wait(watch.fill())
+            client_loop_of(watch).wait(watch.fill())
         try:
             return watch.taken.popleft()
         except IndexError:
             raise StopIteration from None
 
-    ready = _waits_for(Watch.ready)
+    def ready(self) -> None:
+        """Wait until the current instances are known, even if there are none.
+
+        Raises:
+            Unavailable: The registry is unreachable and nothing is cached.
+        """
+        queue = self._wrapped()
+        client_loop_of(queue).wait(queue.ready())
 
     @property
     def revision(self) -> Revision:
         """The revision up to which everything has been taken in."""
-        return self.wrapped().revision
+        return self._wrapped().live_view.view.revision
 
     @property
     def source(self) -> Source | None:
         """Where it comes from now: ``follower`` if live, else ``cache`` or ``disk``."""
-        return self.wrapped().source
+        return self._wrapped().live_view.view.source
 
     @property
     def age(self) -> float:
         """Seconds since it was last known to be current."""
-        return self.wrapped().age
+        return self._wrapped().live_view.age_s
 
     def close(self) -> None:
         """End it, also for a thread that waits for its next change.  Twice does nothing."""
@@ -218,11 +229,7 @@ class BlockingRegistry:
     """A registry, as this process sees it, for blocking code.  Made by ``waypost.connect``."""
 
     def __init__(self, options: ConnectOptions) -> None:
-        self._options = options
-        self._lock = threading.Lock()
-        self._registry: Registry | None = None
-        self._is_closed = False
-        _open_registries.add(self)
+        self._client = ForkSafeClient(options)
 
     # Providers
 
@@ -252,8 +259,8 @@ class BlockingRegistry:
         Returns once it is done, or left for later.  In ``with registry.register(...):`` it is
         deregistered at the end of the block.
         """
-        registry = self.wrapped()
-        registering = registry.register(
+        registry = self._wrapped()
+        pending = registry.register(
             service,
             port=port,
             host=host,
@@ -272,10 +279,11 @@ class BlockingRegistry:
             mcp=mcp,
             a2a=a2a,
         )
+        request = request_of(pending)
         try:
-            return BlockingRegistration(registry.client_loop.wait(registering.start()))
+            return BlockingRegistration(client_loop_of(registry).wait(request.start()))
         except BaseException:
-            registering.give_up()
+            request.give_up()
             raise
 
     deregister = _waits_for(Registry.deregister)
@@ -291,7 +299,7 @@ class BlockingRegistry:
     def service(
         self,
         name: ServiceName,
-        policy: str = DEFAULT_POLICY,
+        policy: PolicyName = DEFAULT_POLICY,
         *,
         tags: Sequence[str] = (),
         zone: str = "",
@@ -302,8 +310,8 @@ class BlockingRegistry:
     ) -> BlockingService:
         """Give a live view of a service to pick from: see ``Registry.service``."""
         return BlockingService(
-            self.wrapped,
-            lambda registry: registry.service(
+            self._client,
+            lambda core: core.service(
                 name,
                 policy,
                 tags=tags,
@@ -317,7 +325,7 @@ class BlockingRegistry:
 
     def watch(self, name: ServiceName | None = None) -> BlockingWatch:
         """Follow a service, or all of them: each instance as ``up``, then every change, once."""
-        return BlockingWatch(self.wrapped, lambda registry: registry.watch(name))
+        return BlockingWatch(self._client, lambda core: core.watch(name))
 
     status = _waits_for(Registry.status)
 
@@ -325,13 +333,7 @@ class BlockingRegistry:
 
     def close(self) -> None:
         """Deregister all that this process registered, and disconnect.  Twice does nothing."""
-        _open_registries.discard(self)
-        with self._lock:
-            registry, self._registry = self._registry, None
-            self._is_closed = True
-        if registry is not None:
-            with suppress(WaypostError):
-                registry.client_loop.wait(registry.close())
+        self._client.close()
 
     def __enter__(self) -> Self:
         return self
@@ -339,13 +341,44 @@ class BlockingRegistry:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def wrapped(self) -> Registry:
+    def _wrapped(self) -> Registry:
+        return self._client.registry()
+
+
+def current_core(registry: Registry | BlockingRegistry) -> ClientCore:
+    """Return the internals of either kind of client in this process, for use within the package."""
+    if isinstance(registry, BlockingRegistry):
+        registry = registry._wrapped()  # pyright: ignore[reportPrivateUsage]
+    return core_of(registry)
+
+
+class ForkSafeClient:
+    """Opens an asyncio client on first use, and opens another one in a forked child."""
+
+    def __init__(self, options: ConnectOptions) -> None:
+        self._options = options
+        self._lock = threading.Lock()
+        self._registry: Registry | None = None
+        self._is_closed = False
+        _open_registries.add(self)
+
+    def close(self) -> None:
+        """Close the client of this process, if one was opened."""
+        _open_registries.discard(self)
+        with self._lock:
+            registry, self._registry = self._registry, None
+            self._is_closed = True
+        if registry is not None:
+            with suppress(WaypostError):
+                client_loop_of(registry).wait(registry.close())
+
+    def registry(self) -> Registry:
         """The asyncio client that does the work, opened when it is first needed."""
         with self._lock:
             if self._is_closed:
                 raise Unavailable(CLOSED)
             if self._registry is None:
-                self._registry = open_registry(self._options)
+                self._registry = Registry(open_core(self._options))
             return self._registry
 
     def abandon_in_child(self) -> None:
@@ -367,7 +400,7 @@ class BlockingRegistration:
         return self._registration.instance
 
     @property
-    def state(self) -> State:
+    def state(self) -> RegistrationState:
         """``pending``, ``registered``, ``leaving``, ``left``, ``superseded`` or ``refused``."""
         return self._registration.state
 
@@ -385,7 +418,7 @@ class BlockingRegistration:
         """Deregister, or if no registry can be told now, leave that to the lease."""
         if os.getpid() == self._pid:
             with suppress(Unavailable):  # closed already, and so deregistered
-                self._registration.client_loop.wait(self._registration.leave())
+                client_loop_of(self._registration).wait(self._registration.leave())
 
     def __enter__(self) -> Self:
         return self
@@ -393,7 +426,7 @@ class BlockingRegistration:
     def __exit__(self, *_: object) -> None:
         self.leave()
 
-    def wrapped(self) -> Registration:
+    def _wrapped(self) -> Registration:
         """The registration, if it is this process that registered it."""
         if os.getpid() != self._pid:
             raise Rejected(
@@ -403,7 +436,7 @@ class BlockingRegistration:
         return self._registration
 
 
-_open_registries: set[BlockingRegistry] = set()
+_open_registries: set[ForkSafeClient] = set()
 
 
 def _abandon_all() -> None:

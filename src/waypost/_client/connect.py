@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Final
 
 from waypost._client.blocking import BlockingRegistry
+from waypost._client.core import open_core
 from waypost._client.options import CONNECT_TIMEOUT_S, TIMEOUT_S, ConnectOptions
-from waypost._client.registry import Registry, open_registry
+from waypost._client.registry import Registry
 from waypost._client.service_cache import directory_default
 from waypost._protocol.addresses import ADDRESS_DEFAULT
 from waypost._protocol.connection_string import parse_connection_string
@@ -39,6 +40,16 @@ def connect(
     Returns at once and connects in the background: what needs the registry waits for it, and raises
     ``Unavailable`` if it cannot be reached.  Raises ``Invalid`` for an address that is none.
     """
+    return Connector(connect_options(address, timeout, connect_timeout, cache_dir))
+
+
+def connect_options(
+    address: str | None = None,
+    timeout: float = TIMEOUT_S,
+    connect_timeout: float = CONNECT_TIMEOUT_S,
+    cache_dir: str | os.PathLike[str] | None = "auto",
+) -> ConnectOptions:
+    """Validate the arguments of ``connect``, and fill in the defaults from the environment."""
     if timeout <= 0 or connect_timeout <= 0:
         raise Invalid(
             f"timeout: {timeout:g} s and {connect_timeout:g} s to connect must both be above 0",
@@ -46,21 +57,19 @@ def connect(
         )
     address = address or os.environ.get(ADDRESS_VARIABLE) or ADDRESS_DEFAULT
     if is_static(address):
-        return Connector(ConnectOptions(addresses=(), static=parse_static(address)))
+        return ConnectOptions(addresses=(), static=parse_static(address))
     registry = parse_connection_string(address)
     if cache_dir == "auto":
         directory: Path | None = directory_default()
     else:
         directory = Path(cache_dir).expanduser() if cache_dir else None
 
-    return Connector(
-        ConnectOptions(
-            addresses=registry.addresses,
-            registry=registry,
-            timeout_s=timeout,
-            connect_timeout_s=connect_timeout,
-            cache_dir=directory,
-        )
+    return ConnectOptions(
+        addresses=registry.addresses,
+        registry=registry,
+        timeout_s=timeout,
+        connect_timeout_s=connect_timeout,
+        cache_dir=directory,
     )
 
 
@@ -68,12 +77,12 @@ class Connector:
     """A connection to be: use it in ``async with`` or in ``with``."""
 
     def __init__(self, options: ConnectOptions) -> None:
-        self.options = options
+        self._options = options
         self._registry: Registry | None = None
         self._blocking: BlockingRegistry | None = None
 
     async def __aenter__(self) -> Registry:
-        self._registry = open_registry(self.options, asyncio.get_running_loop())
+        self._registry = Registry(open_core(self._options, asyncio.get_running_loop()))
         return self._registry
 
     async def __aexit__(self, *_: object) -> None:
@@ -82,7 +91,7 @@ class Connector:
 
     def blocking(self) -> BlockingRegistry:
         """Open it for blocking code without a ``with`` block; whoever does closes it."""
-        return BlockingRegistry(self.options)
+        return BlockingRegistry(self._options)
 
     def __enter__(self) -> BlockingRegistry:
         self._blocking = self.blocking()

@@ -35,7 +35,7 @@ from waypost.errors import (
 )
 from waypost.model import Health, Instance, Revision, SessionId
 
-State = Literal["pending", "registered", "leaving", "left", "superseded", "refused"]
+RegistrationState = Literal["pending", "registered", "leaving", "left", "superseded", "refused"]
 _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
 """Refusals of a deregistration that mean that the instance is gone already."""
 HOST_TO_FIND: Final = "to-be-found"
@@ -87,7 +87,7 @@ class DesiredInstance:
         self.newer = 0
         """The incarnation with which another process took the id over, if one did."""
         self.has_been_sent = False
-        self.state: State = "pending"
+        self.state: RegistrationState = "pending"
         self.error: WaypostError | None = None
         """Why it is not registered any more, if that was not wanted."""
 
@@ -298,7 +298,7 @@ class DesiredState:
                 "register it again"
             )
 
-    def _end(self, desired: DesiredInstance, state: State) -> None:
+    def _end(self, desired: DesiredInstance, state: RegistrationState) -> None:
         desired.state = state
         if self._instances.get(desired.key) is desired:
             del self._instances[desired.key]

@@ -53,7 +53,7 @@ class LiveView:
     def __init__(self, service: ServiceName, views: "LiveViews") -> None:
         self.service = service
         self.view = View()
-        self.watches: weakref.WeakSet[Watch] = weakref.WeakSet()
+        self.watches: weakref.WeakSet[ChangeQueue] = weakref.WeakSet()
         self.refreshes: list[Callable[[], None]] = []
         """Called after the view has changed: once per turn of the loop, or less often if slow."""
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
@@ -387,13 +387,70 @@ class Watch:
     and nobody can tell when.  Iterate over it from one task; it ends when it is closed.
     """
 
+    def __init__(self, queue: "ChangeQueue") -> None:
+        self._queue = queue
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Change:
+        if not self._queue.taken:
+            await self._queue.fill()
+        try:
+            return self._queue.taken.popleft()
+        except IndexError:
+            raise StopAsyncIteration from None
+
+    async def take(self) -> list[Change]:
+        """Wait for a change and return all that can be had; an empty list is the end."""
+        if not self._queue.taken:
+            await self._queue.fill()
+        return [self._queue.taken.popleft() for _ in range(len(self._queue.taken))]
+
+    async def ready(self) -> None:
+        """Wait until the current instances are known, even if there are none.
+
+        Raises:
+            Unavailable: The registry is unreachable and nothing is cached.
+        """
+        await self._queue.ready()
+
+    @property
+    def revision(self) -> Revision:
+        """The revision up to which everything has been taken in."""
+        return self._queue.live_view.view.revision
+
+    @property
+    def source(self) -> Source | None:
+        """Where it comes from now: ``follower`` if live, else ``cache`` or ``disk``."""
+        return self._queue.live_view.view.source
+
+    @property
+    def age(self) -> float:
+        """Seconds since it was last known to be current."""
+        return self._queue.live_view.age_s
+
+    def close(self) -> None:
+        """Stop watching and end the iteration. Closing twice has no effect."""
+        self._queue.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+
+class ChangeQueue:
+    """Buffers the changes of a ``LiveView`` for one ``Watch`` or ``BlockingWatch``."""
+
     def __init__(self, live_view: LiveView, client_loop: ClientLoop, timeout_s: float) -> None:
         """Must be made on ``client_loop``."""
-        self.client_loop = client_loop
+        self._client_loop = client_loop
         self.taken: deque[Change] = deque()
         """What ``fill`` took, for whoever iterates.  Only they take from it, in any one thread, and
         what they were cancelled too soon to take is still there."""
-        self._live_view = live_view
+        self.live_view = live_view
         self._timeout_s = timeout_s
         self._known: dict[Key, Record] = {}
         """As of the last change that was taken."""
@@ -406,23 +463,6 @@ class Watch:
         self._told = asyncio.Event()
         live_view.watches.add(self)
         self.tell(diff({}, live_view.view.records, live_view.view.revision))
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> Change:
-        if not self.taken:
-            await self.fill()
-        try:
-            return self.taken.popleft()
-        except IndexError:
-            raise StopAsyncIteration from None
-
-    async def take(self) -> list[Change]:
-        """Wait for a change and return all that can be had; an empty list is the end."""
-        if not self.taken:
-            await self.fill()
-        return [self.taken.popleft() for _ in range(len(self.taken))]
 
     async def fill(self) -> None:
         """Wait for a change, and take all that can be had; nothing at all is the end."""
@@ -440,42 +480,21 @@ class Watch:
     @on_client_loop
     async def ready(self) -> None:
         """Wait until it is known what is there, be it nothing; raises ``Unavailable``."""
-        await self._live_view.ready(self._timeout_s)
+        await self.live_view.ready(self._timeout_s)
         self._take_in()
-
-    @property
-    def revision(self) -> Revision:
-        """The revision up to which everything has been taken in."""
-        return self._live_view.view.revision
-
-    @property
-    def source(self) -> Source | None:
-        """Where it comes from now: ``follower`` if live, else ``cache`` or ``disk``."""
-        return self._live_view.view.source
-
-    @property
-    def age(self) -> float:
-        """Seconds since it was last known to be current."""
-        return self._live_view.age_s
 
     def close(self) -> None:
         """End it; ending it twice does nothing."""
         self.taken.clear()
         if not self.is_closed:
             with suppress(Unavailable):  # the client was closed, and this with it
-                self.client_loop.call(self._close)
+                self._client_loop.call(self._close)
 
     def _close(self) -> None:
         self.is_closed = True
-        self._live_view.watches.discard(self)
+        self.live_view.watches.discard(self)
         self._pending.clear()
         self._told.set()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        self.close()
 
     def tell(self, told: list[Change]) -> None:
         """Take what changed, for whoever iterates."""
@@ -488,12 +507,12 @@ class Watch:
         self._told.set()
 
     async def _wait_for_change(self) -> None:
-        view = self._live_view.view
+        view = self.live_view.view
         while not self._pending and not self.is_closed:
-            if self._live_view.error is not None:
-                raise self._live_view.error
+            if self.live_view.error is not None:
+                raise self.live_view.error
             if view.source is None:
-                await self._live_view.ready(self._timeout_s)
+                await self.live_view.ready(self._timeout_s)
             elif self._is_behind:
                 self._is_behind = False
                 self._pending.extend(diff(self._known, view.records, view.revision))
@@ -502,7 +521,7 @@ class Watch:
                 await self._told.wait()
 
     def _take_in(self) -> None:
-        self._live_view.settle()  # who hears of a change finds it in the views
+        self.live_view.settle()  # who hears of a change finds it in the views
         self.taken.extend([self._pop() for _ in range(len(self._pending))])
 
     def _pop(self) -> Change:

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from waypost._client.check import Check, checks_for
-from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, State
+from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, RegistrationState
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
 from waypost._protocol import wire
@@ -46,7 +46,7 @@ class Registration:
     """
 
     def __init__(self, session: ClientSession, desired: DesiredInstance) -> None:
-        self.client_loop = session.client_loop
+        self._client_loop = session.client_loop
         self._session = session
         self._desired = desired
 
@@ -61,7 +61,7 @@ class Registration:
         return self._desired.health
 
     @property
-    def state(self) -> State:
+    def state(self) -> RegistrationState:
         """``pending``, ``registered``, ``leaving``, ``left``, ``superseded`` or ``refused``."""
         return self._desired.state
 
@@ -160,7 +160,31 @@ class Registration:
 
 
 class PendingRegistration:
-    """What was asked for: ``await`` it, or use it in ``async with``."""
+    """The result of ``Registry.register``. Await it, or use it in ``async with``."""
+
+    def __init__(self, request: "RegistrationRequest") -> None:
+        self._request = request
+        self._registration: Registration | None = None
+
+    def __await__(self) -> Generator[object, None, Registration]:
+        return self._request.start().__await__()
+
+    async def __aenter__(self) -> Registration:
+        self._registration = await self._request.start()
+        return self._registration
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._registration is not None
+        await self._registration.leave()
+
+
+def request_of(pending: PendingRegistration) -> "RegistrationRequest":
+    """Return the request behind a pending registration, for use within the package."""
+    return pending._request  # pyright: ignore[reportPrivateUsage]
+
+
+class RegistrationRequest:
+    """The validated arguments of ``Registry.register``, and the steps that register them."""
 
     def __init__(
         self,
@@ -192,7 +216,7 @@ class PendingRegistration:
                 field="host",
             )
         instance = validate_instance(instance)
-        self.client_loop = session.client_loop
+        self._client_loop = session.client_loop
         self._checks = None if checks is None else tuple(checks)
         """None if the caller did not mention any."""
         # For what it raises: a wrong check is refused at once.
@@ -207,7 +231,6 @@ class PendingRegistration:
         self._id = id
         self._desired: DesiredInstance | None = None
         """Set once the session knows of it."""
-        self._registration: Registration | None = None
 
     def go_on_from(self, instance_id: str, incarnation: int) -> None:
         """Keep the instance of another worker of this server, so that consumers see no change."""
@@ -232,7 +255,7 @@ class PendingRegistration:
                 self._session.leave(self._desired)
 
         with suppress(Unavailable):  # it is closed, and the registration with it
-            self.client_loop.soon(leave)
+            self._client_loop.soon(leave)
 
     @on_client_loop
     async def _start(self) -> Registration:
@@ -278,17 +301,6 @@ class PendingRegistration:
         if self._id is None:
             instance = msgspec.structs.replace(instance, id=made_up_id(instance))
         return validate_instance(instance)
-
-    def __await__(self) -> Generator[object, None, Registration]:
-        return self.start().__await__()
-
-    async def __aenter__(self) -> Registration:
-        self._registration = await self.start()
-        return self._registration
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._registration is not None
-        await self._registration.leave()
 
 
 def made_up_id(instance: Instance) -> str:

@@ -10,35 +10,28 @@ the loop of the thread for clients (``client_thread``).
 
 import asyncio
 import logging
-import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 import msgspec
 
-from waypost._client.channel import Channel
 from waypost._client.check import Check
-from waypost._client.connection import Connection
+from waypost._client.core import ClientCore
 from waypost._client.desired_state import HOST_TO_FIND, error_of
-from waypost._client.live_views import LiveViews, Watch
-from waypost._client.loop_watchdog import LoopWatchdog
-from waypost._client.options import ConnectOptions
-from waypost._client.registration import PendingRegistration, Registration
-from waypost._client.request_sender import RequestSender
-from waypost._client.rng import draw
-from waypost._client.service import Service
-from waypost._client.service_cache import ServiceCache
-from waypost._client.session import ClientSession
-from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_client
-from waypost._client.write_sender import WriteSender
+from waypost._client.live_views import Watch
+from waypost._client.registration import PendingRegistration, Registration, RegistrationRequest
+from waypost._client.service import LiveService, Service
+from waypost._client.thread import (
+    client_loop_of,
+    on_client_loop,
+)
 from waypost._protocol import wire
 from waypost._protocol.agents.descriptions import Description, as_meta
 from waypost._protocol.commands import Deregister, Refused, SetHealth
 from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary
-from waypost.balance import DEFAULT_POLICY
+from waypost.balance import DEFAULT_POLICY, PolicyName
 from waypost.balance.load_weights import REPORT_S
 from waypost.errors import Unavailable, UnknownInstance, WaypostError
 from waypost.model import (
@@ -59,7 +52,6 @@ from waypost.model import (
 
 log = logging.getLogger("waypost")
 
-ZONE_VARIABLE: Final = "WAYPOST_ZONE"
 TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
 
@@ -92,45 +84,17 @@ class ServiceList(msgspec.Struct, frozen=True, gc=False):
 class Registry:
     """A registry, as this process sees it.  Made by ``waypost.connect``."""
 
-    def __init__(
-        self,
-        options: ConnectOptions,
-        *,
-        client_loop: ClientLoop | None = None,
-        program: asyncio.AbstractEventLoop | None = None,
-    ) -> None:
-        """Runs on ``client_loop``, or without one on the event loop that makes it.
-
-        ``program`` is the event loop that serves the instances registered here: they are critical
-        while it stands still, and this client is closed when it is closed.
-        """
-        self.client_loop = client_loop or ClientLoop(asyncio.get_running_loop())
-        self.site_names: tuple[str, ...] | None = None
-        """The registry's site, then those that it watches; None while that is not known."""
-        self._timeout_s = options.timeout_s
-        self._services: dict[tuple[object, ...], Service] = {}
-        name = ",".join(sorted(map(str, options.addresses)))
-        self._cache = ServiceCache(options.cache_dir, name)
-        self._cache.preload(options.static or ())
-        self._channel = Channel(options)
-        self._requests = RequestSender(self._channel, options.timeout_s)
-        self._writes = WriteSender(self._channel)
-        self._views = LiveViews(self._channel, self._cache)
-        self._session = ClientSession(
-            self._channel,
-            self._writes,
-            self._requests,
-            self._views,
-            client_loop=self.client_loop,
-            timeout_s=options.timeout_s,
-        )
-        self._closing: asyncio.Task[None] | None = None
-        self._watchdog: LoopWatchdog | None = None
-        if program is not None:
-            self._watchdog = LoopWatchdog(
-                program, on_change=self._session.stand_still, on_closed=self._close_soon
-            )
-        self._channel.open(self)
+    def __init__(self, core: ClientCore) -> None:
+        self._core = core
+        self._client_loop = client_loop_of(core)
+        self._timeout_s = core.timeout_s
+        self._cache = core.cache
+        self._channel = core.channel
+        self._requests = core.requests
+        self._writes = core.writes
+        self._views = core.views
+        self._session = core.session
+        self._services: dict[LiveService, Service] = {}
 
     # Providers
 
@@ -192,7 +156,7 @@ class Registry:
             meta,
             dict(ports or {}),
         )
-        return PendingRegistration(
+        request = RegistrationRequest(
             self._session,
             instance,
             host=host,
@@ -203,6 +167,7 @@ class Registry:
             checks=checks,
             wait=wait,
         )
+        return PendingRegistration(request)
 
     @on_client_loop
     async def deregister(self, service: ServiceName, id: str) -> None:
@@ -255,12 +220,12 @@ class Registry:
 
     async def _records_here(self, service: ServiceName) -> Sequence[Record]:
         """Read the instances at this site linearizably, without needing any other site."""
-        if self.site_names is None:
-            await self.learn_site_names(self._timeout_s)
-        if not self.site_names:
+        if self._core.site_names is None:
+            await self._core.learn_site_names(self._timeout_s)
+        if not self._core.site_names:
             return (await self.resolve(service, health="any", consistency="linearizable")).records
         # Another service may really have this name, so its answer only makes the next one current.
-        await self.resolve(f"{service}.{self.site_names[0]}", consistency="linearizable")
+        await self.resolve(f"{service}.{self._core.site_names[0]}", consistency="linearizable")
         records = (await self.resolve(service, health="any")).records
         return [record for record in records if not record.site]
 
@@ -272,7 +237,7 @@ class Registry:
         times a second.  It returns what has happened since its last call, or None if nothing has.
         """
         pause_s = REPORT_S
-        while self._closing is None:
+        while not self._core.is_closing:
             load, connection = measure(), self._channel.connection
             if load is not None and connection is not None:
                 try:
@@ -357,7 +322,7 @@ class Registry:
     def service(
         self,
         name: ServiceName,
-        policy: str = DEFAULT_POLICY,
+        policy: PolicyName = DEFAULT_POLICY,
         *,
         tags: Sequence[str] = (),
         zone: str = "",
@@ -372,64 +337,19 @@ class Registry:
         ``zone`` leaves out all other zones.  ``near`` only prefers one, by default
         ``$WAYPOST_ZONE``.  With ``panic``, critical instances are used once they are the majority.
         """
-        name = validate_service(name)
-        query = Query("any", tuple(tags), zone, version, dict(meta or {}))
-        near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
-        key = (
-            name,
-            policy,
-            query.tags,
-            zone,
-            version,
-            near,
-            panic,
-            tuple(sorted(query.meta.items())),
+        live = self._core.service(
+            name, policy, tags=tags, zone=zone, version=version, meta=meta, near=near, panic=panic
         )
-        service = self._services.get(key)
-        if service is not None:
-            return service
-
-        def begin() -> Service:
-            made = Service(
-                self._views.follow(name),
-                query,
-                policy,
-                client_loop=self.client_loop,
-                draw=draw,
-                clock_ns=time.monotonic_ns,
-                timeout_s=self._timeout_s,
-                near=near,
-                panic=panic,
-            )
-            return self._services.setdefault(key, made)
-
-        return self.client_loop.call(begin)
+        return self._services.get(live) or self._services.setdefault(live, Service(live))
 
     def watch(self, name: ServiceName | None = None) -> Watch:
         """Follow a service, or all of them: each instance as ``up``, then every change, once."""
-        service = "" if name is None else validate_service(name)
-        return self.client_loop.call(
-            lambda: Watch(self._views.follow(service), self.client_loop, self._timeout_s)
-        )
+        return Watch(self._core.watch(name))
 
     @on_client_loop
     async def status(self) -> wire.NodeStatus:
         """Ask the node that this client is connected to how it is."""
         return wire.decode_status(await self._requests.ask(wire.STATUS))
-
-    @on_client_loop
-    async def learn_site_names(self, wait_s: float) -> None:
-        """Wait so long for the first connection.  Until there is one, no sites are assumed."""
-        try:
-            async with asyncio.timeout(wait_s):
-                await self._channel.connected(patient=False)
-        except (TimeoutError, Unavailable):
-            self.site_names = self.site_names or ()
-
-    @on_client_loop
-    async def inspect(self, ask: wire.Inspect) -> bytes:
-        """Ask for the history or an overview; the answer is JSON, as in ``docs/console.md``."""
-        return wire.decode_bytes(await self._requests.ask(wire.INSPECT, lambda: ask))
 
     # Life
 
@@ -438,67 +358,13 @@ class Registry:
 
         With ``drain``, each instance first waits so many seconds for its consumers to notice.
         """
-        with suppress(Unavailable):  # it is closed already, and its thread has ended
-            await self._closed(drain)
-
-    @on_client_loop
-    async def disconnect(self) -> None:
-        """Close without deregistering: within their grace, another process may go on with them."""
-        await self._channel.close()
-        self.disconnected()
-        await self.close()
-
-    @on_client_loop
-    async def _closed(self, drain: float | None) -> None:
-        if self._closing is None:
-            self._closing = asyncio.create_task(self._close(drain))
-        # It goes on when the caller stops waiting, as a cancelled task does.
-        await asyncio.shield(self._closing)
-
-    async def _close(self, drain: float | None) -> None:
-        if self._watchdog is not None:
-            self._watchdog.stop()
-        try:
-            if drain is not None:
-                wanted = self._session.desired_state
-                held = [Registration(self._session, desired) for desired in wanted]
-                await asyncio.gather(*(_drained(registration, drain) for registration in held))
-            self._requests.close()
-            await self._session.close()
-        finally:
-            self._requests.close()
-            self._writes.close()
-            self._views.close()
-            for service in self._services.values():
-                service.is_closed = True
-            await self._channel.close()
-            await self._cache.close()
-            has_closed(self)
-
-    def _close_soon(self) -> None:
-        """Close this client: the program's event loop was closed, and cannot do it."""
-        self._closing = self._closing or asyncio.create_task(self._close(None))
+        await self._core.close(drain)
 
     async def __aenter__(self) -> "Registry":
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
-
-    # The channel calls these
-
-    def connected(self, connection: Connection) -> None:
-        """A connection stands: attach, register and watch, all in one breath."""
-        self.site_names = connection.welcome.sites
-        self._writes.connected(connection)
-        self._session.connected(connection)
-        self._views.connected(connection)
-
-    def disconnected(self) -> None:
-        """There is no connection."""
-        self._writes.disconnected()
-        self._session.disconnected()
-        self._views.disconnected()
 
     def _recall(self, service: ServiceName) -> ResolveResult | None:
         """Return what is known of a service without a request, or None."""
@@ -517,17 +383,6 @@ class Registry:
         return ResolveResult(tuple(known.records), 0, age, source)
 
 
-def open_registry(
-    options: ConnectOptions, program: asyncio.AbstractEventLoop | None = None
-) -> Registry:
-    """Open a client on the thread for clients."""
-    return open_client(
-        lambda client_loop: Registry(options, client_loop=client_loop, program=program)
-    )
-
-
-async def _drained(registration: Registration, deadline: float) -> None:
-    try:
-        await registration.drain(deadline)
-    except WaypostError as error:  # it is deregistered all the same
-        log.warning("%s was not drained: %s", registration.instance.id, error)
+def core_of(registry: Registry) -> ClientCore:
+    """Return the internals of a client, for use within the package."""
+    return registry._core  # pyright: ignore[reportPrivateUsage]

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, 
 from waypost.errors import Unavailable
 
 if TYPE_CHECKING:
-    from waypost._client.registry import Registry
+    from waypost._client.core import ClientCore
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -110,10 +110,12 @@ class ClientLoop:
 class OnClientLoop(Protocol):
     """An object whose methods run on a client loop."""
 
-    @property
-    def client_loop(self) -> ClientLoop:
-        """That loop."""
-        ...
+    _client_loop: ClientLoop
+
+
+def client_loop_of(owner: OnClientLoop) -> ClientLoop:
+    """Return the loop that an object's methods run on, which public classes do not expose."""
+    return owner._client_loop  # pyright: ignore[reportPrivateUsage]
 
 
 _L = TypeVar("_L", bound=OnClientLoop)
@@ -126,7 +128,7 @@ def on_client_loop(
 
     @wraps(verb)
     async def run(self: _L, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        return await self.client_loop.run(verb(self, *args, **kwargs))
+        return await client_loop_of(self).run(verb(self, *args, **kwargs))
 
     return run
 
@@ -164,7 +166,7 @@ class ClientThread(ClientLoop):
         # Not uvloop, whatever the policy: a loop that was forked away must be safe to abandon.
         selector = _selector_for_greenlets() if has_green_threads() else None
         super().__init__(asyncio.SelectorEventLoop(selector))
-        self.clients: set[Registry] = set()
+        self.clients: set[ClientCore] = set()
         self.count = 0
         """The number of clients that are open or being opened."""
         self.thread = threading.Thread(target=self._serve, name="waypost client", daemon=True)
@@ -235,11 +237,11 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_threads.leave_behind)
 
 
-def open_client(open_it: "Callable[[ClientLoop], Registry]") -> "Registry":
+def open_client(open_it: "Callable[[ClientLoop], ClientCore]") -> "ClientCore":
     """Open a client on the thread for clients."""
     thread = _threads.enter()
 
-    def begin() -> "Registry":
+    def begin() -> "ClientCore":
         client = open_it(thread)
         thread.clients.add(client)
         return client
@@ -251,9 +253,9 @@ def open_client(open_it: "Callable[[ClientLoop], Registry]") -> "Registry":
         raise
 
 
-def has_closed(client: "Registry") -> None:
+def has_closed(client: "ClientCore") -> None:
     """Note that a client is closed; the thread ends with the last one."""
-    thread = client.client_loop
+    thread = client_loop_of(client)
     if isinstance(thread, ClientThread) and client in thread.clients:
         thread.clients.discard(client)
         _threads.leave(thread)

@@ -7,9 +7,12 @@ must do), the four policies, ``latency`` (how fast each instance seems to be), `
 
 This package is pure: the pool gets its clock and its random numbers, so simulations run the same
 code.
+
+Only the names in ``__all__`` are public. The submodules are internal.
 """
 
 from waypost.balance.endpoint import Endpoint
-from waypost.balance.pool import DEFAULT_POLICY, POLICIES, Pool
+from waypost.balance.explanation import Candidate, Choice
+from waypost.balance.pool import DEFAULT_POLICY, POLICIES, PolicyName, Pool
 
-__all__ = ["DEFAULT_POLICY", "POLICIES", "Endpoint", "Pool"]
+__all__ = ["DEFAULT_POLICY", "POLICIES", "Candidate", "Choice", "Endpoint", "PolicyName", "Pool"]

@@ -13,7 +13,7 @@ would make the same picks as its parent, and count the parent's open calls as it
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from typing import NoReturn
+from typing import Literal, NoReturn
 
 from waypost.balance import outliers
 from waypost.balance.endpoint import Endpoint
@@ -29,13 +29,14 @@ from waypost.balance.weighted import Weighted
 from waypost.errors import Invalid, NoInstance, did_you_mean
 from waypost.model import InstanceId, Record, ServiceName, resolvable
 
-POLICIES: Mapping[str, Callable[[Rng], Policy]] = {
+PolicyName = Literal["least_response_time", "random", "round_robin", "weighted"]
+POLICIES: Mapping[PolicyName, Callable[[Rng], Policy]] = {
     "least_response_time": LeastResponseTime,
     "random": Random,
     "round_robin": RoundRobin,
     "weighted": Weighted,
 }
-DEFAULT_POLICY = "least_response_time"
+DEFAULT_POLICY: PolicyName = "least_response_time"
 
 WEIGHTS_LAST_NS = 30_000_000_000
 """How long weights from the registry are used if no newer ones come."""
@@ -58,7 +59,7 @@ class Pool:
 
     def __init__(
         self,
-        policy: str,
+        policy: PolicyName,
         *,
         random: Rng,
         clock: Callable[[], int],

@@ -12,8 +12,16 @@ from yarl import URL
 from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import AsyncCall, FailureKind
-from waypost.integrations._outbound.balancer import IDEMPOTENT_METHODS, SAFE_METHODS, Balancer
+from waypost.integrations._outbound.balancer import (
+    IDEMPOTENT_METHODS,
+    SAFE_METHODS,
+    Balancer,
+    CallRouter,
+    router_of,
+)
 from waypost.integrations._outbound.route import Route
+
+__all__ = ["balanced"]
 
 
 def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
@@ -21,15 +29,15 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
 
     A service without an instance is an ``aiohttp.ClientConnectorError``.
     """
-    chosen = balancer or Balancer()
+    router = router_of(balancer)
 
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
         host = request.url.raw_authority  # with a port, it is the name of no service
-        route = chosen.routes.get(host) or await chosen.find_async(host)
+        route = router.routes.get(host) or await router.find_async(host)
         if route is None:
             return await handler(request)
         try:
-            return await _AiohttpCall(chosen, route, request, handler).run()
+            return await _AiohttpCall(router, route, request, handler).run()
         except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
             if (
                 isinstance(error, aiohttp.ClientConnectorError)
@@ -46,7 +54,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
     status_field = "status"
 
     def __init__(
-        self, balancer: Balancer, route: Route, request: ClientRequest, handler: ClientHandlerType
+        self, router: CallRouter, route: Route, request: ClientRequest, handler: ClientHandlerType
     ) -> None:
         url = request.url
         self._request, self._handler, self._url = request, handler, url
@@ -56,9 +64,9 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
             request.server_hostname = request.server_hostname or url.raw_host
         is_idempotent = isinstance(request.body, (bytes, aiohttp.BytesPayload)) and (
             request.method in IDEMPOTENT_METHODS
-            or balancer.may_repeat(request.method, url.path, request.headers)
+            or router.may_repeat(request.method, url.path, request.headers)
         )
-        super().__init__(balancer, route, is_idempotent, request.method in SAFE_METHODS)
+        super().__init__(router, route, is_idempotent, request.method in SAFE_METHODS)
         total_s = request.session.timeout.total  # that of a single request is not told
         if total_s and total_s / 2 < self._hedge_s < inf:
             self._hedge_s = total_s / 2

@@ -7,7 +7,7 @@ import mmap
 import os
 import re
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Unpack
 
 from waypost._client.desired_state import HOST_TO_FIND
 from waypost._client.registration import made_up_id
@@ -21,17 +21,20 @@ from waypost.integrations._inbound.server_registration import (
     registered_by_master,
 )
 from waypost.integrations._inbound.stop_signal import StopSignal
+from waypost.integrations._options import HookOptions
 from waypost.model import Instance
 
+__all__ = ["HookOptions", "registered"]
 
-def registered(name: str, **details: Any) -> Callable[[Any], None]:
+
+def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], None]:
     """Make the hook ``when_ready``; a hook of your own can call it with its argument.
 
-    The server is registered once its first worker has started the application.  ``details`` are
+    The server is registered once its first worker has started the application.  ``options`` are
     those of ``waypost.asgi.registered``.
     """
     meter = LoadMeter()
-    registration = ServerRegistration(name, meter, **details)
+    registration = ServerRegistration(name, meter, options)
     registered_by_master.add(name)
 
     def when_ready(server: Any) -> None:
@@ -45,7 +48,7 @@ def registered(name: str, **details: Any) -> Callable[[Any], None]:
         names = [each.getsockname() for each in server.LISTENERS] or server.cfg.address
         places = [Listening.at(each, bool(server.cfg.is_ssl)) for each in names]
         found = next((each for each in places if each.port), places[0])
-        if not (port := details.get("port", found.port)):
+        if not (port := options.get("port", found.port)):
             raise Invalid(
                 "port: gunicorn listens on none: give port=, that of its proxy", field="port"
             )

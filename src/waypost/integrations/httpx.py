@@ -2,7 +2,13 @@
 
 import httpx
 
-from waypost.integrations._outbound.httpx_transports import AsyncHttpxTransport, SyncHttpxTransport
+from waypost.integrations._outbound.httpx_transports import (
+    AsyncHttpxTransport,
+    SyncHttpxTransport,
+    TransportOptions,
+)
+
+__all__ = ["AsyncTransport", "Transport", "TransportOptions"]
 
 
 class Transport(SyncHttpxTransport, httpx.BaseTransport, library=httpx):

@@ -2,7 +2,13 @@
 
 import httpx2
 
-from waypost.integrations._outbound.httpx_transports import AsyncHttpxTransport, SyncHttpxTransport
+from waypost.integrations._outbound.httpx_transports import (
+    AsyncHttpxTransport,
+    SyncHttpxTransport,
+    TransportOptions,
+)
+
+__all__ = ["AsyncTransport", "Transport", "TransportOptions"]
 
 
 class Transport(SyncHttpxTransport, httpx2.BaseTransport, library=httpx2):

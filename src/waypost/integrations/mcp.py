@@ -10,11 +10,10 @@ from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import asynccontextmanager
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, Unpack
 
 import httpx2
 
-import waypost.integrations.httpx2
 from waypost._protocol.addresses import Address
 from waypost._protocol.agents.mcp_messages import (
     EVENT,
@@ -28,15 +27,22 @@ from waypost._protocol.agents.mcp_messages import (
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import Balancer
-from waypost.integrations._outbound.httpx_transports import AsyncHttpxCall
+from waypost.integrations._outbound.httpx_transports import (
+    AsyncHttpxCall,
+    TransportOptions,
+    TransportState,
+)
 from waypost.integrations._outbound.route import Route
+from waypost.integrations.httpx2 import AsyncTransport as Httpx2Transport
+
+__all__ = ["AsyncTransport", "TransportOptions", "server"]
 
 HINTS_LAST_S: Final = 30.0
 
 
 @asynccontextmanager
 async def server(
-    name: str, balancer: Balancer | None = None, **options: Any
+    name: str, balancer: Balancer | None = None, **options: Unpack[TransportOptions]
 ) -> AsyncGenerator[Any]:
     """Make the transport for an ``mcp.Client``.
 
@@ -69,10 +75,12 @@ class _McpServer:
         self.listing = asyncio.Lock()
 
 
-class AsyncTransport(waypost.httpx2.AsyncTransport):
+class AsyncTransport(Httpx2Transport):
     """For an ``httpx2.AsyncClient`` that is given to the SDK, such as one with ``auth``."""
 
-    def __init__(self, balancer: Balancer | None = None, **options: Any) -> None:
+    def __init__(
+        self, balancer: Balancer | None = None, **options: Unpack[TransportOptions]
+    ) -> None:
         """The arguments are those of ``waypost.httpx2.AsyncTransport``."""
         super().__init__(balancer, **options)
         self._servers = defaultdict[tuple[str, str], _McpServer](_McpServer)
@@ -90,7 +98,7 @@ class AsyncTransport(waypost.httpx2.AsyncTransport):
             if message.method == "tools/call" and session is None:
                 await self._learn_hints(route, request, message, known)
                 like = known.methods.get(message.params.name, "POST")
-            return await _McpCall(self, route, request, known, like).run()
+            return await _McpCall(self._state, route, request, known, like).run()
         except httpx2.TransportError as error:
             return _error(503, message, f"{request.url.host}: {type(error).__name__}: {error}")
         finally:
@@ -106,7 +114,9 @@ class AsyncTransport(waypost.httpx2.AsyncTransport):
             request = httpx2.Request(
                 "POST", call.url, headers=headers, content=body, extensions=call.extensions
             )
-            response: httpx2.Response = await _McpCall(self, route, request, known, "GET").run()
+            response: httpx2.Response = await _McpCall(
+                self._state, route, request, known, "GET"
+            ).run()
             return await response.aread()
 
         if known.methods and known.listing.locked():
@@ -127,7 +137,7 @@ def _error(status: int, message: JsonRpc, text: str) -> httpx2.Response:
 class _McpCall(AsyncHttpxCall):
     def __init__(
         self,
-        transport: AsyncTransport,
+        transport: TransportState,
         route: Route,
         request: Any,
         known: _McpServer,

@@ -9,6 +9,8 @@ from opentelemetry import metrics, trace
 from waypost import __version__
 from waypost.integrations._outbound.call_report import CallReport, observers
 
+__all__ = ["instrument"]
+
 _BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
 
 

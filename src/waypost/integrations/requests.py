@@ -1,35 +1,47 @@
 """Lets requests call services by name: ``session.mount("http://", waypost.requests.Adapter())``."""
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypedDict, Unpack
 from urllib.parse import urlsplit
 
 import requests
 from requests.adapters import HTTPAdapter
+from urllib3 import Retry
 
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import FailureKind
-from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
 from waypost.model import Instance
 
+__all__ = ["Adapter", "AdapterOptions"]
+
+
+class AdapterOptions(TypedDict, total=False):
+    """The keyword arguments of ``requests.adapters.HTTPAdapter``."""
+
+    pool_connections: int
+    pool_maxsize: int
+    max_retries: int | Retry
+    pool_block: bool
+
 
 class Adapter(HTTPAdapter):
     """For ``http://`` and ``https://``.  A service without an instance is a ``ConnectionError``."""
 
-    def __init__(self, balancer: Balancer | None = None, **options: Any) -> None:
+    def __init__(self, balancer: Balancer | None = None, **options: Unpack[AdapterOptions]) -> None:
         """``options`` are those of ``HTTPAdapter``; ``max_retries`` is only for other hosts."""
         super().__init__(**options)
-        self.balancer = balancer or Balancer()
+        self._router = router_of(balancer)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**super().__getstate__(), "balancer": self.balancer}
+        return {**super().__getstate__(), "_router": self._router}
 
     def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
         super().init_poolmanager(*arguments, **options)
-        self.pools = InstancePools(lambda instance: _InstanceAdapter(instance, self))
+        self._pools = InstancePools(lambda instance: _InstanceAdapter(instance, self))
 
     def send(
         self,
@@ -42,16 +54,18 @@ class Adapter(HTTPAdapter):
     ) -> requests.Response:
         url = urlsplit(request.url or "")
         host = url.netloc.rpartition("@")[2].lower()  # with a port, it is the name of no service
-        route = self.balancer.find(host)
+        route = self._router.find(host)
         if route is None:
             return super().send(request, stream, timeout, verify, cert, proxies)
-        for pool in self.pools.take_unused():
+        for pool in self._pools.take_unused():
             pool.close()
         options = {"stream": stream, "timeout": timeout, "verify": verify, "cert": cert}
         has_own_host = "Host" in request.headers
         request.headers.setdefault("Host", host)
         try:
-            response = _RequestsCall(self, route, request, url.path, options).run()
+            response = _RequestsCall(
+                self._router, self._pools, route, request, url.path, options
+            ).run()
         finally:
             if not has_own_host:  # a redirect would take it along to another host
                 del request.headers["Host"]
@@ -60,7 +74,7 @@ class Adapter(HTTPAdapter):
 
     def close(self) -> None:
         super().close()
-        for pool in self.pools.take_all():
+        for pool in self._pools.take_all():
             pool.close()
 
 
@@ -84,17 +98,16 @@ class _RequestsCall(Urllib3Call[requests.Response]):
 
     def __init__(
         self,
-        adapter: Adapter,
+        router: CallRouter,
+        pools: InstancePools[_InstanceAdapter],
         route: Route,
         request: requests.PreparedRequest,
         path: str,
         options: Mapping[str, Any],
     ) -> None:
-        self._pools, self._request, self._options = adapter.pools, request, options
+        self._pools, self._request, self._options = pools, request, options
         self.may_cut_short = not options["stream"]  # the socket keeps its timeout for the body
-        super().__init__(
-            adapter.balancer, route, request.method or "", path, request.headers, request.body
-        )
+        super().__init__(router, route, request.method or "", path, request.headers, request.body)
 
     def send(self, endpoint: Endpoint, limit_s: float) -> requests.Response:
         options: dict[str, Any] = {

@@ -1,18 +1,52 @@
 """Lets urllib3 call services by name: ``waypost.urllib3.PoolManager()`` in place of its own."""
 
-from typing import Any, Final
+import ssl
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypedDict, Unpack
 
 import urllib3
-from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, exceptions
+from urllib3 import BaseHTTPResponse, HTTPConnectionPool, Retry, Timeout, exceptions
 from urllib3.connection import HTTPConnection
+from urllib3.poolmanager import PoolKey
 
 from waypost.balance import Endpoint
-from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations._options import check_options
+from waypost.integrations._outbound.balancer import Balancer, CallRouter, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.integrations._outbound.urllib3_call import Urllib3Call
 
+__all__ = ["PoolManager", "PoolManagerOptions"]
+
 _NO_RETRY: Final = Retry(False)
+
+
+class PoolManagerOptions(TypedDict, total=False):
+    """The keyword arguments of ``urllib3.PoolManager``."""
+
+    num_pools: int
+    headers: Mapping[str, str] | None
+    timeout: Timeout | float | None
+    retries: Retry | bool | int | None
+    maxsize: int
+    block: bool
+    blocksize: int
+    source_address: tuple[str, int] | None
+    socket_options: Sequence[tuple[int, int, int | bytes]] | None
+    key_file: str | None
+    key_password: str | None
+    cert_file: str | None
+    cert_reqs: int | str | None
+    ca_certs: str | None
+    ca_cert_dir: str | None
+    ca_cert_data: str | bytes | None
+    ssl_context: ssl.SSLContext | None
+    ssl_version: int | str | None
+    ssl_minimum_version: ssl.TLSVersion | None
+    ssl_maximum_version: ssl.TLSVersion | None
+    assert_hostname: bool | str | None
+    assert_fingerprint: str | None
+    server_hostname: str | None
 
 
 class PoolManager(urllib3.PoolManager):
@@ -22,13 +56,19 @@ class PoolManager(urllib3.PoolManager):
     service that cannot be reached is a ``MaxRetryError``, or with ``retries=False`` its reason.
     """
 
-    def __init__(self, balancer: Balancer | None = None, **options: Any) -> None:
+    def __init__(
+        self, balancer: Balancer | None = None, **options: Unpack[PoolManagerOptions]
+    ) -> None:
         """``options`` are those of ``urllib3.PoolManager``."""
+        # urllib3 itself would reject an unknown option only at the first request.
+        check_options(
+            options, ["num_pools", *(key.removeprefix("key_") for key in PoolKey._fields)]
+        )
         super().__init__(**options)
-        self.balancer = balancer or Balancer()
-        self.instance_pools = InstancePools(lambda _: dict[object, HTTPConnectionPool]())
-        """By their scheme."""
-        self.options = options
+        self._router = router_of(balancer)
+        self._instance_pools = InstancePools(lambda _: dict[object, HTTPConnectionPool]())
+        """For each instance, its connection pools by URL scheme."""
+        self._options = options
 
     def connection_from_host(
         self,
@@ -37,21 +77,33 @@ class PoolManager(urllib3.PoolManager):
         scheme: str | None = "http",
         pool_kwargs: dict[str, Any] | None = None,
     ) -> Any:
-        route = self.balancer.find(host) if host and port is None else None
+        route = self._router.find(host) if host and port is None else None
         if host is None or route is None:
             return super().connection_from_host(host, port, scheme, pool_kwargs)
-        self.instance_pools.take_unused()  # a pool closes its connections with its last reference
-        return _ServicePool(self, route, scheme, host)
+        self._instance_pools.take_unused()  # a pool closes its connections with its last reference
+        return _ServicePool(
+            self, self._router, self._instance_pools, self._options, route, scheme, host
+        )
 
     def clear(self) -> None:
         super().clear()
-        self.instance_pools.take_all()
+        self._instance_pools.take_all()
 
 
 class _ServicePool(HTTPConnectionPool):
     """Stands where the pool of a host would, so that the manager follows redirects by name."""
 
-    def __init__(self, manager: PoolManager, route: Route, scheme: str | None, host: str) -> None:
+    def __init__(
+        self,
+        manager: PoolManager,
+        router: CallRouter,
+        instance_pools: InstancePools[dict[object, HTTPConnectionPool]],
+        options: PoolManagerOptions,
+        route: Route,
+        scheme: str | None,
+        host: str,
+    ) -> None:
+        self.router, self.instance_pools, self.options = router, instance_pools, options
         self.manager, self.route, self.headers = manager, route, manager.headers
         self.scheme, self.host, self.port, self.pool = scheme or "http", host, None, None
 
@@ -89,14 +141,14 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
         self._timeout, self._options = timeout, options
         self.may_cut_short = options.get("preload_content", True)
         super().__init__(
-            pool.manager.balancer, pool.route, method, url, options["headers"], options.get("body")
+            pool.router, pool.route, method, url, options["headers"], options.get("body")
         )
 
     def send(self, endpoint: Endpoint, limit_s: float) -> BaseHTTPResponse:
         named, instance = self._pool, endpoint.record.instance
-        pools = named.manager.instance_pools.of(self.route.service, endpoint, named.host)
+        pools = named.instance_pools.of(self.route.service, endpoint, named.host)
         if (pool := pools.get(named.scheme)) is None:
-            plain = urllib3.PoolManager(**named.manager.options)
+            plain = urllib3.PoolManager(**named.options)
             plain.connection_pool_kw.setdefault("server_hostname", named.host)
             pool = plain.connection_from_host(instance.host, instance.port, named.scheme)
             pools[named.scheme] = pool

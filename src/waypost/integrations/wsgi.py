@@ -3,7 +3,7 @@
 import atexit
 import signal
 import threading
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar, Unpack, cast
 
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.measured_apps import MeasuredWsgi
@@ -13,11 +13,14 @@ from waypost.integrations._inbound.server_registration import (
     registered_by_master,
 )
 from waypost.integrations._inbound.stop_signal import StopSignal, signal_main_thread
+from waypost.integrations._options import HookOptions
+
+__all__ = ["HookOptions", "registered"]
 
 _App = TypeVar("_App")
 
 
-def registered(app: _App, name: str, **details: Any) -> _App:
+def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     """The same as ``waypost.asgi.registered``.  Under gunicorn, use ``waypost.gunicorn`` instead.
 
     WSGI has no startup, so this begins at once to look for a port that answers.
@@ -25,7 +28,7 @@ def registered(app: _App, name: str, **details: Any) -> _App:
     if name in registered_by_master:
         return app
     meter = LoadMeter()
-    registration = ServerRegistration(name, meter, **details)
+    registration = ServerRegistration(name, meter, options)
     stop_signal = StopSignal(lambda: registration.stop(drain=True))
     stop_signal.hold_hypercorn()
     if threading.current_thread() is threading.main_thread():
@@ -35,7 +38,7 @@ def registered(app: _App, name: str, **details: Any) -> _App:
         registration.on_look = lambda: (
             None if stop_signal.is_held else signal_main_thread(signal.SIGURG)
         )
-    registration.start(AddressSearch(details.get("port")), is_worker=True)
+    registration.start(AddressSearch(options.get("port")), is_worker=True)
     atexit.register(registration.stop, drain=False)
     flask: Any = app
     if hasattr(flask, "wsgi_app"):  # 'flask run' and app.run() want Flask's own object

@@ -86,7 +86,7 @@ async def test_the_instance_stays_as_it_is_while_workers_are_replaced(
                 break
         assert (await anext(watch)).kind == "down"
         await watch.ready()
-        assert not watch.taken
+        assert not watch._queue.taken
 
 
 def _workers_of(pid: int) -> set[int]:
@@ -120,7 +120,7 @@ async def test_django_is_found_by_tls_on_any_port_beside_another(tmp_path: Path)
 @asynchronous
 async def test_a_consumer_knows_of_a_failing_instance_that_it_never_called(server: str) -> None:
     async with fleet(COMMANDS[server], 1) as there, caller("aiohttp") as call:
-        (port,), (endpoint,) = there.ports, there.client.service("orders").pool.endpoints
+        (port,), (endpoint,) = there.ports, there.client.service("orders")._pool.endpoints
         (there.folder / f"failing-{port}").touch()
         async with asyncio.timeout(20):
             while endpoint.load_weight > 0.1:
@@ -136,7 +136,7 @@ async def test_a_model_server_with_a_queue_is_lighter() -> None:
                 f'vllm:num_requests_waiting{{a="b"}} {waiting}.0\n'
             )
         by_port = {
-            each.instance.port: each for each in there.client.service("orders").pool.endpoints
+            each.instance.port: each for each in there.client.service("orders")._pool.endpoints
         }
 
         await until(lambda: by_port[there.ports[1]].load_weight < 0.5)

@@ -23,7 +23,7 @@ async def test_a_consumer_at_another_node_is_told_the_weights(tmp_path: Path) ->
             with pytest.raises(waypost.Invalid, match="open_s: nan is outside"):
                 await provider.ask(wire.LOAD, 1, wire.encode(("orders", "a", 0, 0, float("nan"))))
             async with asyncio.timeout(20):
-                while orders.choose().load_weight == 1:
+                while orders._pool.pick().load_weight == 1:
                     pace = await provider.ask(wire.LOAD, 1, wire.encode(("Orders", "a", 0, 1)))
                     await asyncio.sleep(wire.decode_number(pace) / 1000)
             provider.close()

@@ -34,7 +34,7 @@ from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._server.app import new_event_loop
-from waypost.balance import POLICIES, Pool
+from waypost.balance import POLICIES, PolicyName, Pool
 from waypost.errors import Unavailable
 from waypost.model import Instance, Record
 
@@ -159,7 +159,7 @@ async def watch(
 @click.option("--policy", "policies", multiple=True, type=click.Choice(sorted(POLICIES)))
 @click.option("--seconds", default=0.5, show_default=True, help="For each policy.")
 @json_option
-def pick(instances: int, policies: tuple[str, ...], seconds: float) -> None:
+def pick(instances: int, policies: tuple[PolicyName, ...], seconds: float) -> None:
     """Picks in this process, for each policy; needs no registry."""
     records = [
         Record(_instance("bench-pick", n), "passing", 0, "", False, "", 1) for n in range(instances)

@@ -7,7 +7,6 @@ The server comes first.  Nothing here keeps it from starting, or for long from s
 """
 
 import asyncio
-import inspect
 import logging
 import os
 import threading
@@ -17,10 +16,12 @@ from time import monotonic, sleep
 from typing import Any, Final
 
 from waypost._client import consumer_name
-from waypost._client.connect import connect
+from waypost._client.connect import connect_options
+from waypost._client.core import ZONE_VARIABLE, open_core
 from waypost._client.options import ConnectOptions
-from waypost._client.registration import Registration
-from waypost._client.registry import ZONE_VARIABLE, Registry, open_registry
+from waypost._client.registration import Registration, request_of
+from waypost._client.registry import Registry, core_of
+from waypost._client.thread import client_loop_of
 from waypost.errors import Invalid, WaypostError
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import Listening, has_unaccepted_connections
@@ -30,6 +31,7 @@ from waypost.integrations._inbound.workers import (
     SupervisedWorker,
     join_workers,
 )
+from waypost.integrations._options import HookOptions, check_options
 from waypost.model import LoadReport, validate_service
 
 log = logging.getLogger("waypost")
@@ -38,6 +40,10 @@ LOOK_S: Final = 0.05
 SIGNALS_APART_S: Final = 0.5
 """Workers that are told to stop within this time stop together."""
 ANSWER_S: Final = 1.5
+DRAIN_S: Final = 5.0
+"""Consumers confirm a drain within milliseconds, so this only limits the wait for a hung one."""
+LINGER_S: Final = 0.5
+"""Long enough for requests that were sent just before the drain to arrive."""
 SEARCH_S: Final = 30.0
 HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
 registered_by_master: Final[set[str]] = set()
@@ -47,18 +53,13 @@ registered_by_master: Final[set[str]] = set()
 class ServerRegistration:
     """One process's part in it, on a thread of its own."""
 
-    def __init__(
-        self,
-        name: str,
-        meter: LoadMeter | None,
-        *,
-        registry: str | None = None,
-        drain: float = 5.0,
-        linger: float = 0.5,
-        **details: Any,
-    ) -> None:
+    def __init__(self, name: str, meter: LoadMeter | None, options: HookOptions) -> None:
         self.name, self._service = name, validate_service(name)
-        inspect.signature(Registry.register).bind_partial(**details)  # refuses a misspelt name
+        check_options(options, HookOptions.__annotations__)
+        details: dict[str, Any] = dict(options)
+        registry: str | None = details.pop("registry", None)
+        drain: float = details.pop("drain", DRAIN_S)
+        linger: float = details.pop("linger", LINGER_S)
         if drain < 0 or linger < 0:
             raise Invalid("drain, linger: one is negative: give seconds, or 0", field="drain")
         self.details = details
@@ -93,7 +94,7 @@ class ServerRegistration:
             found = Listening("", 0) if find is None else self._search(find)
             if found is not None:
                 workers = join_workers(self._service, found.port) if is_worker else SoleWorker()
-                self._live(open_registry(options, program), found, workers)
+                self._live(Registry(open_core(options, program)), found, workers)
 
         self._stopping, self._registration = threading.Event(), None
         self._thread = threading.Thread(target=run, name=f"waypost {self.name}", daemon=True)
@@ -111,13 +112,13 @@ class ServerRegistration:
         """Report the load of this process for the ``id`` that another one registers."""
         self._instance_id = self.details["id"]
         if (options := self._options()) is not None:
-            registry = open_registry(options)
-            registry.client_loop.submit(registry.report_load(self._measure))
+            registry = Registry(open_core(options))
+            client_loop_of(registry).submit(registry.report_load(self._measure))
 
     def _options(self) -> ConnectOptions | None:
         """None if there is no registry to tell."""
         try:
-            options = connect(self._address).options
+            options = connect_options(self._address)
         except Invalid as error:
             log.error("%s serves, and is not registered: %s", self.name, error)
             return None
@@ -142,7 +143,7 @@ class ServerRegistration:
 
     def _live(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
         if self._meter is not None:
-            registry.client_loop.submit(registry.report_load(self._measure))
+            client_loop_of(registry).submit(registry.report_load(self._measure))
         may_go_on = False
         try:
             while not self._stopping.is_set():
@@ -154,15 +155,16 @@ class ServerRegistration:
             log.error("%s serves, and is not registered: %s", self.name, error)
         finally:
             with suppress(WaypostError):  # the process is ending, and has closed it
-                registry.client_loop.wait(registry.disconnect() if may_go_on else registry.close())
+                core = core_of(registry)
+                client_loop_of(core).wait(core.disconnect() if may_go_on else core.close())
             workers.close()
 
     def _keep_registered(self, registry: Registry, found: Listening, workers: SoleWorker) -> None:
         if self._registration is None and workers.become_registrar():
-            pending = registry.register(self.name, **self._completed(found))
+            request = request_of(registry.register(self.name, **self._completed(found)))
             if (before := workers.read()) is not None:
-                pending.go_on_from(before.id, before.incarnation)
-            self._registration = registry.client_loop.wait(pending.start())
+                request.go_on_from(before.id, before.incarnation)
+            self._registration = client_loop_of(registry).wait(request.start())
         shared = workers.read()
         if self._registration is not None:
             instance = self._registration.instance
@@ -199,7 +201,7 @@ class ServerRegistration:
             self._keep_registered(registry, found, workers)
             workers.note(None)
             ends_s = monotonic() + self._drain_s + self._linger_s
-            registry.client_loop.wait(self._drain(registry))
+            client_loop_of(registry).wait(self._drain(registry))
             sleep(self._linger_s)  # for the calls that are on their way
             _comes_true(lambda: not has_unaccepted_connections(), ends_s - monotonic())
         return False

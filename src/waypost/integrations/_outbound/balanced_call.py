@@ -20,7 +20,7 @@ from waypost._client.service import StartedCall
 from waypost.balance import Endpoint
 from waypost.balance.pool import KNOWN_S
 from waypost.errors import NoInstance
-from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations._outbound.balancer import CallRouter
 from waypost.integrations._outbound.call_report import (
     AttemptReport,
     CallReport,
@@ -64,27 +64,27 @@ class BalancedCall(ABC, Generic[_R]):
 
     def __init__(
         self,
-        balancer: Balancer,
+        router: CallRouter,
         route: Route,
         is_idempotent: bool,
         is_read: bool,
         timeout_s: float | None = None,
     ) -> None:
         """``timeout_s`` is for all attempts together, if the library has such a thing."""
-        self.balancer = balancer
+        self.router = router
         self.route = route
         self.is_idempotent = is_idempotent
         self.tried: tuple[str, ...] = ()
         self._began_s = now_s = monotonic()
         self.ends_s = self._first_limit_s = inf
         self._hedge_s = inf
-        if is_idempotent and balancer.max_attempts > 1 and len(route.service.pool.endpoints) > 1:
-            self._hedge_s = balancer.hedge_s or (
+        if is_idempotent and router.max_attempts > 1 and len(route.service.pool.endpoints) > 1:
+            self._hedge_s = router.hedge_s or (
                 route.hedge_s if is_read else WRITE_PATIENCE * route.hedge_s
             )
-        if timeout_s is not None or balancer.deadline_s or balancer.attempt_timeout_s:
+        if timeout_s is not None or router.deadline_s or router.attempt_timeout_s:
             self.ends_s = now_s + min(
-                balancer.deadline_s or inf, inf if timeout_s is None else timeout_s
+                router.deadline_s or inf, inf if timeout_s is None else timeout_s
             )
             self._first_limit_s = self.limit_s()
         if now_s > route.ages_s:
@@ -125,7 +125,7 @@ class BalancedCall(ABC, Generic[_R]):
     def limit_s(self) -> float:
         """How long the next attempt may take; infinite if only the library's own timeouts count."""
         return max(
-            min(self.balancer.attempt_timeout_s or inf, self.ends_s - monotonic()), _SHORTEST_S
+            min(self.router.attempt_timeout_s or inf, self.ends_s - monotonic()), _SHORTEST_S
         )
 
     def begin(self, endpoint: Endpoint) -> StartedCall:
@@ -202,8 +202,7 @@ class BalancedCall(ABC, Generic[_R]):
         if is_sent and not self.is_idempotent:
             why = "it may not be sent twice"
         elif (
-            len(self.tried) - self._unsent >= self.balancer.max_attempts
-            or self._unsent >= UNSENT_MAX
+            len(self.tried) - self._unsent >= self.router.max_attempts or self._unsent >= UNSENT_MAX
         ):
             why = "max_attempts was reached"
         elif monotonic() + _SHORTEST_S >= self.ends_s or (
@@ -216,7 +215,7 @@ class BalancedCall(ABC, Generic[_R]):
             why = "the retry budget is used up"
         else:
             # The library's timeout is what its user means to wait, so it is granted only twice.
-            self._has_timed_out |= failure == "timeout" and self.balancer.attempt_timeout_s is None
+            self._has_timed_out |= failure == "timeout" and self.router.attempt_timeout_s is None
             return endpoint
         if self._report is not None:
             self._report.gave_up = why

@@ -10,11 +10,13 @@ from fnmatch import translate
 from time import monotonic
 from typing import Any, Final
 
-from waypost._client.blocking import BlockingRegistry
+from waypost._client.blocking import BlockingRegistry, current_core
 from waypost._client.connect import ADDRESS_VARIABLE, connect
+from waypost._client.core import ClientCore
 from waypost._client.registry import Registry
-from waypost._client.service import Service
-from waypost.balance import DEFAULT_POLICY
+from waypost._client.service import LiveService
+from waypost._client.thread import client_loop_of
+from waypost.balance import DEFAULT_POLICY, PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Invalid
 from waypost.integrations._outbound.route import Route, is_machine
@@ -37,7 +39,7 @@ class Balancer:
         self,
         registry: str | Registry | BlockingRegistry | None = None,
         *,
-        policy: str = DEFAULT_POLICY,
+        policy: PolicyName = DEFAULT_POLICY,
         max_attempts: int = 3,
         attempt_timeout: float | None = None,
         deadline: float | None = None,
@@ -83,23 +85,62 @@ class Balancer:
         for field, given in lists.items():
             if isinstance(given, str | bool):
                 raise Invalid(f"{field}: {given!r} is no list: give a list of strings", field=field)
-        self.max_attempts, self.hedge_s = max_attempts, hedge
-        self.attempt_timeout_s, self.deadline_s = attempt_timeout, deadline
+        self._router = CallRouter(
+            registry,
+            max_attempts=max_attempts,
+            attempt_timeout_s=attempt_timeout,
+            deadline_s=deadline,
+            hedge_s=hedge,
+            idempotent=idempotent,
+            services=services,
+            view={
+                "policy": policy,
+                "near": near,
+                "panic": panic,
+                "tags": tags,
+                "version": version,
+                "meta": meta,
+            },
+        )
+
+
+def router_of(balancer: Balancer | None) -> "CallRouter":
+    """Return the router of a balancer, or a new one with the default settings for None."""
+    return (balancer or Balancer())._router  # pyright: ignore[reportPrivateUsage]
+
+
+class CallRouter:
+    """Maps host names to routes, and holds the validated settings of one ``Balancer``."""
+
+    def __init__(
+        self,
+        registry: str | Registry | BlockingRegistry | None,
+        *,
+        max_attempts: int,
+        attempt_timeout_s: float | None,
+        deadline_s: float | None,
+        hedge_s: float | None,
+        idempotent: Collection[str],
+        services: Collection[str] | None,
+        view: dict[str, Any],
+    ) -> None:
+        """``view`` has the keyword arguments for ``ClientCore.service``."""
+        self.max_attempts, self.hedge_s = max_attempts, hedge_s
+        self.attempt_timeout_s, self.deadline_s = attempt_timeout_s, deadline_s
         self.is_idempotent = re.compile("|".join(map(translate, idempotent)) or "(?!)").match
         self._registry = registry
         self._services = services and {name.lower() for name in services}
-        self._view: dict[str, Any] = {"policy": policy, "near": near, "panic": panic}
-        self._view |= {"tags": tags, "version": version, "meta": meta}
+        self._view = view
         self.routes: dict[str, Route] = {}
         """By host, for those that have had an instance."""
-        _shared.balancers.add(self)
+        _shared.routers.add(self)
 
     def __getstate__(self) -> dict[str, Any]:
         return {**self.__dict__, "routes": {}}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         self.__dict__.update(state)
-        _shared.balancers.add(self)
+        _shared.routers.add(self)
 
     def may_repeat(self, method: str, target: str, headers: Collection[str]) -> bool:
         """Whether an HTTP request may be sent twice, if its body allows that."""
@@ -138,11 +179,11 @@ class Balancer:
         """Return the route to a service, of which nothing may be known yet."""
         return _shared.route(self._client().service(name, **self._view))
 
-    def _client(self) -> Registry:
+    def _client(self) -> ClientCore:
         registry = self._registry
         if registry is None or isinstance(registry, str):
             registry = _shared.client(registry or os.environ.get(ADDRESS_VARIABLE, ""))
-        return registry.wrapped() if isinstance(registry, BlockingRegistry) else registry
+        return current_core(registry)
 
     def _may_name_site(self, host: str) -> bool:
         found = _MAY_NAME_SITE.fullmatch(host) if self._services is None else None
@@ -155,7 +196,7 @@ class Balancer:
         """A name that the system's resolver knows is never taken for a service.  This blocks."""
         client = self._client()
         if client.site_names is None:
-            client.client_loop.wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
+            client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
         if not self._may_name_site(host) or is_machine(host):
             return None
         route = self.route_to(host)
@@ -190,15 +231,15 @@ class _SharedClients:
     """One client for each registry, so that a short-lived HTTP client loses nothing."""
 
     def __init__(self) -> None:
-        self.balancers: weakref.WeakSet[Balancer] = weakref.WeakSet()
+        self.routers: weakref.WeakSet[CallRouter] = weakref.WeakSet()
         self.forget()
 
     def forget(self) -> None:
         self._lock = threading.Lock()
         self._clients: dict[str, BlockingRegistry] = {}
-        self._routes: dict[Service, Route] = {}
-        for balancer in list(self.balancers):
-            balancer.routes.clear()
+        self._routes: dict[LiveService, Route] = {}
+        for router in list(self.routers):
+            router.routes.clear()
 
     def client(self, address: str) -> BlockingRegistry:
         with self._lock:
@@ -206,7 +247,7 @@ class _SharedClients:
                 self._clients[address] = connect(address).blocking()
             return self._clients[address]
 
-    def route(self, service: Service) -> Route:
+    def route(self, service: LiveService) -> Route:
         with self._lock:
             if service not in self._routes:
                 self._routes = {s: route for s, route in self._routes.items() if not s.is_closed}

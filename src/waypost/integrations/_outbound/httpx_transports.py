@@ -4,9 +4,12 @@ The client keeps the URL with the service's name, so cookies, redirects and ``Ho
 A short answer to an idempotent call is read here, so that it can be repeated if it breaks off.
 """
 
-from collections.abc import AsyncIterator, Iterator
+import ssl
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import cached_property
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypedDict, Unpack
+
+import msgspec
 
 from waypost._client.service import StartedCall
 from waypost.balance import Endpoint
@@ -18,7 +21,13 @@ from waypost.integrations._outbound.balanced_call import (
     SyncCall,
     shorter,
 )
-from waypost.integrations._outbound.balancer import IDEMPOTENT_METHODS, SAFE_METHODS, Balancer
+from waypost.integrations._outbound.balancer import (
+    IDEMPOTENT_METHODS,
+    SAFE_METHODS,
+    Balancer,
+    CallRouter,
+    router_of,
+)
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.model import Instance
@@ -26,6 +35,25 @@ from waypost.model import Instance
 READ_AHEAD_BYTES: Final = 1 << 20
 _OF_TLS: Final = ("verify", "cert", "trust_env")
 _OF_CLIENTS: Final = ("verify", "trust_env", "http1", "http2", "limits", "proxy")
+
+
+class TransportOptions(TypedDict, total=False):
+    """The keyword arguments of ``HTTPTransport`` in httpx and httpx2.
+
+    ``limits`` and ``proxy`` take classes of either library, so they are typed as ``Any``.
+    """
+
+    verify: ssl.SSLContext | str | bool
+    cert: str | tuple[str, str] | tuple[str, str, str] | None
+    trust_env: bool
+    http1: bool
+    http2: bool
+    limits: Any
+    proxy: Any
+    uds: str | None
+    local_address: str | None
+    retries: int
+    socket_options: Iterable[tuple[Any, ...]] | None
 
 
 class _InstanceUrl:
@@ -66,39 +94,60 @@ class _HeldBody:
             started.service.release(started)
 
 
+class HttpxLibrary:
+    """The module ``httpx`` or ``httpx2``, with our subclasses of its classes."""
+
+    def __init__(self, module: Any) -> None:
+        self.module = module
+        self.url_class: Any = type("URL", (_InstanceUrl, module.URL), {})
+        streams = module.SyncByteStream, module.AsyncByteStream
+        self.body_class: Any = type("Body", (_HeldBody, *streams), {})
+
+
+class TransportState(msgspec.Struct, frozen=True):
+    """The parts of a transport that its calls use."""
+
+    library: HttpxLibrary
+    router: CallRouter
+    pools: InstancePools[Any]
+
+
 class _AnyTransport:
-    library: ClassVar[Any]
-    url_class: ClassVar[Any]
-    body_class: ClassVar[Any]
+    _library: ClassVar[HttpxLibrary]
     _prefix: ClassVar[str]
     """What the names of the library's classes begin with."""
 
     def __init_subclass__(cls, library: Any = None) -> None:
         if library is not None:
-            cls.library = library
-            cls.url_class = type("URL", (_InstanceUrl, library.URL), {})
-            streams = library.SyncByteStream, library.AsyncByteStream
-            cls.body_class = type("Body", (_HeldBody, *streams), {})
+            cls._library = HttpxLibrary(library)
 
-    def __init__(self, balancer: Balancer | None = None, **options: Any) -> None:
+    def __init__(
+        self, balancer: Balancer | None = None, **options: Unpack[TransportOptions]
+    ) -> None:
         """``options`` are those of the library's own transport, such as ``verify`` and ``http2``.
 
         Give them here, because a client with a transport ignores its own.  ``limits`` are for each
         instance.  ``proxy``, and the proxies of the environment, are only for other hosts.
         """
-        self.balancer = balancer or Balancer()
-        tls = {name: options[name] for name in _OF_TLS if name in options}
+        self._router = router_of(balancer)
+        module = self._library.module
+        tls = {name: value for name, value in options.items() if name in _OF_TLS}
         # One context for all instances, because it takes 80 ms to make one.
-        self._options = options | {"verify": self.library.create_ssl_context(**tls), "cert": None}
-        make = getattr(self.library, f"{self._prefix}HTTPTransport")
+        self._options: dict[str, Any] = {
+            **options,
+            "verify": module.create_ssl_context(**tls),
+            "cert": None,
+        }
+        make = getattr(module, f"{self._prefix}HTTPTransport")
         direct = self._options | {"proxy": None}
         self._direct = make(**direct)
-        self.pools = InstancePools[Any](lambda _: make(**direct))
+        self._pools = InstancePools[Any](lambda _: make(**direct))
+        self._state = TransportState(self._library, self._router, self._pools)
 
     @cached_property
     def _plain_client(self) -> Any:
         options = {name: self._options[name] for name in _OF_CLIENTS if name in self._options}
-        return getattr(self.library, f"{self._prefix}Client")(**options)
+        return getattr(self._library.module, f"{self._prefix}Client")(**options)
 
     def _for_other_host(self, url: Any) -> Any:
         """What a client without this transport would use: only a client reads ``NO_PROXY``."""
@@ -107,23 +156,23 @@ class _AnyTransport:
 
     def _take_all(self) -> list[Any]:
         plain_client = vars(self).pop("_plain_client", None)
-        return [*self.pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
+        return [*self._pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
 
 
 class _HttpxCall(BalancedCall[Any]):
     status_field = "status_code"
 
     def __init__(
-        self, transport: _AnyTransport, route: Route, request: Any, like: str = ""
+        self, transport: TransportState, route: Route, request: Any, like: str = ""
     ) -> None:
         """``like`` is the method whose rules apply, if that is not the request's own."""
-        self.transport, self.request, self.library = transport, request, transport.library
-        balancer, method = transport.balancer, like or request.method
+        self.transport, self.request, self.library = transport, request, transport.library.module
+        router, method = transport.router, like or request.method
         is_idempotent = isinstance(request.stream, self.library.ByteStream) and (
             method in IDEMPOTENT_METHODS
-            or balancer.may_repeat(method, request.url.path, request.headers)
+            or router.may_repeat(method, request.url.path, request.headers)
         )
-        super().__init__(balancer, route, is_idempotent, method in SAFE_METHODS)
+        super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
     def classify(self, error: Exception) -> FailureKind:
         library = self.library
@@ -147,7 +196,7 @@ class _HttpxCall(BalancedCall[Any]):
         )
         sent: Any = object.__new__(self.library.Request)
         sent.__dict__.update(request.__dict__)
-        sent.url = self.transport.url_class(request.url, endpoint.record.instance)
+        sent.url = self.transport.library.url_class(request.url, endpoint.record.instance)
         sent.extensions = {"sni_hostname": name, **request.extensions, "timeout": timeout}
         return self.transport.pools.of(self.route.service, endpoint, name), sent
 
@@ -160,7 +209,7 @@ class _HttpxCall(BalancedCall[Any]):
     def hand_over(self, response: Any, sent: Any, endpoint: Endpoint) -> Any:
         """Leave the body to the caller, with the caller's own timeout."""
         sent.extensions["timeout"]["read"] = self.request.extensions.get("timeout", {}).get("read")
-        response.stream = self.transport.body_class(
+        response.stream = self.transport.library.body_class(
             response.stream, self.route.service.begin(endpoint)
         )
         return response
@@ -205,12 +254,12 @@ class SyncHttpxTransport(_AnyTransport):
 
     def handle_request(self, request: Any) -> Any:
         url = request.url
-        route = None if url.port else self.balancer.find(url.host)
+        route = None if url.port else self._router.find(url.host)
         if route is None:
             return self._for_other_host(url).handle_request(request)
-        for pool in self.pools.take_unused():
+        for pool in self._pools.take_unused():
             pool.close()
-        return _SyncHttpxCall(self, route, request).run()
+        return _SyncHttpxCall(self._state, route, request).run()
 
     def close(self) -> None:
         for each in self._take_all():
@@ -222,15 +271,15 @@ class AsyncHttpxTransport(_AnyTransport):
 
     async def handle_async_request(self, request: Any) -> Any:
         url = request.url
-        route = None if url.port else await self.balancer.find_async(url.host)
+        route = None if url.port else await self._router.find_async(url.host)
         if route is None:
             return await self._for_other_host(url).handle_async_request(request)
-        for pool in self.pools.take_unused():
+        for pool in self._pools.take_unused():
             await pool.aclose()
         return await self._call(route, request)
 
     async def _call(self, route: Route, request: Any) -> Any:
-        return await AsyncHttpxCall(self, route, request).run()
+        return await AsyncHttpxCall(self._state, route, request).run()
 
     async def aclose(self) -> None:
         for each in self._take_all():

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final, Generic, TypeVar
 
-from waypost._client.service import Service
+from waypost._client.service import LiveService
 from waypost.balance import Endpoint
 from waypost.model import Instance
 
@@ -21,11 +21,11 @@ class InstancePools(Generic[_P]):
 
     def __init__(self, make: Callable[[Instance], _P]) -> None:
         self._make = make
-        self._pools: dict[tuple[Service, Endpoint, str, str, int], _P] = {}
+        self._pools: dict[tuple[LiveService, Endpoint, str, str, int], _P] = {}
         self._lock = threading.Lock()
         self._sweeps_s = 0.0
 
-    def of(self, service: Service, endpoint: Endpoint, name: str = "") -> _P:
+    def of(self, service: LiveService, endpoint: Endpoint, name: str = "") -> _P:
         instance = endpoint.record.instance
         key = service, endpoint, name, instance.host, instance.port
         pool = self._pools.get(key)
@@ -49,5 +49,5 @@ class InstancePools(Generic[_P]):
         return list(pools.values())
 
 
-def _has_left(service: Service, endpoint: Endpoint) -> bool:
+def _has_left(service: LiveService, endpoint: Endpoint) -> bool:
     return not endpoint.in_flight and service.pool.find(endpoint.id) is not endpoint

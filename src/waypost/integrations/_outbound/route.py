@@ -9,7 +9,8 @@ import socket
 from time import monotonic
 from typing import Final
 
-from waypost._client.service import Service
+from waypost._client.service import LiveService
+from waypost._client.thread import client_loop_of
 from waypost.errors import WaypostError
 from waypost.integrations._outbound.hedge_timer import HedgeTimer
 
@@ -32,7 +33,7 @@ def is_machine(host: str) -> bool:
 class Route:
     """The way to one service."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: LiveService) -> None:
         self.service = service
         self.has_had_instances = False
         self.is_host = False
@@ -53,7 +54,7 @@ class Route:
     def look(self, host: str) -> None:
         """Wait for the registry, and ask the resolver about a ``host``, if any.  This blocks."""
         try:
-            self.service.client_loop.wait(self.service.ready())
+            client_loop_of(self.service).wait(self.service.ready())
         except WaypostError as error:
             self.error = error
         if host and not self.service.records:

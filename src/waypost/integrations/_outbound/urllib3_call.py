@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from urllib3 import Timeout, exceptions
 
 from waypost.integrations._outbound.balanced_call import CONNECT_S, FailureKind, SyncCall, shorter
-from waypost.integrations._outbound.balancer import SAFE_METHODS, Balancer
+from waypost.integrations._outbound.balancer import SAFE_METHODS, CallRouter
 from waypost.integrations._outbound.route import Route
 
 _SENT_AT_ONCE_BYTES: Final = 16_384
@@ -18,7 +18,7 @@ _R = TypeVar("_R")
 class Urllib3Call(SyncCall[_R]):
     def __init__(
         self,
-        balancer: Balancer,
+        router: CallRouter,
         route: Route,
         method: str,
         target: str,
@@ -29,8 +29,8 @@ class Urllib3Call(SyncCall[_R]):
         size = 0 if body is None else len(body) if isinstance(body, bytes | str) else inf
         # It also keeps the connect timeout while it sends, so ours would end a slow upload.
         self._limits_connect = size <= _SENT_AT_ONCE_BYTES
-        is_idempotent = size < inf and balancer.may_repeat(method, target, headers)
-        super().__init__(balancer, route, is_idempotent, method in SAFE_METHODS)
+        is_idempotent = size < inf and router.may_repeat(method, target, headers)
+        super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
     def classify(self, error: Exception) -> FailureKind:
         if isinstance(error, exceptions.MaxRetryError):

@@ -11,6 +11,7 @@ import grpc
 from grpc.aio import AioRpcError, Metadata
 
 from waypost.balance import Endpoint
+from waypost.integrations._options import ServeOptions
 from waypost.integrations._outbound.balanced_call import AsyncCall
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.grpc.aio_server import LoadInterceptor, serve
@@ -22,7 +23,7 @@ from waypost.integrations.grpc.sub_channels import (
     Options,
 )
 
-__all__ = ["LoadInterceptor", "channel", "serve"]
+__all__ = ["LoadInterceptor", "ServeOptions", "channel", "serve"]
 
 
 def channel(
@@ -100,8 +101,8 @@ class _DeferredCall:
             self._outcome.set_result(outcome)
 
     async def _run(self, method: NamedMethod, request: Any, options: dict[str, Any]) -> Any:
-        balancer, host = method.channel.balancer, method.channel.host
-        route = balancer.routes.get(host) or await balancer.find_async(host)
+        router, host = method.channel.router, method.channel.host
+        route = router.routes.get(host) or await router.find_async(host)
         assert route is not None
         for sub in method.channel.subs.take_unused():
             await sub.channel.close()
@@ -257,7 +258,7 @@ class _AioChannel(NamedChannel, grpc.aio.Channel):
     method_class = _AioMethod
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
-        await self.balancer.find_async(self.host)
+        await self.router.find_async(self.host)
         while self.get_state() == last_observed_state:  # noqa: ASYNC110
             await asyncio.sleep(LOOK_S)
 

@@ -6,12 +6,13 @@ import signal
 import struct
 from contextlib import suppress
 from time import monotonic, process_time
-from typing import Any, Final
+from typing import Any, Final, Unpack
 
 import grpc
 
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.server_registration import ServerRegistration
+from waypost.integrations._options import ServeOptions
 from waypost.integrations.grpc.sub_channels import FAILURE_KINDS
 
 ORCA_KEY: Final = "endpoint-load-metrics"
@@ -27,15 +28,16 @@ async def serve(
     port: int,
     load: "LoadInterceptor | None" = None,
     stop_grace: float = 20.0,
-    **details: Any,
+    **options: Unpack[ServeOptions],
 ) -> None:
     """Start a server and register it.  On SIGTERM, SIGINT or a cancellation, drain and stop it.
 
     ``port`` is what ``add_insecure_port`` returned, and ``load`` one of the server's interceptors.
-    Calls under way get ``stop_grace`` seconds.  ``details`` are those of
+    Calls under way get ``stop_grace`` seconds.  ``options`` are those of
     ``waypost.asgi.registered``.
     """
-    registration = ServerRegistration(name, load.meter if load else None, port=port, **details)
+    meter = load._meter if load else None  # pyright: ignore[reportPrivateUsage]
+    registration = ServerRegistration(name, meter, {**options, "port": port})
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
     await server.start()
     handled: list[int] = []
@@ -60,7 +62,7 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
     """Measures unary calls to ``async`` methods, for the registry and for ORCA's trailers."""
 
     def __init__(self) -> None:
-        self.meter = LoadMeter()
+        self._meter = LoadMeter()
         self._before = monotonic(), process_time(), 0, 0
         self._trailers: tuple[tuple[str, str | bytes], ...] = ()
 
@@ -70,14 +72,14 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
             return handler
 
         async def measured(request: Any, context: Any) -> Any:
-            self.meter.begin()
+            self._meter.begin()
             has_returned = False
             try:
                 answer = await handler.unary_unary(request, context)
                 has_returned = True
             finally:
                 code = context.code()
-                self.meter.end(has_returned if code is None else code not in FAILURE_KINDS)
+                self._meter.end(has_returned if code is None else code not in FAILURE_KINDS)
             context.set_trailing_metadata((*context.trailing_metadata(), *self._orca()))
             return answer
 
@@ -88,7 +90,7 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
     def _orca(self) -> tuple[tuple[str, str | bytes], ...]:
         """The load of about the last second."""
         if not self._trailers or monotonic() - self._before[0] >= 1:
-            now = monotonic(), process_time(), self.meter.answered, self.meter.failed
+            now = monotonic(), process_time(), self._meter.answered, self._meter.failed
             seconds, *grown = (new - old for new, old in zip(now, self._before, strict=True))
             cpu, answers, errors = (each / seconds for each in grown)
             calls = answers + errors

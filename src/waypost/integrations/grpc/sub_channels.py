@@ -14,7 +14,7 @@ from waypost._client.service import StartedCall
 from waypost._protocol.addresses import Address
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import BalancedCall, FailureKind
-from waypost.integrations._outbound.balancer import SUFFIX, Balancer
+from waypost.integrations._outbound.balancer import SUFFIX, Balancer, router_of
 from waypost.integrations._outbound.instance_pools import InstancePools
 from waypost.integrations._outbound.route import Route
 from waypost.model import Instance, validate_service
@@ -51,7 +51,7 @@ class NamedChannel:
     ) -> None:
         self.name = validate_service(name)
         self.host = self.name + SUFFIX
-        self.balancer = balancer or Balancer()
+        self.router = router_of(balancer)
         self.is_closed = False
         authority = ".".join(reversed(self.name.split("/")))
         settings = {
@@ -76,7 +76,7 @@ class NamedChannel:
         """It is ``READY`` while the service has an instance that may be picked."""
         if self.is_closed:
             return grpc.ChannelConnectivity.SHUTDOWN
-        if self.balancer.route_to(self.name).service.pool.endpoints:
+        if self.router.route_to(self.name).service.pool.endpoints:
             return grpc.ChannelConnectivity.READY
         return grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
@@ -106,7 +106,7 @@ class NamedMethod:
     ) -> None:
         self.channel, self.kind = channel, kind
         self.is_idempotent = kind == "unary_unary" and bool(
-            channel.balancer.is_idempotent(path) or _is_declared_idempotent(path)
+            channel.router.is_idempotent(path) or _is_declared_idempotent(path)
         )
         self._arguments = path, codecs, more
 
@@ -145,7 +145,7 @@ class GrpcCall(BalancedCall[Any]):
         options: dict[str, Any],
     ) -> None:
         self.method, self.request, self.options = method, request, options
-        super().__init__(method.channel.balancer, route, method.is_idempotent, True, timeout_s)
+        super().__init__(method.channel.router, route, method.is_idempotent, True, timeout_s)
         if method.kind != "unary_unary":  # only its caller knows how long a stream may last
             self.ends_s = inf if timeout_s is None else monotonic() + timeout_s
 

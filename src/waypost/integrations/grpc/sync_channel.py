@@ -144,7 +144,7 @@ class _SyncMethod(NamedMethod):
         self, request: Any, timeout: float | None, metadata: Any, options: dict[str, Any]
     ) -> _SyncGrpcCall:
         channel = self.channel
-        route = channel.balancer.routes.get(channel.host) or channel.balancer.find(channel.host)
+        route = channel.router.routes.get(channel.host) or channel.router.find(channel.host)
         assert route is not None
         for sub in channel.subs.take_unused():
             sub.channel.close()
@@ -169,7 +169,7 @@ class _SyncChannel(NamedChannel, grpc.Channel):
         self._subscribed = tuple(each for each in self._subscribed if each != callback)
 
     def _tell_states(self, callback: _OnState) -> None:
-        self.balancer.find(self.host)
+        self.router.find(self.host)
         told = None
         while callback in self._subscribed and not self.is_closed:
             if (state := self.get_state()) != told:

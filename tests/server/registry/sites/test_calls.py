@@ -34,8 +34,8 @@ async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None
     balancer = Balancer(await world.client(await world.site("a", eu=eu.standalone.native_address)))
 
     for host in ("europa.eu", "example.cloud", "127.0.0.1"):
-        assert await balancer.find_async(host) is None
-    assert await balancer.find_async("europa.eu.waypost")
+        assert await balancer._router.find_async(host) is None
+    assert await balancer._router.find_async("europa.eu.waypost")
 
 
 @pytest.mark.blocked_hosts("orders.b")
@@ -45,12 +45,12 @@ async def test_sites_are_learned_from_a_registry_that_was_away_at_first(world: W
     way = await world.relay()
     client = await world.client(way.address)
     balancer = Balancer(client)
-    assert await balancer.find_async("orders.b") is None
+    assert await balancer._router.find_async("orders.b") is None
 
     way.lead_to(a)
-    await until(lambda: client.site_names, ("a", "b"))
+    await until(lambda: client._core.site_names, ("a", "b"))
 
-    route = await asyncio.to_thread(balancer.find, "orders.b")
+    route = await asyncio.to_thread(balancer._router.find, "orders.b")
     assert route is not None
     assert ids(route.service.records) == ["far"]
-    assert Balancer(client, services=["pay"]).find("orders.b") is None
+    assert Balancer(client, services=["pay"])._router.find("orders.b") is None

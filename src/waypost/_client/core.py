@@ -1,0 +1,231 @@
+"""The internals of one client: its connection, session, views and cache, and their lifecycle.
+
+``Registry`` and ``BlockingRegistry`` are the public interfaces to a ``ClientCore``. The
+integrations and the command line also use it directly.
+"""
+
+import asyncio
+import logging
+import os
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from waypost._client.channel import Channel
+from waypost._client.connection import Connection
+from waypost._client.live_views import ChangeQueue, LiveViews
+from waypost._client.loop_watchdog import LoopWatchdog
+from waypost._client.options import ConnectOptions
+from waypost._client.registration import Registration
+from waypost._client.request_sender import RequestSender
+from waypost._client.rng import draw
+from waypost._client.service import LiveService
+from waypost._client.service_cache import ServiceCache
+from waypost._client.session import ClientSession
+from waypost._client.thread import ClientLoop, has_closed, on_client_loop, open_client
+from waypost._client.write_sender import WriteSender
+from waypost._protocol import wire
+from waypost.balance import PolicyName
+from waypost.balance.pool import validate_policy
+from waypost.errors import Unavailable, WaypostError
+from waypost.model import (
+    Query,
+    ServiceName,
+    validate_service,
+)
+
+log = logging.getLogger("waypost")
+
+ZONE_VARIABLE: Final = "WAYPOST_ZONE"
+
+
+class ClientCore:
+    """Creates the parts of a client, passes connection events to them, and closes them."""
+
+    def __init__(
+        self,
+        options: ConnectOptions,
+        *,
+        client_loop: ClientLoop | None = None,
+        program: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        """Runs on ``client_loop``, or without one on the event loop that makes it.
+
+        ``program`` is the event loop that serves the instances registered here: they are critical
+        while it stands still, and this client is closed when it is closed.
+        """
+        self._client_loop = client_loop or ClientLoop(asyncio.get_running_loop())
+        self.site_names: tuple[str, ...] | None = None
+        """The registry's site, then those that it watches; None while that is not known."""
+        self.timeout_s = options.timeout_s
+        self._services: dict[tuple[object, ...], LiveService] = {}
+        name = ",".join(sorted(map(str, options.addresses)))
+        self.cache = ServiceCache(options.cache_dir, name)
+        self.cache.preload(options.static or ())
+        self.channel = Channel(options)
+        self.requests = RequestSender(self.channel, options.timeout_s)
+        self.writes = WriteSender(self.channel)
+        self.views = LiveViews(self.channel, self.cache)
+        self.session = ClientSession(
+            self.channel,
+            self.writes,
+            self.requests,
+            self.views,
+            client_loop=self._client_loop,
+            timeout_s=options.timeout_s,
+        )
+        self._closing: asyncio.Task[None] | None = None
+        self._watchdog: LoopWatchdog | None = None
+        if program is not None:
+            self._watchdog = LoopWatchdog(
+                program, on_change=self.session.stand_still, on_closed=self._close_soon
+            )
+        self.channel.open(self)
+
+    @property
+    def is_closing(self) -> bool:
+        """Whether closing has begun."""
+        return self._closing is not None
+
+    def service(
+        self,
+        name: ServiceName,
+        policy: PolicyName,
+        *,
+        tags: Sequence[str] = (),
+        zone: str = "",
+        version: str = "",
+        meta: Mapping[str, str] | None = None,
+        near: str | None = None,
+        panic: bool = False,
+    ) -> LiveService:
+        """Return the live state of a service, cached by the arguments of ``Registry.service``."""
+        validate_policy(policy)
+        name = validate_service(name)
+        query = Query("any", tuple(tags), zone, version, dict(meta or {}))
+        near = os.environ.get(ZONE_VARIABLE, "") if near is None else near
+        key = (
+            name,
+            policy,
+            query.tags,
+            zone,
+            version,
+            near,
+            panic,
+            tuple(sorted(query.meta.items())),
+        )
+        service = self._services.get(key)
+        if service is not None:
+            return service
+
+        def begin() -> LiveService:
+            made = LiveService(
+                self.views.follow(name),
+                query,
+                policy,
+                client_loop=self._client_loop,
+                random=draw,
+                clock_ns=time.monotonic_ns,
+                timeout_s=self.timeout_s,
+                near=near,
+                panic=panic,
+            )
+            return self._services.setdefault(key, made)
+
+        return self._client_loop.call(begin)
+
+    def watch(self, name: ServiceName | None) -> ChangeQueue:
+        """Start queueing the changes of a service, or of all services if ``name`` is None."""
+        service = "" if name is None else validate_service(name)
+        return self._client_loop.call(
+            lambda: ChangeQueue(self.views.follow(service), self._client_loop, self.timeout_s)
+        )
+
+    @on_client_loop
+    async def learn_site_names(self, wait_s: float) -> None:
+        """Wait so long for the first connection.  Until there is one, no sites are assumed."""
+        try:
+            async with asyncio.timeout(wait_s):
+                await self.channel.connected(patient=False)
+        except (TimeoutError, Unavailable):
+            self.site_names = self.site_names or ()
+
+    @on_client_loop
+    async def inspect(self, ask: wire.Inspect) -> bytes:
+        """Ask for the history or an overview; the answer is JSON, as in ``docs/console.md``."""
+        return wire.decode_bytes(await self.requests.ask(wire.INSPECT, lambda: ask))
+
+    async def close(self, drain: float | None = None) -> None:
+        """Deregister and disconnect, after draining for up to ``drain`` seconds if it is set."""
+        with suppress(Unavailable):  # it is closed already, and its thread has ended
+            await self._closed(drain)
+
+    @on_client_loop
+    async def disconnect(self) -> None:
+        """Close without deregistering: within their grace, another process may go on with them."""
+        await self.channel.close()
+        self.disconnected()
+        await self.close()
+
+    @on_client_loop
+    async def _closed(self, drain: float | None) -> None:
+        if self._closing is None:
+            self._closing = asyncio.create_task(self._close(drain))
+        # It goes on when the caller stops waiting, as a cancelled task does.
+        await asyncio.shield(self._closing)
+
+    async def _close(self, drain: float | None) -> None:
+        if self._watchdog is not None:
+            self._watchdog.stop()
+        try:
+            if drain is not None:
+                wanted = self.session.desired_state
+                held = [Registration(self.session, desired) for desired in wanted]
+                await asyncio.gather(*(_drained(registration, drain) for registration in held))
+            self.requests.close()
+            await self.session.close()
+        finally:
+            self.requests.close()
+            self.writes.close()
+            self.views.close()
+            for service in self._services.values():
+                service.is_closed = True
+            await self.channel.close()
+            await self.cache.close()
+            has_closed(self)
+
+    def _close_soon(self) -> None:
+        """Close this client: the program's event loop was closed, and cannot do it."""
+        self._closing = self._closing or asyncio.create_task(self._close(None))
+
+    # The channel calls these
+
+    def connected(self, connection: Connection) -> None:
+        """A connection stands: attach, register and watch, all in one breath."""
+        self.site_names = connection.welcome.sites
+        self.writes.connected(connection)
+        self.session.connected(connection)
+        self.views.connected(connection)
+
+    def disconnected(self) -> None:
+        """There is no connection."""
+        self.writes.disconnected()
+        self.session.disconnected()
+        self.views.disconnected()
+
+
+def open_core(
+    options: ConnectOptions, program: asyncio.AbstractEventLoop | None = None
+) -> ClientCore:
+    """Open a client on the thread for clients."""
+    return open_client(
+        lambda client_loop: ClientCore(options, client_loop=client_loop, program=program)
+    )
+
+
+async def _drained(registration: Registration, deadline: float) -> None:
+    try:
+        await registration.drain(deadline)
+    except WaypostError as error:  # it is deregistered all the same
+        log.warning("%s was not drained: %s", registration.instance.id, error)
