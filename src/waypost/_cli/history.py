@@ -17,6 +17,7 @@ from waypost._protocol.diagnostics import (
     PastChanges,
     PastService,
 )
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.queries import select
 from waypost._protocol.wire import Inspect
@@ -82,7 +83,7 @@ def rows_of(changes: list[PastChange], *, with_service: bool) -> "list[list[str 
         if change.kind == "down":
             what = output.styled("removed", "red")
         elif change.kind == "up":
-            whys.insert(0, f"registered at {output.address_text(now.host, now.port)}")
+            whys.insert(0, f"registered at {join_host_port(now.host, now.port)}")
         else:
             whys += [
                 f"{field} {getattr(now, field)}"

@@ -14,6 +14,7 @@ import msgspec
 
 from waypost._cli.terminal import visible, visible_json
 from waypost._protocol.health_checks import CheckStatus
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
 from waypost.model import AS_OF_KEY, HEALTHS, SITE_KEY, Health, Record
 
@@ -174,16 +175,11 @@ def time_text(at_ms: int) -> str:
     return time.strftime("%T" if is_today else "%F %T", at)
 
 
-def address_text(host: str, port: int) -> str:
-    """An address, as a URL has it (RFC 3986, section 3.2.2)."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
 def _instance_row(record: Record) -> "list[str | Text]":
     view = instance_view(record)
     return [
         view.id,
-        address_text(view.host, view.port),
+        join_host_port(view.host, view.port),
         health_text(record),
         record.site,
         "" if view.weight is None else f"{view.weight:g}",

@@ -21,6 +21,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events, log_warnings, run
 from waypost._cli.options import json_option, server_option
 from waypost._cli.terminal import warn
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import instance_view
 from waypost.model import Change, Record
 
@@ -175,7 +176,7 @@ class ChangeTable:
                 output.styled(time.strftime("%H:%M:%S"), "dim"),
                 output.styled(*_MARKS[change.kind]),
                 f"{record.instance.shown_service}/{record.instance.id}",
-                output.address_text(record.instance.host, record.instance.port),
+                join_host_port(record.instance.host, record.instance.port),
                 "" if change.kind == "down" else output.health_text(record),
                 output.styled(record.why, "dim"),
             )

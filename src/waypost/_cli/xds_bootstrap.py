@@ -21,6 +21,7 @@ from waypost._cli.options import SERVER_DEFAULT, is_given
 from waypost._client.admin import read_certificate
 from waypost._protocol.certificates import draw_key, key_pem, signing_request
 from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._server.pki.private_files import replace_private
 
@@ -60,7 +61,7 @@ def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) 
         files = asyncio.run(write_certificate(line, folder))
         if not is_given("servers"):
             nodes = parse_connection_string(line).addresses
-            servers = ",".join(f"[{node.host}]:{XDS_TLS_PORT}" for node in nodes)
+            servers = ",".join(join_host_port(node.host, XDS_TLS_PORT) for node in nodes)
     print(json.dumps(bootstrap_of(servers, zone, client_id, files), indent=2))
     return 0
 
@@ -105,22 +106,19 @@ def bootstrap_of(
 
 
 def _address(text: str) -> tuple[str, int]:
-    host, colon, port = text.rpartition(":")
-    if not colon or text.endswith("]"):
-        host, port = text, str(XDS_PORT)
-    host = host.strip("[]")
-    if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
+    try:
+        return parse_host_port(text, XDS_PORT)
+    except ValueError:
         raise click.BadParameter(
             f"{text!r} is not an address: give host and port, as in 10.0.0.1:{XDS_PORT}",
             param_hint="--server",
-        )
-    return host, int(port)
+        ) from None
 
 
 def _targets(addresses: list[tuple[str, int]]) -> list[str]:
     """Name the servers as gRPC does."""
     versions = {_version(host) for host, _ in addresses}
-    shown = [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in addresses]
+    shown = [join_host_port(host, port) for host, port in addresses]
     if len(shown) == 1 or len(versions) > 1 or 0 in versions:
         return shown
     return [f"ipv{versions.pop()}:{','.join(shown)}"]

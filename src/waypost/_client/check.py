@@ -10,6 +10,7 @@ import msgspec
 from waypost._protocol import health_checks
 from waypost._protocol.agents.descriptions import with_protocol_checks
 from waypost._protocol.agents.mcp_messages import DISCOVER, DISCOVER_HEADERS
+from waypost._protocol.host_port import join_host_port, url_host
 from waypost.errors import Invalid
 from waypost.model import Instance
 
@@ -108,15 +109,14 @@ def _target_of(check: Check, host: str, port: int) -> tuple[health_checks.CheckK
             "Check(http='/health') or Check(tcp=True)",
             field="check",
         )
-    host = f"[{host}]" if ":" in host else host
-    own = f"{host}:{port}"
+    own = join_host_port(host, port)
     if check.http:
         scheme = "https" if check.tls else "http"
         match check.http[0]:
             case "/":
                 return "http", f"{scheme}://{own}{check.http}"
             case ":":
-                return "http", f"{scheme}://{host}{check.http}"
+                return "http", f"{scheme}://{url_host(host)}{check.http}"
             case _:
                 return "http", check.http
     kind: health_checks.CheckKind = "tcp" if check.tcp else "grpc"
@@ -126,4 +126,4 @@ def _target_of(check: Check, host: str, port: int) -> tuple[health_checks.CheckK
     assert isinstance(target, str)
     if target.startswith("/"):
         return kind, own + target
-    return kind, host + target if target.startswith(":") else target
+    return kind, url_host(host) + target if target.startswith(":") else target

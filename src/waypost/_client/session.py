@@ -23,6 +23,7 @@ from waypost._client.thread import ClientLoop
 from waypost._client.write_sender import WriteSender, Written
 from waypost._protocol import wire
 from waypost._protocol.commands import Refused
+from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
 from waypost.model import Health, Instance, InstanceId, ServiceName
 
@@ -195,12 +196,11 @@ class ClientSession:
             if verified.reachable:
                 return
         log.warning(
-            "%s is registered as %s:%d, but the registry cannot reach it there (%s). It sees this "
+            "%s is registered as %s, but the registry cannot reach it there (%s). It sees this "
             "process at %s. If consumers cannot reach it either, register with host= (the address "
             "that they can reach), and listen on it.",
             instance.id,
-            instance.host,
-            instance.port,
+            join_host_port(instance.host, instance.port),
             verified.why,
             verified.seen_as or "an unknown address",
         )

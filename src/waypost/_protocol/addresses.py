@@ -7,19 +7,17 @@
 Knows no environment: whoever calls decides which text to parse.
 """
 
-import re
 from typing import Final
 
 import msgspec
 
+from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost.errors import Invalid
 
 PORT_DEFAULT: Final = 8300
 ADDRESS_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
 ADDRESSES_MAX: Final = 64
 _SCHEME: Final = "waypost"
-_HOST = re.compile(r"[A-Za-z0-9._-]{1,253}")
-_HOST_V6 = re.compile(r"[0-9A-Fa-f:.]{2,45}(%[A-Za-z0-9._-]{1,32})?")
 _NOT_OF_ONE: Final = (
     ("@", "a user name"),
     ("/", "a path"),
@@ -36,7 +34,7 @@ class Address(msgspec.Struct, frozen=True, order=True, gc=False):
     port: int
 
     def __str__(self) -> str:
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_host_port(self.host, self.port)
 
 
 def parse_addresses(text: str) -> tuple[Address, ...]:
@@ -62,26 +60,14 @@ def _parse_one(text: str, part: str) -> Address:
     for mark, what in _NOT_OF_ONE:
         if mark in part:
             raise _invalid(text, f"{part!r} has {what}, which a registry's address has not")
-    if part.startswith("["):
-        host, closed, port = part[1:].partition("]")
-        if not closed or (port and not port.startswith(":")):
-            raise _invalid(text, f"{part!r} must be '[host]' or '[host]:port'")
-        pattern, port = _HOST_V6, port[1:] if port else ""
-        has_port = part.endswith(":") or bool(port)
-    elif part.count(":") > 1:
+    if part.count(":") > 1 and not part.startswith("["):
         raise _invalid(
             text, f"{part!r} is an IPv6 address without brackets", f"write [{part}]:8300"
         )
-    else:
-        host, colon, port = part.partition(":")
-        pattern, has_port = _HOST, bool(colon)
-    if not pattern.fullmatch(host):
-        raise _invalid(text, f"{host!r} is neither a host name nor an IP address")
-    if not has_port:
-        return Address(host, PORT_DEFAULT)
-    if not (port.isascii() and port.isdigit()) or not 1 <= int(port[:6]) <= 65_535:
-        raise _invalid(text, f"{port!r} is not a port: it must be 1 to 65535")
-    return Address(host, int(port))
+    try:
+        return Address(*parse_host_port(part, PORT_DEFAULT))
+    except ValueError as error:
+        raise _invalid(text, str(error)) from None
 
 
 def _invalid(text: str, what: str, remedy: str = _REMEDY) -> Invalid:

@@ -20,6 +20,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from waypost._protocol.host_port import parse_host_port
 from waypost.errors import Invalid
 from waypost.model import (
     META_PAIRS_MAX,
@@ -75,7 +76,6 @@ _FINDINGS: Final = re.compile(
     r"(?<=: )(it needs a token|it refuses its address as Host|this node may not connect|timed out"
     r"|[Cc]onnection refused|(?!40[13]|421)[1-5]\d\d\b)"
 )
-_HOST_PORT: Final = re.compile(r"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]*):(\d{1,5})")
 
 
 class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -361,8 +361,12 @@ def _validate_script(check: Check, scripts_on: NodeName) -> None:
 
 
 def _is_host_port(text: str) -> bool:
-    found = _HOST_PORT.fullmatch(text)
-    return found is not None and 1 <= int(found[1]) <= 65_535
+    try:
+        # As in Go, a missing host means this machine.
+        parse_host_port("localhost" + text if text.startswith(":") else text)
+    except ValueError:
+        return False
+    return True
 
 
 def _validate_headers(headers: dict[str, str]) -> None:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
+from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.identities import Mode
 from waypost._protocol.ip import is_loopback
 from waypost._server.api.native.server import NativeServer
@@ -166,7 +167,7 @@ class Standalone:
             )
         port = NativePort(self._host, self._native_port, keys)
         self._handshakes = port.handshakes
-        self.native_address = _shown(await port.open())
+        self.native_address = join_host_port(*await port.open())
         try:
             if not config.address:
                 config = msgspec.structs.replace(config, address=self.native_address)
@@ -180,9 +181,10 @@ class Standalone:
         self.node.runs_scripts = self._check_scripts
         self.node.visitors.limits = self._limits
         self.node.has_users_certificate = self._tls_files is not None
-        if config.address.rpartition(":")[0].strip("[]") not in _ALL_ADDRESSES:
+        advertised, _ = split_host_port(config.address)
+        if advertised not in _ALL_ADDRESSES:
             self.node.address = config.address
-        own_host = "" if is_loopback(self._host) else config.address.rpartition(":")[0].strip("[]")
+        own_host = "" if is_loopback(self._host) else advertised
         dialer = Dialer(AllowedAddresses(self._check_allow, own_host=own_host))
         if self._links is not None:
             self._links.serve_at(self.node, self._datacenter.lower())
@@ -300,17 +302,17 @@ class Standalone:
         self.xds_tls_port = self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self._xds_port)
         if self._http is not None and self.https_port is not None:
             address = self._http.start_tls(self.https_port, certificate, self._handshakes)
-            self.https_address, self.node.https_port = _shown(address), address[1]
+            self.https_address, self.node.https_port = join_host_port(*address), address[1]
             if self._nacos is not None:
                 self._nacos.start_tls(address[1], certificate, self._handshakes)
         if self._dns is not None and self._dns_tls_port is not None:
             address = self._dns.start_tls(self._dns_tls_port, certificate, self._handshakes)
-            self.dns_tls_address = _shown(address)
+            self.dns_tls_address = join_host_port(*address)
         if self._xds is not None and self.xds_tls_port is not None:
             address = await self._xds.start_tls(
                 self.xds_tls_port, certificate, self._client_certificates, self._handshakes
             )
-            self.xds_tls_address = _shown(address)
+            self.xds_tls_address = join_host_port(*address)
         if self.https_address or self.dns_tls_address or self.xds_tls_address:
             self._watch_certificate(certificate)
 
@@ -344,9 +346,9 @@ class Standalone:
         suits = None if self._nacos is None else self._nacos.suits
         self._http = HttpServer(doors, self.registry.files, self._host, port, suits)
         address = await self._http.start()
-        self.http_address, self.node.http_port = _shown(address), address[1]
+        self.http_address, self.node.http_port = join_host_port(*address), address[1]
         if self._nacos is not None and (grpc_address := await self._nacos.start(address[1])):
-            self.nacos_address = _shown(grpc_address)
+            self.nacos_address = join_host_port(*grpc_address)
 
     def _obey_access(self, obey: Callable[[Mode], None]) -> None:
         """Tell a door the mode, now and after each change of it or of an identity."""
@@ -364,13 +366,13 @@ class Standalone:
             self.registry, self._host, port, self._dns_settings, address=self.native_address
         )
         self._obey_access(self._dns.obey)
-        self.dns_address = _shown(await self._dns.start())
+        self.dns_address = join_host_port(*await self._dns.start())
 
     async def _open_xds(self) -> None:
         xds = self._xds = _xds_door()(self.node, self.registry, self._host)
         self._obey_access(xds.obey)
         if self._xds_port is not None:
-            self.xds_address = _shown(await xds.start(self._xds_port))
+            self.xds_address = join_host_port(*await xds.start(self._xds_port))
 
     def _mounted(self) -> "dict[str, AnyDoor]":
         """The doors that share the HTTP port, by the first segment of their paths."""
@@ -414,7 +416,7 @@ class Standalone:
             names_of_this_machine,
         )
 
-        advertised = self._config.address.rpartition(":")[0].strip("[]")
+        advertised, _ = split_host_port(self._config.address)
         names = {"localhost", "127.0.0.1", "::1", self._host, advertised, *self._public_names}
         names |= names_of_this_machine()
         if names & _ALL_ADDRESSES:
@@ -512,11 +514,6 @@ def _xds_door() -> "type[XdsServer]":
             f"xDS: {error.name} is not installed here: pip install grpcio xds-protos"
         ) from None
     return XdsServer
-
-
-def _shown(address: tuple[str, int]) -> str:
-    host, port = address
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _log_fatal(error: BaseException) -> None:

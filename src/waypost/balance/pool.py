@@ -15,6 +15,7 @@ would make the same picks as its parent, and count the parent's open calls as it
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Literal, NoReturn
 
+from waypost._protocol.host_port import join_host_port
 from waypost.balance import outliers
 from waypost.balance.endpoint import Endpoint
 from waypost.balance.explanation import Candidate, Choice
@@ -206,7 +207,7 @@ class Pool:
 
         def candidate(each: Endpoint) -> Candidate:
             share, why = (each.share, each.why) if each in pickable else (0.0, _unfit(each.record))
-            address = f"{each.instance.host}:{each.instance.port}"
+            address = join_host_port(each.instance.host, each.instance.port)
             slowness = each.cost / unit
             return Candidate(
                 each.id, address, share, why, each.in_flight, slowness, each.load_weight

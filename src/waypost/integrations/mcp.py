@@ -14,7 +14,6 @@ from typing import Any, Final, Unpack
 
 import httpx2
 
-from waypost._protocol.addresses import Address
 from waypost._protocol.agents.mcp_messages import (
     EVENT,
     READS,
@@ -24,6 +23,7 @@ from waypost._protocol.agents.mcp_messages import (
     list_hints,
     message_in,
 )
+from waypost._protocol.host_port import join_host_port
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import FailureKind
 from waypost.integrations._outbound.balancer import Balancer
@@ -157,7 +157,7 @@ class _McpCall(AsyncHttpxCall):
         pool, sent = super().addressed(endpoint, limit_s)
         if self._known.wants_address:
             sent.headers = sent.headers.copy()
-            sent.headers["host"] = str(Address(endpoint.instance.host, endpoint.instance.port))
+            sent.headers["host"] = join_host_port(endpoint.instance.host, endpoint.instance.port)
         return pool, sent
 
     def reads_ahead(self, response: Any) -> bool:

@@ -7,6 +7,7 @@ from typing import Final
 from opentelemetry import metrics, trace
 
 from waypost import __version__
+from waypost._protocol.host_port import split_host_port
 from waypost.integrations._outbound.call_report import CallReport, observers
 
 __all__ = ["instrument"]
@@ -51,8 +52,8 @@ def instrument(
                 "waypost.attempt", labels(each.error) | {"waypost.choice": str(each.choice)}
             )
             if (chosen := each.choice.chosen) is not None and not each.error:
-                host, _, port = chosen.address.rpartition(":")
-                span.set_attributes({"network.peer.address": host, "network.peer.port": int(port)})
+                host, port = split_host_port(chosen.address)
+                span.set_attributes({"network.peer.address": host, "network.peer.port": port})
         span.set_attribute("waypost.attempts", len(report.attempts))
         if report.gave_up:
             span.set_status(trace.StatusCode.ERROR, report.gave_up)

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.wire import DEADLINE_MS
 from waypost._server.api.native.connection import NativeConnection
@@ -265,7 +266,7 @@ def _is_meant(record: Record, provider: Provider) -> bool:
         return where in (
             instance.id,
             f"{instance.service}/{instance.id}",
-            f"{instance.host}:{instance.port}",
+            join_host_port(instance.host, instance.port),
         )
     registered = getattr(provider, "instance", None)
     if isinstance(registered, Instance):

@@ -18,6 +18,7 @@ from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until
 from waypost._cli.demo.screen import WINDOW_S, DemoScreen, ms_since
 from waypost._cli.demo.traffic import Traffic
 from waypost._client.admin import ask_cluster
+from waypost._protocol.host_port import split_host_port
 from waypost._protocol.wire import ClusterAsk, ClusterState
 from waypost.errors import Unavailable
 
@@ -237,7 +238,7 @@ class _ClusterStory:
         return {record.instance.id for record in answer.records}
 
     async def _start_member(self, name: str, *how: str) -> None:
-        port = self._addresses[name].rpartition(":")[2]
+        port = str(split_host_port(self._addresses[name])[1])
         options = ["--port", port, *(how or ("--cluster", self._line))]
         self._members[name] = await self._processes.start_registry(*options, name=name)
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import waypost
+from waypost._protocol.host_port import join_host_port, split_host_port
 
 LOOK_EVERY_S: Final = 0.005
 """How often to look at what a client has in memory."""
@@ -44,14 +45,14 @@ def native(address: str, service: str) -> Sees:
     with waypost.connect(address, cache_dir=None) as registry:
         view = registry.service(service)
         while True:
-            yield {f"{each.host}:{each.port}" for each in view.instances}
+            yield {join_host_port(each.host, each.port) for each in view.instances}
             time.sleep(LOOK_EVERY_S)
 
 
 def http(address: str, service: str) -> Sees:
     """Any program that can GET."""
     for answer in _got(f"http://{address}/api/v1/services/{service}"):
-        yield {f"{each['host']}:{each['port']}" for each in answer.get("instances", ())}
+        yield {join_host_port(each["host"], each["port"]) for each in answer.get("instances", ())}
 
 
 def http_sd(address: str, service: str) -> Sees:
@@ -65,13 +66,14 @@ def dns(address: str, service: str) -> Sees:
     resolving: Any = importlib.import_module("dns.resolver")
     nothing: Any = importlib.import_module("dns.exception").DNSException
     resolver = resolving.Resolver(configure=False)
-    resolver.nameservers, resolver.port = [address.rpartition(":")[0]], _port(address)
+    server, resolver.port = split_host_port(address)
+    resolver.nameservers = [server]
     while True:
         found: set[str] = set()
         with contextlib.suppress(nothing):
             for record in resolver.resolve(f"{service}.service.waypost", "SRV"):
                 for host in resolver.resolve(record.target, "A"):
-                    found.add(f"{host}:{record.port}")
+                    found.add(join_host_port(host, record.port))
         yield found
         time.sleep(ASK_EVERY_S)
 
@@ -79,11 +81,13 @@ def dns(address: str, service: str) -> Sees:
 def consul(address: str, service: str) -> Sees:
     """py-consul, by blocking queries."""
     library: Any = importlib.import_module("consul")
-    client = library.Consul(host=address.rpartition(":")[0], port=_port(address))
+    client = library.Consul(*split_host_port(address))
     index = None
     while True:
         index, found = client.health.service(service, passing=True, index=index, wait="10s")
-        yield {f"{each['Service']['Address']}:{each['Service']['Port']}" for each in found}
+        yield {
+            join_host_port(each["Service"]["Address"], each["Service"]["Port"]) for each in found
+        }
 
 
 def eureka(address: str, service: str) -> Sees:
@@ -97,7 +101,7 @@ def eureka(address: str, service: str) -> Sees:
     asyncio.run(client.start())
     while True:
         found = client.applications.get_application(service).up_instances
-        yield {f"{each.ipAddr}:{each.port.port}" for each in found}
+        yield {join_host_port(each.ipAddr, each.port.port) for each in found}
         time.sleep(LOOK_EVERY_S)
 
 
@@ -113,7 +117,11 @@ def nacos(address: str, service: str) -> Sees:
         runner.run(naming.subscribe(asked))
         yield set()  # it does not report an empty list
         while True:
-            yield {f"{each.ip}:{each.port}" for each in runner.run(told.get()) if each.healthy}
+            yield {
+                join_host_port(each.ip, each.port)
+                for each in runner.run(told.get())
+                if each.healthy
+            }
 
 
 def xds(address: str, service: str) -> Sees:
@@ -171,10 +179,6 @@ def _got(url: str) -> Iterator[Any]:
             answer = client.get(url)
             yield answer.json() if answer.is_success else {}
             time.sleep(ASK_EVERY_S)
-
-
-def _port(address: str) -> int:
-    return int(address.rpartition(":")[2])
 
 
 def _end_with_stdin() -> None:

@@ -23,6 +23,7 @@ from waypost._cli.demo.agents_story import tell_of_agents
 from waypost._cli.demo.door_clients import WHO
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import SEEN, DemoScreen, ms_since
+from waypost._protocol.host_port import split_host_port
 
 SERVICE: Final = "orders"
 SEEN_S_MAX: Final = 15.0
@@ -193,10 +194,10 @@ class _DoorsStory:
             answers == {name: name for name in PROVIDERS},
             f"they answered {answers}",
         )
-        ports = sorted(place.rpartition(":")[2] for place in places.values())
-        host, _, port = self._addresses["dns"].rpartition(":")
+        ports = sorted(str(split_host_port(place)[1]) for place in places.values())
+        host, port = split_host_port(self._addresses["dns"])
         name = f"{SERVICE}.service.waypost"
-        lines = await self._run("dig", f"@{host}", "-p", port, "+short", "SRV", name)
+        lines = await self._run("dig", f"@{host}", "-p", str(port), "+short", "SRV", name)
         if lines is not None:
             screen.claim("dig tells their ports", sorted(x.split()[2] for x in lines) == ports)
         url = f"http://{self._addresses['http']}/v1/health/service/{SERVICE}?passing"

@@ -19,6 +19,7 @@ from waypost._cli.demo.processes import DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost._client.rng import draw
+from waypost._protocol.host_port import split_host_port
 from waypost.errors import WaypostError
 
 AWAY_S: Final = 10.0
@@ -38,7 +39,7 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
     nodes: dict[str, DemoProcess] = {}
 
     async def start(name: str) -> None:
-        port = addresses[name].rpartition(":")[2]
+        port = str(split_host_port(addresses[name])[1])
         nodes[name] = await processes.start_registry("--port", port, "--cluster", line, name=name)
 
     async def kill(count: int) -> None:

@@ -22,6 +22,7 @@ from typing import Any, Final
 
 import waypost
 from waypost._cli.demo.door_clients import EUREKA_S, WHO, own_stdout
+from waypost._protocol.host_port import split_host_port
 
 HOST: Final = "127.0.0.1"
 REPORT_EVERY_S: Final = 1.0
@@ -107,8 +108,7 @@ def consul(
 ) -> Generator[Report, None, None]:
     """Register by py-consul, with a check that this process reports on again and again."""
     library: Any = importlib.import_module("consul")
-    host, _, its_port = address.rpartition(":")
-    client = library.Consul(host=host, port=int(its_port))
+    client = library.Consul(*split_host_port(address))
     check, check_id = library.Check.ttl(f"{ttl_s}s"), f"service:{name}"
     client.agent.service.register(service, service_id=name, address=HOST, port=port, check=check)
     lock, last = threading.Lock(), "passing"

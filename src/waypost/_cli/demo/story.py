@@ -15,6 +15,7 @@ from waypost._cli.demo.traffic import Sample, Traffic
 from waypost._client.connect import connect
 from waypost._client.registry import Registry
 from waypost._client.service import Service
+from waypost._protocol.host_port import split_host_port
 from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
@@ -179,7 +180,7 @@ class _Story:
     async def _restart_the_registry(self) -> None:
         screen = self._screen
         began = time.monotonic()
-        port = self.server.rpartition(":")[2]
+        port = str(split_host_port(self.server)[1])
         self._registry_process = await self._processes.start_registry("--port", port)
         ready = ms_since(began)
         screen.say(

@@ -13,6 +13,7 @@ import httpx2
 import msgspec
 
 from waypost._client.service import Service
+from waypost._protocol.host_port import join_host_port
 from waypost.errors import WaypostError
 
 WORKERS: Final = 4
@@ -84,7 +85,7 @@ class Traffic:
         try:
             async with self._service.call() as instance:
                 name = instance.id
-                answer = await http.get(f"http://{instance.host}:{instance.port}/")
+                answer = await http.get(f"http://{join_host_port(instance.host, instance.port)}/")
                 answer.raise_for_status()
                 if answer.text != name:
                     error = f"{name} was called, and {answer.text} answered"

@@ -29,6 +29,7 @@ from waypost._cli.register import child
 from waypost._cli.register.supervisor import fork_keeper
 from waypost._cli.terminal import visible, warn
 from waypost._client.check import complete_checks
+from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid, Unavailable, WaypostError
 
 WAIT_FOR_PORT_S: Final = 10.0
@@ -299,7 +300,8 @@ class _Provider:
         is_permanent = self._details["ttl"] == 0
         self._report(
             "registered",
-            f"Registered {instance.service}/{instance.id} at {instance.host}:{instance.port}, "
+            f"Registered {instance.service}/{instance.id} "
+            f"at {join_host_port(instance.host, instance.port)}, "
             + (
                 "for good: only a deregistration removes it."
                 if is_permanent
@@ -332,7 +334,8 @@ class _Provider:
         self._has_served = await child.serves(host, port, WAIT_FOR_PORT_S)
         if self._has_served:
             return
-        problem = f"nothing accepts connections at {host}:{port} after {WAIT_FOR_PORT_S:g} s"
+        address = join_host_port(host, port)
+        problem = f"nothing accepts connections at {address} after {WAIT_FOR_PORT_S:g} s"
         if await child.is_here(host):
             warn(f"{problem}: it is registered once something does; does the program listen there?")
             self._has_served = await child.serves(host, port, None)

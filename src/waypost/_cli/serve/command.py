@@ -40,6 +40,7 @@ from waypost._cli.serve.options import (
 )
 from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs
 from waypost._cli.terminal import warn
+from waypost._protocol.host_port import join_host_port
 from waypost._server.app import HTTP_PORT, NATIVE_PORT, Standalone, new_event_loop
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.transport.fd_limits import raise_files_max
@@ -208,7 +209,7 @@ def serve(
     _end_on_signals()
     log_to_stderr(verbose - quiet)
     if not advertise and host in ("0.0.0.0", "::") and native_port:
-        advertise = f"{socket.gethostname()}:{native_port}"
+        advertise = join_host_port(socket.gethostname(), native_port)
     config = NodeConfig(
         name=name,
         data_dir=data_dir or "",
@@ -428,7 +429,7 @@ def _reason(error: OSError, host: str, ports: dict[str, int | None]) -> str:
         for option, port in ports.items():
             if port and _is_taken(host, port, by_udp=option == "--dns-port"):
                 return (
-                    f"cannot listen on {host}:{port}: it is taken by "
+                    f"cannot listen on {join_host_port(host, port)}: it is taken by "
                     f"{find_holder(port) or 'another process'}: stop that, or choose another with "
                     f"{option} ({option} 0 takes a free one)"
                 )

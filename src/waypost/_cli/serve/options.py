@@ -11,6 +11,7 @@ from typing import Any, Final
 import click
 
 from waypost._protocol.connection_string import parse_connection_string
+from waypost._protocol.host_port import parse_host_port
 from waypost._server.api.dns.settings import DOMAINS, TTL_S_MAX, DnsSettings
 from waypost._server.app import DOORS, NATIVE_PORT
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -28,12 +29,12 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 def read_address(text: str) -> tuple[str, int]:
     """Read ``host:port``."""
-    host, _, port = text.rpartition(":")
-    if not host or not port.isdigit() or not 0 < int(port) < 65_536:
+    try:
+        return parse_host_port(text)
+    except ValueError:
         raise click.BadParameter(
             f"{text!r} is not an address: give host and port, as in 10.0.0.1:{NATIVE_PORT}"
-        )
-    return host.strip("[]"), int(port)
+        ) from None
 
 
 def _doors(text: str) -> set[str]:
@@ -101,19 +102,14 @@ def _dns_servers(text: str) -> tuple[tuple[str, int], ...]:
 
 def _dns_server(text: str) -> tuple[str, int]:
     """Read the address of another DNS server: port 53 if it names none."""
-    host, colon, port = text.rpartition(":")
-    if not colon or (text.count(":") > 1 and not host.endswith("]")):
-        host, port = text, "53"
     try:
-        host = str(ipaddress.ip_address(host.strip("[]")))
+        host, port = parse_host_port(text, 53)
+        return str(ipaddress.ip_address(host)), port
     except ValueError:
-        host = ""
-    if not host or not port.isdecimal() or not 0 < int(port) < 65_536:
         raise click.BadParameter(
             f"{text!r} is not the address of a DNS server: give its IP address and port, as in "
             "10.0.0.2:53"
-        )
-    return host, int(port)
+        ) from None
 
 
 def _label(text: str) -> str:

@@ -20,6 +20,7 @@ import msgspec
 
 from waypost._protocol.agents import mcp_messages, server_json
 from waypost._protocol.health_checks import Check, protocol_of, validate_checks
+from waypost._protocol.host_port import join_host_port
 from waypost.errors import Invalid
 from waypost.model import Instance
 
@@ -144,8 +145,7 @@ def mcp_url_of(instance: Instance, described: Described) -> SplitResult:
 def origin_of_instance(instance: Instance) -> str:
     """Return the scheme, host and port of an instance as a URL."""
     scheme = "https" if instance.meta.get("scheme") == "https" else "http"
-    host = f"[{instance.host}]" if ":" in instance.host else instance.host
-    return f"{scheme}://{host}:{instance.port}"
+    return f"{scheme}://{join_host_port(instance.host, instance.port)}"
 
 
 def public_base_url_of(instance: Instance) -> str:

@@ -29,6 +29,7 @@ from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoc
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import GREETING_BYTES_MAX, FrameReader, encode_frame
+from waypost._protocol.host_port import split_host_port
 from waypost._server.pki.node_keys import NodeKeys, proof_of, require_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -230,10 +231,10 @@ def answer_of(nid: int, name: str, cluster: FoundCluster) -> GenesisTold:
 
 async def ask(address: str, question: bytes, keys: NodeKeys) -> tuple[GenesisTold, bytes]:
     """Ask one node; returns its answer, and the key that it has proved to own."""
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     with contextlib.closing(_OneQuestion()) as asking:
         transport, _ = await asyncio.get_running_loop().create_connection(
-            lambda: asking, host.strip("[]"), int(port), **keys.dials
+            lambda: asking, host, port, **keys.dials
         )
         proof = proof_of(transport)
         require_secret(proof, keys.fingerprint)

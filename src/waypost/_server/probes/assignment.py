@@ -24,6 +24,7 @@ from urllib.parse import urlsplit
 from msgspec import structs
 
 from waypost._protocol.health_checks import DIALLED_KINDS, Check, CheckKey, NodeName
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.ip import is_loopback
 from waypost._server.catalog.state import Catalog
 from waypost._server.probes.probe import where
@@ -63,17 +64,14 @@ def from_outside(catalog: Catalog, key: CheckKey, check: Check) -> Check:
     record = (catalog.service(service) or {}).get(instance_id)
     if record is None:
         return check
-    host, address = record.instance.host, check.target
-    host = f"[{host}]" if ":" in host else host
     _, port, _ = where(check)
+    address = join_host_port(record.instance.host, port)
     if check.kind == "http":
-        url = urlsplit(address)
+        url = urlsplit(check.target)
         user, at, _ = url.netloc.rpartition("@")
-        return structs.replace(
-            check, target=url._replace(netloc=f"{user}{at}{host}:{port}").geturl()
-        )
-    _, slash, service = address.partition("/")
-    return structs.replace(check, target=f"{host}:{port}{slash}{service}")
+        return structs.replace(check, target=url._replace(netloc=f"{user}{at}{address}").geturl())
+    _, slash, service = check.target.partition("/")
+    return structs.replace(check, target=f"{address}{slash}{service}")
 
 
 def _is_on_loopback(check: Check) -> bool:

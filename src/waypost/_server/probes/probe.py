@@ -15,6 +15,7 @@ from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from waypost._protocol.health_checks import Check
+from waypost._protocol.host_port import split_host_port
 from waypost._server.probes import grpc_probe, http_probe
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.probes.script_probe import Scripts
@@ -177,8 +178,8 @@ def where(check: Check) -> tuple[str, int, bool]:
         url = urlsplit(check.target)
         is_tls = url.scheme == "https"
         return url.hostname or "localhost", url.port or (443 if is_tls else 80), is_tls
-    host, _, port = check.target.partition("/")[0].rpartition(":")
-    return host.strip("[]") or "localhost", int(port), check.tls
+    host, port = split_host_port(check.target.partition("/")[0])
+    return host or "localhost", port, check.tls
 
 
 def _head(check: Check) -> str:

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost.errors import Invalid
 from waypost.model import (
     ID_CHARS_MAX,
@@ -138,12 +139,11 @@ def read_tags(meta: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def address_of(instance: Instance) -> str:
-    host = instance.host
-    return f"[{host}]:{instance.port}" if ":" in host else f"{host}:{instance.port}"
+    return join_host_port(instance.host, instance.port)
 
 
 def split_address(address: str) -> tuple[str, int]:
-    found = re.fullmatch(r"\[?([\w.:%-]+)\]?:([0-9]{1,5})", address)
-    if found is None:  # the text is not shown: it may be any value of a key-value store
-        raise Invalid("its address is not of the form host:port")
-    return found[1], int(found[2])
+    try:
+        return parse_host_port(address)
+    except ValueError:  # the text is not shown: it may be any value of a key-value store
+        raise Invalid("its address is not of the form host:port") from None

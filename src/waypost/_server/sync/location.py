@@ -8,6 +8,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from waypost._protocol.host_port import join_host_port, parse_host_port, split_host_port
 from waypost._protocol.ip import is_loopback
 from waypost._server.sync.entries import digest
 from waypost.errors import Invalid, none_of
@@ -33,7 +34,6 @@ _SCOPE: Final = {
 }
 """The options that choose which instances a sync sees, with their defaults."""
 _URL: Final = re.compile(r"(\w+)://([^/?]*)([^?]*)\??(.*)")
-_ADDRESS: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9a-fA-F:.]+\])(?::([0-9]{1,5}))?")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
 
 
@@ -127,7 +127,7 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
     if location.has_tls:
         location.tls_context()
     is_in_clear = location.token() and "tls" in own_options and not location.has_tls
-    is_local = all(is_loopback(each.rpartition(":")[0].strip("[]")) for each in addresses)
+    is_local = all(is_loopback(split_host_port(each)[0]) for each in addresses)
     if is_in_clear and not is_local and options.get("insecure") != "true":
         raise Invalid(
             f"token-file: it would go to {hosts} in clear: name a CA, or add ?tls=true to the URL, "
@@ -138,7 +138,9 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
 
 
 def _address(text: str, usual_port: int) -> str:
-    found = _ADDRESS.fullmatch(text)
-    if found is None or not 0 < int(found[2] or usual_port) < 65_536:
-        raise Invalid("url: write each server as host:port, with a port up to 65535", field="url")
-    return f"{found[1]}:{found[2] or usual_port}"
+    try:
+        return join_host_port(*parse_host_port(text, usual_port))
+    except ValueError:
+        raise Invalid(
+            "url: write each server as host:port, with a port up to 65535", field="url"
+        ) from None

@@ -30,6 +30,7 @@ import msgspec
 
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
+from waypost._protocol.host_port import split_host_port
 from waypost._server.pki.node_keys import NodeKeys, NodeProof, proof_of, require_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -436,15 +437,13 @@ class PeerLink(asyncio.Protocol):
             backoff = min(2 * backoff, BACKOFF_MAX_S)
 
     async def _dial(self) -> None:
-        host, _, port = self.address.rpartition(":")
+        host, port = split_host_port(self.address)
         self._welcomed = self._loop.create_future()
         self._lost.clear()
         self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
         async with asyncio.timeout(CONNECT_S):
             options = self._peers.dial_options(self.nid)
-            transport, _ = await self._loop.create_connection(
-                lambda: self, host.strip("[]"), int(port), **options
-            )
+            transport, _ = await self._loop.create_connection(lambda: self, host, port, **options)
             if transport.is_closing():
                 raise ConnectionResetError("closed by the peer")
             self.proof = proof_of(transport)

@@ -8,7 +8,7 @@ from typing import Final
 import httpx2
 
 from waypost._client.registry import Registry
-from waypost._protocol.addresses import Address
+from waypost._protocol.host_port import join_host_port
 from waypost.model import Instance, LoadReport
 
 log = logging.getLogger("waypost")
@@ -30,7 +30,7 @@ def open_requests(metrics: str) -> float | None:
 async def report_model_load(registry: Registry, instance: Instance, url: str) -> None:
     """Report until this is cancelled.  ``url`` may be a path of the instance."""
     if url.startswith("/"):
-        url = f"http://{Address(instance.host, instance.port)}{url}"
+        url = f"http://{join_host_port(instance.host, instance.port)}{url}"
     latest: LoadReport | None = None
     warned = ""
     async with (

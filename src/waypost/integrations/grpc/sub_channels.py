@@ -11,7 +11,7 @@ import grpc
 from grpc import StatusCode
 
 from waypost._client.service import StartedCall
-from waypost._protocol.addresses import Address
+from waypost._protocol.host_port import join_host_port
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import BalancedCall, FailureKind
 from waypost.integrations._outbound.balancer import SUFFIX, Balancer, router_of
@@ -64,7 +64,7 @@ class NamedChannel:
         more["options"] = list((settings | dict(options)).items())
 
         def connect(instance: Instance) -> SubChannel:
-            target = str(Address(instance.host, instance.port))
+            target = join_host_port(instance.host, instance.port)
             if credentials is None:
                 return SubChannel(api.insecure_channel(target, **more))
             return SubChannel(api.secure_channel(target, credentials, **more))

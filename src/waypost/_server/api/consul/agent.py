@@ -31,6 +31,7 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.health_checks import Check, CheckState, CheckStatus, NodeEntry
+from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._server.api.consul.blocking_queries import remaining
 from waypost._server.api.consul.bodies import (
     CheckForm,
@@ -54,7 +55,6 @@ from waypost._server.api.consul.names import (
 from waypost._server.api.http_server.app import WholeAnswer
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.reads.own_service import host_of, port_of
 from waypost.model import Instance, Record
 
 HEADER = "x-waypost-node"
@@ -193,7 +193,9 @@ async def self_(call: Call) -> WholeAnswer:
             "DebugConfig": {},
             "Coord": {"Vec": [0.0] * 8, "Error": 1.5, "Adjustment": 0.0, "Height": 1e-05},
             "Member": _member(
-                agent.node, f"{shown['Address']}:{port_of(state.address)}", state.datacenter
+                agent.node,
+                join_host_port(shown["Address"], split_host_port(state.address)[1]),
+                state.datacenter,
             ),
             "Stats": {"consul": consul, "waypost": {"version": __version__}},
             "Meta": shown["Meta"],
@@ -274,10 +276,11 @@ async def health_by_name(call: Call) -> WholeAnswer:
 
 
 def _member(name: str, address: str, datacenter: str) -> dict[str, Any]:
+    host, port = split_host_port(address)
     return {
         "Name": name,
-        "Addr": host_of(address),
-        "Port": port_of(address),
+        "Addr": host,
+        "Port": port,
         "Tags": {"role": "consul", "dc": datacenter},
         "Status": 1,
         "ProtocolMin": 1,

@@ -20,6 +20,7 @@ from itertools import chain
 from typing import Any, Final
 
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
+from waypost._protocol.host_port import split_host_port
 from waypost._server.api.consul.bodies import definition_of, external_of, interval_of, timeout_of
 from waypost._server.api.consul.names import (
     Extras,
@@ -33,7 +34,7 @@ from waypost._server.api.consul.names import (
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.transactions import IMPLIED_REVISION
 from waypost._server.registry.chunking import in_pieces, sorted_in_pieces
-from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, host_of, port_of
+from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
 from waypost.model import Instance, InstanceId, Record, Revision, ServiceName, resolvable
 
 SERF: Final = "serfHealth"
@@ -51,7 +52,7 @@ class NodesView:
     def __init__(self, catalog: Catalog, servers: list[tuple[str, str]], datacenter: str) -> None:
         self._catalog = catalog
         self.datacenter = datacenter
-        self.servers = {name: host_of(address) for name, address in servers}
+        self.servers = {name: split_host_port(address)[0] for name, address in servers}
         self._known: dict[tuple[str, str], dict[str, Any]] = {}
 
     def address(self, name: str, otherwise: str = "") -> str:
@@ -258,7 +259,7 @@ class CatalogView:
             "Service": OWN_SERVICE,
             "Tags": [],
             "Meta": {},
-            "Port": port_of(address),
+            "Port": split_host_port(address)[1],
             "Address": "",
             "Weights": {"Passing": 1, "Warning": 1},
             "EnableTagOverride": False,

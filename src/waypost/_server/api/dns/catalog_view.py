@@ -6,10 +6,11 @@ A registry of more than ``INDEXED_MAX`` instances finds no services by their add
 from collections.abc import Mapping
 from typing import Final
 
+from waypost._protocol.host_port import split_host_port
 from waypost._server.api.dns.names import read_host
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.instance_index import InstanceIndex
-from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, host_of, own_records
+from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, own_records
 from waypost.model import Record, resolvable
 
 INDEXED_MAX: Final = 50_000
@@ -48,7 +49,7 @@ class CatalogView:
     @property
     def advertised_host(self) -> str:
         """Where other nodes reach this one; empty if there are no others."""
-        return host_of(dict(self._registry.servers()).get(self._registry.name, ""))
+        return split_host_port(dict(self._registry.servers()).get(self._registry.name, ""))[0]
 
     def service(self, name: str) -> Mapping[str, Record] | None:
         """The instances of a service, by id; None if it has none."""
@@ -86,7 +87,9 @@ class CatalogView:
             if entry is not None and entry.address:
                 return [entry.address]
         own = [
-            host_of(address) for node, address in self._members().items() if node.lower() == name
+            split_host_port(address)[0]
+            for node, address in self._members().items()
+            if node.lower() == name
         ]
         on_it = registry.catalog.nodes.each_on(written)
         return own or sorted({registry.record(*key).instance.host for key in on_it})
@@ -103,7 +106,7 @@ class CatalogView:
         catalog, members = self._registry.catalog, self._members()
         state = catalog.nodes.revision, members
         if self._nodes[0] != state:
-            places = {name: host_of(each) for name, each in members.items()}
+            places = {name: split_host_port(each)[0] for name, each in members.items()}
             places |= {name: e.address for name, e in catalog.nodes.entries.items() if e.address}
             found: dict[bytes, list[str]] = {}
             for name, host in sorted(places.items()):

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from waypost._protocol.connection_string import connection_text
+from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.pki.operator_token import operator_token
@@ -18,7 +19,7 @@ from waypost._server.transport.operator_socket import (
     operator_at,
 )
 
-_ANY: Final = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}
+_ANY: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}
 
 
 class OperatorServer:
@@ -27,7 +28,7 @@ class OperatorServer:
     def __init__(self, node: Node, native_address: str, http: HttpServer | None) -> None:
         self.node = node
         self.http = http
-        host, _, self._port = native_address.rpartition(":")
+        host, self._port = split_host_port(native_address)
         self._host = _ANY.get(host, host)
         self._server: asyncio.Server | None = None
         self._files: list[Path | None] = []
@@ -39,12 +40,14 @@ class OperatorServer:
             lambda: _FirstBytes(self), sock=bind_socket(data_dir)
         )
         if is_default:
-            self._files.append(link_socket(data_dir, self._host.strip("[]")))
+            self._files.append(link_socket(data_dir, self._host))
 
     def line(self, uid: int) -> str:
         """The connection string of an operator."""
         token = operator_token(self.node.operator_keys[0], uid)
-        return connection_text(token, [f"{self._host}:{self._port}"], self.node.fingerprint)
+        return connection_text(
+            token, [join_host_port(self._host, self._port)], self.node.fingerprint
+        )
 
     def stop(self) -> None:
         if self._server is not None:

@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import Scope
 
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
 from waypost._server.api.http_server.app import Answer, HttpDoor, WholeAnswer
 from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
@@ -240,6 +241,7 @@ class NacosDoor(HttpDoor[_Route]):
 
 def _unknown(given: NacosParameters) -> UnknownInstance:
     return UnknownInstance(
-        f"no Nacos client has registered {given.ip[:80]}:{given.port} in {given.name().grouped!r}: "
+        f"no Nacos client has registered {join_host_port(given.ip[:80], given.port)} "
+        f"in {given.name().grouped!r}: "
         "check the cluster and the namespace, or register it"
     )

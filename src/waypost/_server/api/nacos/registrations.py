@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.commands import Command, Deregister, Register, SetHealth
 from waypost._protocol.health_checks import Check
+from waypost._protocol.host_port import join_host_port
 from waypost._server.catalog.rows import pack, unpack
 from waypost._server.catalog.services import ServiceEntry, key_of
 from waypost._server.interop.nacos.instances import (
@@ -220,12 +221,13 @@ def _commands(
 def _refuse_if_persistent(before: Record | None) -> None:
     if before is not None and not is_ephemeral(before):
         raise Invalid(
-            f"ephemeral: {before.instance.host}:{before.instance.port} is registered as "
+            f"ephemeral: {join_host_port(before.instance.host, before.instance.port)} "
+            "is registered as "
             "persistent: deregister that first, with ephemeral=false",
             field="ephemeral",
         )
 
 
 def _check_of(name: NacosName, host: Host) -> Check:
-    target = f"[{host.ip}]:{host.port}" if ":" in host.ip else f"{host.ip}:{host.port}"
+    target = join_host_port(host.ip, host.port)
     return Check(id_of(name, host), "TCP port", "tcp", target, interval_ms=BEAT_MS, up_after=1)

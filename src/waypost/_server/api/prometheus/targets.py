@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from waypost._protocol.host_port import join_host_port
 from waypost.model import Instance, Record
 
 METRICS_PORT: Final = "metrics"
@@ -57,8 +58,7 @@ def group_of(record: Record) -> Group:
 def address_of(instance: Instance) -> str:
     """Where to scrape it."""
     port = instance.ports.get(METRICS_PORT, instance.port)
-    host = instance.host
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return join_host_port(instance.host, port)
 
 
 def _in_label(name: str) -> str:

@@ -15,6 +15,7 @@ from urllib.parse import unquote
 import grpc
 import grpc.aio
 
+from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.identities import Mode
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.wire import Resolve
@@ -114,7 +115,7 @@ class XdsServer:
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(SERVICE, methods),))
         self._servers.append(server)
         try:
-            port = server.add_insecure_port(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+            port = server.add_insecure_port(join_host_port(host, port))
         except RuntimeError as error:
             raise OSError(errno.EADDRINUSE, f"xDS cannot listen on port {port}") from error
         await server.start()
@@ -140,7 +141,7 @@ class XdsServer:
         metadata = {name: value for name, value in sent if isinstance(value, str)}
         with contextlib.ExitStack() as at_end:
             if not is_behind_front:
-                host = unquote(context.peer().partition(":")[2].rpartition(":")[0]).strip("[]")
+                host, _ = split_host_port(unquote(context.peer().partition(":")[2]))
                 is_near = is_loopback(host) or host == self._host
                 visitor, shown = self._node.visitors.enter("xds", host, is_exposed=not is_near), b""
                 at_end.callback(visitor.leave)

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from waypost._protocol.host_port import join_host_port
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import (
@@ -353,8 +354,7 @@ def _target(endpoint: str) -> tuple[str, bool]:
             f"etcd: {endpoint!r} is not an endpoint: use http://host:port or https://host:port",
             field="etcd",
         )
-    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    return f"{host}:{parts.port or 2379}", parts.scheme == "https"
+    return join_host_port(parts.hostname, parts.port or 2379), parts.scheme == "https"
 
 
 def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":

@@ -26,6 +26,7 @@ from typing import Any, Final, Literal, get_args
 
 import msgspec
 
+from waypost._protocol.host_port import join_host_port
 from waypost._server.interop.eureka.names import app_of, id_of, instance_id_of, service_of
 from waypost.errors import Invalid, none_of
 from waypost.model import NO_PORT, Health, Instance, Record, validate_instance
@@ -530,7 +531,6 @@ def _shown_as_of_eureka(
         metadata.setdefault("node", instance.node)
     if instance.weight is not None:
         metadata.setdefault("weight", f"{instance.weight:g}")
-    host = f"[{instance.host}]" if ":" in instance.host else instance.host
     return InstanceInfo(
         app=app,
         instance_id=instance_id_of(instance.id),
@@ -544,7 +544,7 @@ def _shown_as_of_eureka(
         duration_s=duration_s or DURATION_S,
         metadata=metadata,
         texts={
-            "homePageUrl": f"http://{host}:{instance.port}/",
+            "homePageUrl": f"http://{join_host_port(instance.host, instance.port)}/",
             "vipAddress": app.lower(),
             "secureVipAddress": app.lower(),
         },

@@ -10,6 +10,7 @@ import contextlib
 import os
 from typing import Final
 
+from waypost._protocol.host_port import join_host_port
 from waypost._protocol.wire import Verified
 from waypost._server.transport.dialer import Dialer
 
@@ -34,19 +35,20 @@ class Reachability:
             if seen_as and seen_as != host
             else "; is it listening, and does no firewall stand between?"
         )
+        target = join_host_port(host, port)
         caller = self._dialer.allowed.registered_from(seen_as)
         try:
             async with self._slots, asyncio.timeout(DIAL_TIMEOUT_S):
                 await self._dialer.dial(host, caller, lambda address: _connect(address, port))
         except TimeoutError:
-            return Verified(False, f"{host}:{port} did not answer within 1 s{hint}", seen_as)
+            return Verified(False, f"{target} did not answer within 1 s{hint}", seen_as)
         except OSError as error:
             # Event loops use different messages for the same error number.
             number = error.errno or 0
             why = os.strerror(number) if number > 0 else error.strerror or str(error)
-            return Verified(False, f"{host}:{port}: {why.lower()}{hint}", seen_as)
+            return Verified(False, f"{target}: {why.lower()}{hint}", seen_as)
         except UnicodeError as error:  # a label that IDNA does not allow (RFC 5891, section 4.4)
-            return Verified(False, f"{host}:{port} is not a host name: {error}{hint}", seen_as)
+            return Verified(False, f"{target} is not a host name: {error}{hint}", seen_as)
         return Verified(True, "", seen_as)
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
+from waypost._protocol.host_port import split_host_port
 from waypost.model import Instance, Record
 
 OWN_SERVICE: Final = "consul"
@@ -14,18 +15,8 @@ def own_records(nodes: Mapping[str, str]) -> dict[str, Record]:
     """Return the nodes, given by name with their native addresses, as instances of that service."""
     return {
         name: Record(
-            Instance(OWN_SERVICE, name, host_of(address), port_of(address)),
+            Instance(OWN_SERVICE, name, *split_host_port(address)),
             *("passing", 0, "", False, "", 0),
         )
         for name, address in nodes.items()
     }
-
-
-def host_of(address: str) -> str:
-    """The host in ``host:port``."""
-    return address.rpartition(":")[0].strip("[]")
-
-
-def port_of(address: str) -> int:
-    """The port in ``host:port``."""
-    return int(address.rpartition(":")[2] or 0)

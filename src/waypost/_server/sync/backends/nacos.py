@@ -16,6 +16,7 @@ from typing import Final, Generic, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from waypost._protocol.host_port import join_host_port
 from waypost._server.interop.nacos.instances import Host, health_of, host_of, instance_of
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, NacosName, name_of, read_name
 from waypost._server.sync.backend import for_each
@@ -115,7 +116,7 @@ class NacosSide(HttpSide):
                 return
             self.unreadable.pop(name.grouped, None)
             for host in hosts:
-                with self.reading(f"{host.ip}:{host.port} of {name.grouped}"):
+                with self.reading(f"{join_host_port(host.ip, host.port)} of {name.grouped}"):
                     entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
 
         # Known services are always asked for: one can slip between two pages of a changing list.

@@ -1,0 +1,67 @@
+"""Parse and format ``host:port`` addresses.
+
+An IPv6 host has brackets inside an address or a URL (RFC 3986, section 3.2.2), and none elsewhere.
+"""
+
+import re
+from typing import Final
+
+_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,253}")
+_IPV6: Final = re.compile(r"[0-9A-Fa-f:.]{2,45}(%[A-Za-z0-9._-]{1,32})?")
+_PORT: Final = re.compile(r"[0-9]{1,5}")
+
+
+def url_host(host: str) -> str:
+    """Return the host as it is written in a URL, with brackets around an IPv6 address."""
+    return f"[{host}]" if ":" in host else host
+
+
+def join_host_port(host: str, port: int) -> str:
+    """Format a host and a port as ``host:port`` or ``[host]:port``."""
+    return f"{url_host(host)}:{port}"
+
+
+def split_host_port(address: str) -> tuple[str, int]:
+    """Split an address that is known to be valid. An empty address gives ``("", 0)``."""
+    host, _, port = address.rpartition(":")
+    return host.strip("[]"), int(port or 0)
+
+
+def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, int]:
+    """Validate and split an address that comes from a user or from another system.
+
+    Args:
+        text: The address. An IPv6 host may lack its brackets, as in Dubbo's URLs. The last group
+            is then the port if a port is required, and part of the host otherwise.
+        default_port: The port of an address that has none. By default, a port is required.
+
+    Returns:
+        The host without brackets, and the port.
+
+    Raises:
+        ValueError: The address is malformed. The message names the part that is wrong.
+    """
+    if text.startswith("["):
+        host, closed, rest = text[1:].partition("]")
+        before_colon, colon, port = rest.partition(":")
+        if not closed or before_colon:
+            raise ValueError(f"{text!r} must be '[host]' or '[host]:port'")
+        is_valid = _IPV6.fullmatch(host) is not None
+    else:
+        host, colon, port = text.rpartition(":")
+        if not colon or (":" in host and default_port is not None):
+            host, colon = text, ""
+        # Splitting "fe80::1" leaves "fe80:", so that text is a host without a port.
+        is_cut = host.endswith(":") and not host.endswith("::")
+        is_valid = (
+            not is_cut and (_IPV6 if host.count(":") > 1 else _NAME).fullmatch(host) is not None
+        )
+    if not is_valid:
+        raise ValueError(f"{host!r} is neither a host name nor an IP address")
+    if not colon:
+        if default_port is None:
+            raise ValueError(f"{text!r} has no port")
+        return host, default_port
+    if not (_PORT.fullmatch(port) and 1 <= int(port) <= 65_535):
+        raise ValueError(f"{port!r} is not a port from 1 to 65535")
+    return host, int(port)
