@@ -1,4 +1,4 @@
-"""The wire format of Protocol Buffers, as much of it as the messages of etcd and Nacos need.
+"""The wire format of Protocol Buffers, as much of it as Waypost's gRPC messages need.
 
 A message is fields in any order: a varint ``number << 3 | type``, then a varint (type 0) or a
 length and so many bytes (type 2).  Fields that hold their default are left out, and fields that a
@@ -45,7 +45,15 @@ def octets(field: int, value: bytes) -> bytes:
 
 def message(field: int, encoded: bytes) -> bytes:
     """Encode an embedded message, an empty one too."""
-    return b"".join((varint(field << 3 | _BYTES), varint(len(encoded)), encoded))
+    return prefix(field, len(encoded)) + encoded
+
+
+def prefix(field: int, length: int) -> bytes:
+    """Encode the key and length that precede the content of a bytes, string or message field."""
+    key = field << 3 | _BYTES
+    if key < 0x80 and length < 0x80:  # the common case, which xDS encodes for every endpoint
+        return bytes((key, length))
+    return varint(key) + varint(length)
 
 
 class FieldValues:

@@ -11,6 +11,7 @@ Source: https://github.com/grpc/grpc/blob/master/doc/health-checking.md, PROTOCO
 from typing import Final
 
 from waypost._protocol.health_checks import Check, CheckStatus
+from waypost._server.interop import protobuf
 from waypost._server.probes.probe_result import ProbeResult
 
 ALPN: Final = "h2"
@@ -39,7 +40,7 @@ def request_of(check: Check) -> bytes:
         )
     )
     name = service.encode()
-    message = b"\x0a" + _varint(len(name)) + name if name else b""
+    message = protobuf.octets(1, name)
     data = b"\x00" + len(message).to_bytes(4, "big") + message
     no_push_no_table = b"\x00\x02\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00"
     return b"".join(
@@ -128,13 +129,5 @@ def _text(text: str) -> bytes:
     raw = text.encode()
     if len(raw) < 127:
         return bytes((len(raw),)) + raw
-    return b"\x7f" + _varint(len(raw) - 127) + raw
-
-
-def _varint(number: int) -> bytes:
-    """Seven bits in each byte, the lowest first, as in HPACK and protobuf."""
-    found = b""
-    while number > 0x7F:
-        found += bytes((number & 0x7F | 0x80,))
-        number >>= 7
-    return found + bytes((number,))
+    # The rest of a long HPACK length is encoded like a protobuf varint.
+    return b"\x7f" + protobuf.varint(len(raw) - 127) + raw

@@ -11,9 +11,10 @@ from importlib import import_module
 from typing import Any, Final
 
 from waypost._server.api.xds.delta import DeltaRequest
-from waypost._server.api.xds.resources import Resource, field, head
+from waypost._server.api.xds.resources import Resource
 from waypost._server.api.xds.sotw import SotwRequest
 from waypost._server.api.xds.stream import Response
+from waypost._server.interop import protobuf
 from waypost.errors import Invalid
 
 _discovery: Final[Any] = import_module("envoy.service.discovery.v3.discovery_pb2")
@@ -50,10 +51,10 @@ def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
 def encode_sotw(response: Response, version: str) -> bytes:
     return b"".join(
         (
-            field(1, version.encode()),
+            protobuf.message(1, version.encode()),
             *_resources(response.resources),
-            field(4, response.kind.encode()),
-            field(5, response.nonce.encode()),
+            protobuf.message(4, response.kind.encode()),
+            protobuf.message(5, response.nonce.encode()),
         )
     )
 
@@ -61,11 +62,11 @@ def encode_sotw(response: Response, version: str) -> bytes:
 def encode_delta(response: Response, version: str) -> bytes:
     return b"".join(
         (
-            field(1, version.encode()),
+            protobuf.message(1, version.encode()),
             *_versioned(response.resources),
-            field(4, response.kind.encode()),
-            field(5, response.nonce.encode()),
-            *(field(6, name.encode()) for name in response.removed),
+            protobuf.message(4, response.kind.encode()),
+            protobuf.message(5, response.nonce.encode()),
+            *(protobuf.message(6, name.encode()) for name in response.removed),
         )
     )
 
@@ -88,15 +89,17 @@ def _client(message: Any) -> str:
 
 def _resources(resources: list[Resource]) -> Iterator[bytes]:
     for resource in resources:
-        yield head(2, len(resource.body))
+        yield protobuf.prefix(2, len(resource.body))
         yield resource.body
 
 
 def _versioned(resources: list[Resource]) -> Iterator[bytes]:
     for resource in resources:
-        before = field(1, resource.version.encode()) + head(2, len(resource.body))
-        after = field(3, resource.name.encode())
-        yield head(2, len(before) + len(resource.body) + len(after))
+        before = protobuf.message(1, resource.version.encode()) + protobuf.prefix(
+            2, len(resource.body)
+        )
+        after = protobuf.message(3, resource.name.encode())
+        yield protobuf.prefix(2, len(before) + len(resource.body) + len(after))
         yield before
         yield resource.body
         yield after

@@ -25,6 +25,7 @@ import msgspec
 from waypost._server.api.xds.endpoints import Locality, XdsEndpoint, localities_of, numeric
 from waypost._server.api.xds.names import name_of, service_of
 from waypost._server.catalog.state import Catalog
+from waypost._server.interop import protobuf
 from waypost.model import Record, ServiceName
 
 Kind = str
@@ -59,25 +60,6 @@ def short(kind: Kind) -> str:
     return kind.rpartition(".")[2]
 
 
-def field(number: int, value: bytes) -> bytes:
-    """Write a field of Protobuf: bytes, text or a message.
-
-    A message is its fields one after the other, and a repeated field is its elements.  So what many
-    messages have in common is encoded once.
-    """
-    return head(number, len(value)) + value
-
-
-def head(number: int, length: int) -> bytes:
-    """Announce a field of so many bytes."""
-    written = bytearray(((number << 3) | 2,))
-    while length > 0x7F:
-        written.append(length & 0x7F | 0x80)
-        length >>= 7
-    written.append(length)
-    return bytes(written)
-
-
 class Resource(msgspec.Struct, frozen=True, gc=False):
     """One resource, as it goes into a response."""
 
@@ -92,7 +74,7 @@ def encode_resource(
 ) -> Resource:
     """Make the resource that a client knows as ``name``."""
     value = _ENCODERS[kind](name, service, records)
-    body = field(1, kind.encode()) + field(2, value)
+    body = protobuf.message(1, kind.encode()) + protobuf.message(2, value)
     version = hashlib.blake2b(body, digest_size=8).hexdigest()
     return Resource(name, version, body)
 
@@ -177,7 +159,7 @@ def _locality(locality: Locality) -> bytes:
         load_balancing_weight={"value": locality.weight},
     )
     endpoints = b"".join(map(_endpoint, locality.endpoints))
-    return field(2, _encoded(message) + endpoints)
+    return protobuf.message(2, _encoded(message) + endpoints)
 
 
 @lru_cache(_ENDPOINTS_KEPT)
@@ -189,7 +171,7 @@ def _endpoint(endpoint: XdsEndpoint) -> bytes:
         health_status=endpoint.health,
         load_balancing_weight={"value": endpoint.weight},
     )
-    return field(2, _encoded(message))
+    return protobuf.message(2, _encoded(message))
 
 
 _ENCODERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignment}
