@@ -1,7 +1,6 @@
 """Options that several commands share, and the types of their values."""
 
 import functools
-import re
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
@@ -10,11 +9,11 @@ from typing import Any, Final, TypeVar
 import click
 
 from waypost._cli.output import choose_json
-from waypost._protocol.timestamps import SECONDS, read_moment
+from waypost._protocol.durations import parse_duration
+from waypost._protocol.timestamps import read_moment
 from waypost.errors import Invalid, Unavailable, none_of
 
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
-_DURATION: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
 _F = TypeVar("_F", bound=Callable[..., Any])
 
 
@@ -35,10 +34,10 @@ class Word(click.Choice[str]):
 
 def duration(value: str | float) -> float:
     """Read a duration, such as 2, 2s, 500ms or 1.5m, as seconds."""
-    found = _DURATION.fullmatch(str(value))
-    if found is None:
-        raise click.BadParameter(f"{value!r} is not a duration: write 500ms, 2s, 1.5m, 24h or 30d")
-    return float(found[1]) * SECONDS[found[2] or "s"]
+    try:
+        return parse_duration(str(value))
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
 
 
 def moment(text: str) -> int:

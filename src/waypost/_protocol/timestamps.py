@@ -4,10 +4,11 @@ import re
 from datetime import datetime, time, timedelta
 from typing import Final
 
+from waypost._protocol.durations import parse_duration
 from waypost.errors import Invalid
 
-SECONDS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
-_AGO: Final = re.compile(r"([0-9]{1,9}(?:\.[0-9]+)?)(ms|s|m|h|d)")
+_AGO: Final = re.compile(r"[^:]*[smhd]")
+"""A duration needs a unit here, because 20261224 is a date."""
 _OF_DAY: Final = re.compile(r"[0-9]{1,2}:.*")
 
 
@@ -17,8 +18,8 @@ def read_moment(field: str, text: str, now: datetime) -> int:
     A time of day is the latest such moment, so ``23:50`` after midnight is yesterday's.
     """
     try:
-        if found := _AGO.fullmatch(text):
-            return max(0, round((now.timestamp() - float(found[1]) * SECONDS[found[2]]) * 1000))
+        if _AGO.fullmatch(text):
+            return max(0, round((now.timestamp() - parse_duration(text)) * 1000))
         if _OF_DAY.fullmatch(text):
             of_day = time.fromisoformat(text if text[1] != ":" else f"0{text}")
             moment = datetime.combine(

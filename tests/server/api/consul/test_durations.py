@@ -3,7 +3,8 @@
 import pytest
 from tests.server.api.mounted import Mounted, served
 
-from waypost._server.api.consul.durations import parse_ns, read_ns, shown
+from waypost._protocol.durations import format_duration, parse_go_duration
+from waypost._server.api.consul.bodies import read_ns
 from waypost._server.api.consul.query import ConsulQuery
 
 
@@ -30,7 +31,7 @@ from waypost._server.api.consul.query import ConsulQuery
     ],
 )
 def test_what_go_reads_is_read(text: str, ns: int) -> None:
-    assert parse_ns(text) == ns
+    assert parse_go_duration(text) == ns
 
 
 @pytest.mark.parametrize(
@@ -39,7 +40,7 @@ def test_what_go_reads_is_read(text: str, ns: int) -> None:
 )
 def test_what_go_refuses_is_refused(text: str) -> None:
     with pytest.raises(ValueError, match="time: "):
-        parse_ns(text)
+        parse_go_duration(text)
 
 
 def test_a_body_may_give_nanoseconds_or_nothing() -> None:
@@ -52,8 +53,8 @@ def test_a_body_may_give_nanoseconds_or_nothing() -> None:
      (3600 * 10**9, "1h0m0s"), (3_661_500_000_000, "1h1m1.5s"), (-(10**9), "-1s")],
 )  # fmt: skip
 def test_it_is_shown_as_go_shows_it(ns: int, text: str) -> None:
-    assert shown(ns) == text
-    assert parse_ns(text) == ns
+    assert format_duration(ns) == text
+    assert parse_go_duration(text) == ns
 
 
 @pytest.mark.parametrize(

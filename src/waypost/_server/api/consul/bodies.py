@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar, cast, get_args, get_origin
 import msgspec
 from msgspec import structs
 
+from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._protocol.health_checks import (
     CHECK_TTL_MS_MAX,
     CHECK_TTL_MS_MIN,
@@ -28,7 +29,6 @@ from waypost._protocol.health_checks import (
     NodeName,
     validate_check,
 )
-from waypost._server.api.consul.durations import read_ns, shown
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.names import Extras, ServiceAddress, with_extras, without_extras
 from waypost.errors import Invalid
@@ -273,7 +273,7 @@ def _written(definition: dict[str, Any]) -> dict[str, Any]:
     for name in _SPANS:
         if isinstance(found.get(name), Span):
             try:
-                found[name] = shown(read_ns(found[name]))
+                found[name] = format_duration(read_ns(found[name]))
             except ValueError as error:
                 raise ConsulError(400, f"Request decode failed: {error}") from None
     return found
@@ -381,8 +381,15 @@ def definition_of(check: Check) -> dict[str, Any]:
     return definition
 
 
+def read_ns(value: str | int | float | None) -> int:
+    """Return the nanoseconds in a JSON duration: Go's text, a number, or nothing for zero."""
+    if value is None or value == "":
+        return 0
+    return parse_go_duration(value) if isinstance(value, str) else int(value)
+
+
 def _shown(ms: int) -> str:
-    return shown(ms * 1_000_000)
+    return format_duration(ms * 1_000_000)
 
 
 # Services

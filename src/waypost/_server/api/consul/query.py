@@ -7,7 +7,7 @@ refused in its words.  A flag is given by its presence: ``?stale`` and ``?stale=
 import re
 from typing import Final, Literal
 
-from waypost._server.api.consul.durations import parse_ns
+from waypost._protocol.durations import parse_go_duration
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.requests import query_pairs
 from waypost.errors import Invalid
@@ -101,7 +101,7 @@ class ConsulQuery:
         if not given:
             return WAIT_S_DEFAULT
         try:
-            seconds = parse_ns(given) / 1e9
+            seconds = parse_go_duration(given) / 1e9
         except ValueError:
             raise ConsulError(400, "Invalid wait time") from None
         if seconds <= 0:
@@ -115,7 +115,7 @@ class ConsulQuery:
         if not given:
             return -1
         try:
-            return parse_ns(given) // 1_000_000
+            return parse_go_duration(given) // 1_000_000
         except ValueError:
             raise ConsulError(400, f'Invalid max_stale value "{given[:80]}"') from None
 

@@ -8,12 +8,12 @@ from typing import Final, Literal
 import msgspec
 
 from waypost._protocol.commands import OpenLockSession
+from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._server.api.consul.agent import Agent
 from waypost._server.api.consul.blocking_queries import LockSessionsTopic
-from waypost._server.api.consul.bodies import decode
+from waypost._server.api.consul.bodies import decode, read_ns
 from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.catalog_view import SERF
-from waypost._server.api.consul.durations import parse_ns, read_ns, shown
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.app import WholeAnswer
 from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX, LockSession
@@ -71,7 +71,7 @@ def session_view(lock_session: LockSession) -> SessionView:
         lock_session.node,
         lock_session.lock_delay_ms * 1_000_000,
         lock_session.behavior,
-        shown(lock_session.ttl_ms * 1_000_000) if lock_session.ttl_ms else "",
+        format_duration(lock_session.ttl_ms * 1_000_000) if lock_session.ttl_ms else "",
         list(lock_session.node_checks),
         checks or None,
         lock_session.created,
@@ -166,11 +166,11 @@ def _ttl_ms(text: str) -> int:
     if not text:
         return 0
     try:
-        ttl_ns = parse_ns(text)
+        ttl_ns = parse_go_duration(text)
     except ValueError as error:
         raise ConsulError(500, f"Session TTL '{text[:80]}' invalid: {error}") from None
     if ttl_ns and not _TTL_NS_MIN <= ttl_ns <= _TTL_NS_MAX:
-        limits = f"[{shown(_TTL_NS_MIN)}={shown(_TTL_NS_MAX)}]"
+        limits = f"[{format_duration(_TTL_NS_MIN)}={format_duration(_TTL_NS_MAX)}]"
         raise ConsulError(500, f"Invalid Session TTL '{text[:80]}', must be between {limits}")
     return ttl_ns // 1_000_000
 

@@ -15,6 +15,7 @@ from urllib.parse import parse_qsl, urlsplit
 from starlette.requests import Request
 from starlette.types import Scope
 
+from waypost._protocol.durations import parse_duration
 from waypost._protocol.health_checks import PROBE_HEADER
 from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.errors import (
@@ -35,7 +36,6 @@ _RELAYED: Final = ("forwarded", "x-forwarded-for", "via", "origin", PROBE_HEADER
 """Headers of requests that are sent on behalf of others: by a proxy, a browser, a health check."""
 _OF_BROWSERS: Final = frozenset((b"origin", b"sec-fetch-site"))
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
-_DURATION = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,6})?)(ms|s)?")
 _NUMBER = re.compile(r"[0-9]{1,18}")
 _TYPE = TypeVar("_TYPE")
 
@@ -176,13 +176,10 @@ class Parameters:
         value = self.one(name)
         if name not in self._values:
             return default
-        match = _DURATION.fullmatch(value)
-        if match is None:
-            raise Invalid(
-                f"{name}: {value[:80]!r} is not a duration: write 2s, 500ms or a number of seconds",
-                field=name,
-            )
-        return round(float(match[1]) * (1 if match[2] == "ms" else 1000))
+        try:
+            return round(parse_duration(value) * 1000)
+        except ValueError as error:
+            raise Invalid(f"{name}: {error}", field=name) from None
 
     def pairs(self, prefix: str) -> dict[str, str]:
         """What is given as ``prefix`` and a key, by key."""

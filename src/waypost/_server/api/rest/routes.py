@@ -7,6 +7,7 @@ other does not.
 from typing import Final
 
 from waypost._protocol.diagnostics import Overview, PastChanges
+from waypost._protocol.durations import DURATION_CHARS_MAX, DURATION_PATTERN
 from waypost._protocol.wire import NodeStatus
 from waypost._server.api.rest import console_handlers as console
 from waypost._server.api.rest import handlers
@@ -166,7 +167,7 @@ OPERATIONS: Final = (
             Parameter(
                 "max_stale",
                 "Refuse rather than answer from older data: 2s, 500ms or seconds.",
-                {"type": "string", "pattern": r"^[0-9]{1,9}(\.[0-9]{1,6})?(ms|s)?$"},
+                {"type": "string", "pattern": DURATION_PATTERN, "maxLength": DURATION_CHARS_MAX},
             ),
         ),
         answers={200: ServiceAnswer, 304: None},

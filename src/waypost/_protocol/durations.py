@@ -1,0 +1,103 @@
+"""Parse and format durations such as ``500ms``, ``1.5h`` and ``1m30s``.
+
+The grammar is that of Go's ``time.ParseDuration``. Waypost's own options and parameters have no
+sign, and also accept days (``30d``) and a plain number of seconds.
+"""
+
+import re
+from typing import Final
+
+_UNIT_NS: Final = {
+    "ns": 1,
+    "us": 10**3,
+    "µs": 10**3,
+    "μs": 10**3,
+    "ms": 10**6,
+    "s": 10**9,
+    "m": 60 * 10**9,
+    "h": 3600 * 10**9,
+    "d": 86_400 * 10**9,
+}
+_NUMBER: Final = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
+_TERM: Final = re.compile(rf"({_NUMBER})({'|'.join(_UNIT_NS)})")
+_TERMS: Final = re.compile(rf"(?:{_TERM.pattern})+")
+
+DURATION_PATTERN: Final = rf"^(?:{_NUMBER}|{_TERMS.pattern})$"
+"""The grammar of ``parse_duration``, for JSON Schema."""
+DURATION_CHARS_MAX: Final = 256
+"""Limits the size of the integers that a request can make the server compute with."""
+_NS_MAX: Final = 2**63 - 1
+"""The longest duration in Go, about 292 years."""
+
+
+def parse_duration(text: str) -> float:
+    """Parse the duration in one of Waypost's own options or parameters.
+
+    Returns:
+        The duration in seconds, capped at about 292 years.
+
+    Raises:
+        ValueError: The text is not a duration.
+    """
+    ns = _sum_terms(text + "s" if re.fullmatch(_NUMBER, text) else text)
+    if ns is None:
+        raise ValueError(
+            f"{text[:80]!r} is not a duration. Write 500ms, 2s, 1m30s, 24h, 30d or a number of "
+            "seconds."
+        )
+    return min(ns, _NS_MAX) / 10**9
+
+
+def parse_go_duration(text: str) -> int:
+    """Parse a duration exactly as Go does.
+
+    Returns:
+        The duration in nanoseconds.
+
+    Raises:
+        ValueError: Go would reject the text. The message is Go's, which Consul's clients expect.
+    """
+    unsigned = text[1:] if text.startswith(("+", "-")) else text
+    ns = 0 if unsigned == "0" else _sum_terms(unsigned)
+    if ns is None or ns > _NS_MAX or "d" in text:
+        is_number = re.fullmatch(r"[0-9.]+", unsigned)
+        reason = "missing unit in duration" if is_number else "invalid duration"
+        raise ValueError(f'time: {reason} "{text[:80]}"')
+    return -ns if text.startswith("-") else ns
+
+
+def format_duration(ns: int) -> str:
+    """Format nanoseconds as Go's ``Duration.String`` does."""
+    if ns == 0:
+        return "0s"
+    if ns < 0:
+        return "-" + format_duration(-ns)
+    if ns < 10**9:
+        for unit in ("ms", "µs", "ns"):
+            if ns >= _UNIT_NS[unit]:
+                return _decimal(ns, _UNIT_NS[unit]) + unit
+    hours, rest = divmod(ns, _UNIT_NS["h"])
+    minutes, rest = divmod(rest, _UNIT_NS["m"])
+    text = f"{_decimal(rest, 10**9)}s"
+    if hours or minutes:
+        text = f"{minutes}m{text}"
+    return f"{hours}h{text}" if hours else text
+
+
+def _sum_terms(text: str) -> int | None:
+    """Return the nanoseconds in a sequence of numbers with units, or None if it is malformed."""
+    if len(text) > DURATION_CHARS_MAX or not _TERMS.fullmatch(text):
+        return None
+    total = 0
+    for number, unit in _TERM.findall(text):
+        whole, _, fraction = number.partition(".")
+        total += int(whole + fraction) * _UNIT_NS[unit] // 10 ** len(fraction)
+    return total
+
+
+def _decimal(ns: int, unit: int) -> str:
+    whole, part = divmod(ns, unit)
+    if not part:
+        return str(whole)
+    digits = len(str(unit)) - 1
+    return f"{whole}.{part:0{digits}d}".rstrip("0")
