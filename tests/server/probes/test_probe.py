@@ -153,6 +153,33 @@ def test_an_answer_without_a_length_ends_with_its_connection() -> None:
     assert (said.status, said.output[-12:]) == ("passing", "Output: fine")
 
 
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"HTTP/1.1 200\r\nContent-Length: 2\r\n\r\nok",
+        b"HTTP/1.1 204 No Content\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nok",
+        b"HTTP/1.1 200 OK\r\nConnection: Upgrade\r\nUpgrade: h2c\r\nContent-Length: 2\r\n\r\nok",
+        b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 500 Oh\r\n\r\n",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nnot chunked",
+        b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nTrailer: " + b"x" * 30_000,
+    ],
+    ids=["no reason", "no body", "two lengths", "upgrade", "two responses", "bad chunk", "trailer"],
+)
+def test_unusual_response_passes_without_waiting_for_close(response: bytes) -> None:
+    for size in (1, len(response)):
+        reader = http_probe.HttpAnswer(Check("c", kind="http"))
+        results = (reader.feed(response[at : at + size]) for at in range(0, len(response), size))
+        assert next(filter(None, results)).status == "passing"
+
+
+def test_response_to_head_request_has_no_body() -> None:
+    reader = http_probe.HttpAnswer(Check("c", kind="http", method="HEAD"))
+    result = reader.feed(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
+    assert result is not None
+    assert result.status == "passing"
+
+
 def test_informational_answers_are_not_the_answer() -> None:
     said = run(probed(says(b"HTTP/1.1 103 Early Hints\r\nA: b\r\n\r\nHTTP/1.1 500 Oh\r\n\r\n")))
 

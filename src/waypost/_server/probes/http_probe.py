@@ -1,4 +1,4 @@
-"""The HTTP health check: encodes the request, and reads the answer from its bytes (RFC 9112).
+"""The HTTP health check: encodes the request, and parses the response with httptools.
 
 A client library would keep connections and cookies, decompress bodies of any size, and take a
 millisecond.  A probe needs only the status and, for people to read, the first 4 KiB of the body.
@@ -13,6 +13,7 @@ from base64 import b64encode
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes, urldefrag, urljoin, urlsplit
 
+import httptools
 from msgspec import structs
 
 from waypost._protocol.health_checks import (
@@ -29,12 +30,12 @@ from waypost.errors import Invalid
 
 HEAD_BYTES_MAX: Final = 16 * 1024
 PRELUDES_MAX: Final = 8
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([1-9]\d\d)(?: ([^\r\n]{0,200})[^\r\n]*)?\r?$")
+_RESPONSE_BYTES_MAX: Final = HEAD_BYTES_MAX + 2 * OUTPUT_BYTES_MAX
+"""Leaves room for chunk framing, and stops a flood of chunk extensions or trailers."""
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 _SAME_METHOD: Final = (307, 308)
 _CREDENTIALS: Final = frozenset(("authorization", "cookie", "proxy-authorization"))
 _IN_URLS: Final = "!#$%&'()*+,/:;=?@[]~"
-_END_OF_HEAD: Final = re.compile(rb"\r?\n\r?\n")
 _RESULT_EVENT: Final = re.compile(rb'^data:(?=.*"result").*\n\r?\n', re.MULTILINE)
 _PASSWORD: Final = re.compile(r"(?<=://)([^/?#@:]*):[^/?#]*(?=@)")
 
@@ -82,96 +83,92 @@ def status_of(code: int) -> CheckStatus:
 
 
 class HttpAnswer:
-    __slots__ = (
-        "_body",
-        "_body_bytes",
-        "_check",
-        "_code",
-        "_head",
-        "_is_chunked",
-        "_location",
-        "_preludes",
-        "_reason",
-        "_session",
-    )
+    """Turns the bytes of a response into a result. httptools calls the ``on_*`` methods."""
 
     def __init__(self, check: Check) -> None:
         self._check = check
-        self._head = b""
-        self._code = 0
-        self._reason = ""
+        self._parser = httptools.HttpResponseParser(self)
+        # These guard proxies against request smuggling. A probe forwards nothing, and health
+        # endpoints are often written by hand.
+        self._parser.set_dangerous_leniencies(
+            lenient_headers=True, lenient_chunked_length=True, lenient_optional_cr_before_lf=True
+        )
+        self._received = 0
         self._preludes = 0
-        self._body = b""
-        self._body_bytes = -1
-        """The length that the answer announces; -1 if it announces none."""
-        self._is_chunked = False
+        self._code = 0
+        """The status code of the final response, or 0 until its status line has been parsed."""
+        self._reason = self._body = b""
         self._location = self._session = ""
+        self._has_head = self._is_complete = False
 
     def feed(self, data: bytes) -> ProbeResult | None:
-        """Read the next bytes; returns the result once it is known."""
-        if self._code:
-            return self._take_body(data)
-        self._head += data
-        while True:
-            if len(self._head) >= 5 and not self._head.startswith(b"HTTP/"):
-                return self._wrong("the answer is not HTTP/1")
-            end = _END_OF_HEAD.search(self._head[:HEAD_BYTES_MAX])
-            if end is None:
-                if len(self._head) >= HEAD_BYTES_MAX:
-                    return self._wrong(f"its headers are longer than {HEAD_BYTES_MAX // 1024} KiB")
-                return None
-            head, rest = self._head[: end.start()], self._head[end.end() :]
-            line, _, fields = head.partition(b"\n")
-            found = _STATUS_LINE.match(line)
-            if found is None:
-                return self._wrong("the answer is not HTTP/1")
-            if 100 <= int(found[1]) < 200:  # informational: the answer is still to come
-                self._head = rest
-                self._preludes += 1
-                if self._preludes > PRELUDES_MAX:
-                    return self._wrong(f"more than {PRELUDES_MAX} informational answers")
-                continue
-            self._code, self._reason = int(found[1]), (found[2] or b"").decode("latin-1").strip()
-            self._head = b""
-            self._read_fields(fields)
-            return self._take_body(rest)
+        """Parse the next bytes, and return the result if it is known."""
+        while data:
+            room = (_RESPONSE_BYTES_MAX if self._has_head else HEAD_BYTES_MAX) - self._received
+            part, data = data[:room], data[room:]
+            self._received += len(part)
+            try:
+                self._parser.feed_data(part)
+            except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+                # The status code decides, even if a header or the body is malformed.
+                return self._found() if self._code else self._wrong("the response is not HTTP/1")
+            if self._preludes > PRELUDES_MAX:
+                return self._wrong(f"more than {PRELUDES_MAX} informational responses")
+            if self._has_head and self._has_enough_body():
+                return self._found()
+            if not self._has_head and self._received >= HEAD_BYTES_MAX:
+                return self._wrong(f"its headers are longer than {HEAD_BYTES_MAX // 1024} KiB")
+        return None
 
     def end(self) -> ProbeResult:
-        if not self._code:
+        """Return the result after the target has closed the connection."""
+        if not self._has_head:
             return self._wrong("the connection was closed without an answer")
         return self._found()
 
-    def _read_fields(self, fields: bytes) -> None:
-        for line in fields.splitlines():
-            name, _, value = line.partition(b":")
-            match name.strip().lower():
-                case b"content-length" if value.strip().isdigit():
-                    self._body_bytes = int(value.strip()[:18])
-                case b"location" if self._code in _REDIRECTS:
-                    self._location = value.decode("utf-8", "replace").strip()
-                case b"mcp-session-id":
-                    self._session = value.decode("latin-1").strip()
-                case b"transfer-encoding" if b"chunked" in value.lower():
-                    self._is_chunked = True
-                case _:
-                    pass
-        if self._check.method == "HEAD" or self._code in (204, 304):
-            self._body_bytes = 0
+    def on_status(self, reason: bytes) -> None:
+        if self._is_in_final_head():
+            self._reason += reason
 
-    def _take_body(self, data: bytes) -> ProbeResult | None:
-        room = 2 * OUTPUT_BYTES_MAX if self._is_chunked else OUTPUT_BYTES_MAX
-        self._body += data[: room - len(self._body)]
-        is_done = len(self._body) >= room or 0 <= self._body_bytes <= len(self._body)
-        if self._is_chunked:
-            is_done = is_done or b"\n0\r\n" in b"\n" + self._body
-        if not is_done and protocol_of(self._check):  # a server need not end its event stream
-            is_done = _RESULT_EVENT.search(self._body) is not None
-        return self._found() if is_done else None
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if not self._is_in_final_head():
+            return
+        if name.lower() == b"location" and self._code in _REDIRECTS:
+            self._location = value.decode("utf-8", "replace").strip()
+        elif name.lower() == b"mcp-session-id":
+            self._session = value.decode("latin-1").strip()
+
+    def on_headers_complete(self) -> None:
+        if self._is_in_final_head():
+            self._has_head = True
+            self._is_complete = self._check.method == "HEAD"
+        elif not self._has_head:
+            self._preludes += 1
+
+    def on_body(self, part: bytes) -> None:
+        if self._has_head and not self._is_complete:
+            self._body += part[: OUTPUT_BYTES_MAX - len(self._body)]
+
+    def on_message_complete(self) -> None:
+        self._is_complete = self._has_head
+
+    def _is_in_final_head(self) -> bool:
+        """Record the status code, unless this is a 1xx response, a trailer or a later response."""
+        if self._has_head or (code := self._parser.get_status_code()) < 200:
+            return False
+        self._code = code
+        return True
+
+    def _has_enough_body(self) -> bool:
+        if self._is_complete or len(self._body) >= OUTPUT_BYTES_MAX:
+            return True
+        # An MCP server may keep its event stream open after the result.
+        has_result = protocol_of(self._check) and _RESULT_EVENT.search(self._body)
+        return bool(has_result) or self._received >= _RESPONSE_BYTES_MAX
 
     def _found(self) -> ProbeResult:
-        body = _unchunked(self._body) if self._is_chunked else self._body
-        output = body[:OUTPUT_BYTES_MAX].decode("utf-8", "replace")
-        said = f"{shown(self._check)}: {self._code} {self._reason}"
+        output = self._body.decode("utf-8", "replace")
+        said = f"{shown(self._check)}: {self._code} {self._reason[:200].decode('latin-1').strip()}"
         if protocol_of(self._check) and not self._location:
             return judge(self._check, self._code, output, self._session, said)
         elsewhere = None
@@ -202,20 +199,4 @@ def _redirected(check: Check, code: int, location: str) -> Check | None:
         validate_check(found)
     except Invalid:
         return None
-    return found
-
-
-def _unchunked(body: bytes) -> bytes:
-    """Remove the chunk sizes (RFC 9112, 7.1), as far as the body has arrived."""
-    found = b""
-    while body:
-        line, _, body = body.partition(b"\r\n")
-        try:
-            size = int(line.partition(b";")[0][:8], 16)
-        except ValueError:
-            break
-        if size <= 0:
-            break
-        found += body[:size]
-        body = body[size + 2 :]
     return found
