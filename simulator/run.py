@@ -25,7 +25,7 @@ DRIFT_SHARE: Final = 20
 
 
 # The log messages of simulated nodes would only repeat the story of the run.
-logging.getLogger("waypost.node").addHandler(logging.NullHandler())
+logging.getLogger("waypost.server").addHandler(logging.NullHandler())
 
 
 class Failure(msgspec.Struct, frozen=True):

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     from waypost._server.app import StandaloneThread
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 PORTS: Final = {"http": 80, "https": 443}
 CHOSEN_MAX: Final = 4096

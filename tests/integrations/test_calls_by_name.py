@@ -82,7 +82,7 @@ async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
 
     spans, metrics, tracers = InMemorySpanExporter(), InMemoryMetricReader(), TracerProvider()
     tracers.add_span_processor(SimpleSpanProcessor(spans))
-    caplog.set_level(logging.DEBUG, "waypost.calls")
+    caplog.set_level(logging.DEBUG, "waypost.integrations")
     async with replicas("503") as there, waypost.connect() as registry, caller("requests") as call:
         for name, port in zip("abc", there.ports, strict=True):
             last = await registry.register("orders", port=port, id=name)

@@ -27,7 +27,7 @@ from waypost._protocol.identities import WARN_OF_END_MS
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
 from waypost.model import Revision
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 RETIRE_S: Final = 1.0
 HAND_OVER_S: Final = 5.0

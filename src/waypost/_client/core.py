@@ -35,7 +35,7 @@ from waypost.model import (
     validate_service,
 )
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 ZONE_VARIABLE: Final = "WAYPOST_ZONE"
 

@@ -31,7 +31,7 @@ from waypost.balance.explanation import Choice
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import AS_OF_KEY, Change, Record, Revision, ServiceName, Source
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 PENDING_MAX: Final = 4096
 CANDIDATES_TOLD: Final = 30

@@ -30,7 +30,7 @@ from waypost.model import (
     validate_why,
 )
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 WHY_DRAINING: Final = "drain asked for"
 EVERYWHERE: Final = ("0.0.0.0", "::")

@@ -50,7 +50,7 @@ from waypost.model import (
     validate_service,
 )
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000

@@ -24,7 +24,7 @@ from waypost.balance import Endpoint, PolicyName, Pool
 from waypost.errors import Unavailable
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 
 class Service:

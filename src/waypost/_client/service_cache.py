@@ -22,7 +22,7 @@ import msgspec
 
 from waypost.model import Instance, Record, ServiceName, Source
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 FORMAT: Final = 1
 WRITE_AFTER_S: Final = 1.0

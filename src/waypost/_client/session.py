@@ -27,7 +27,7 @@ from waypost._protocol.host_port import join_host_port
 from waypost.errors import Denied, Invalid, TimedOut, Unavailable, UnknownSession, WaypostError
 from waypost.model import Health, Instance, InstanceId, ServiceName
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.client")
 
 GOODBYE_S: Final = 1.0
 VERIFY_AFTER_S: Final = (0.2, 2.0)

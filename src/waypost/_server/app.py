@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from waypost._server.cluster.site_link import SiteLinks
 
 _T = TypeVar("_T")
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.server")
 
 NATIVE_PORT: Final = 8300
 HTTP_PORT: Final = 8500

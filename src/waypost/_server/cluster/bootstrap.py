@@ -53,7 +53,7 @@ from waypost._server.transport.peer_frames import PEER_VERSION, PeerHello
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.cluster")
 
 ALONE: Final = "local"
 ETCD: Final = "etcd"

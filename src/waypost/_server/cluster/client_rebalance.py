@@ -14,7 +14,7 @@ This module has no clock and no network.
 import logging
 from typing import Final
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.cluster")
 
 QUIET_NS: Final = 20_000_000_000
 REPORT_NS: Final = 3_000_000_000

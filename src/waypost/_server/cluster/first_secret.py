@@ -18,7 +18,7 @@ from waypost._server.pki.node_keys import NodeKeys, secret_path
 from waypost._server.transport.peer_frames import Invited
 from waypost.errors import Invalid, Unavailable
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.cluster")
 
 
 async def open_keys(config: NodeConfig) -> NodeKeys:

@@ -45,7 +45,7 @@ from waypost._server.transport.peer_frames import (
 from waypost._server.transport.port import NativePort
 from waypost.errors import ProtocolViolation, Unavailable, WaypostError
 
-log = logging.getLogger("waypost.genesis")
+log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 0.2
 ASK_TIMEOUT_S: Final = 1.0

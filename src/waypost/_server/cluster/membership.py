@@ -29,7 +29,7 @@ from waypost._server.transport.peer_frames import PeerHello
 from waypost._server.transport.peers import Peers
 from waypost.errors import Invalid, TimedOut, Unavailable, WaypostError, none_of
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.cluster")
 
 CHANGE_S: Final = 10.0
 EPOCH_START_S: Final = 5.0

@@ -23,7 +23,7 @@ from waypost._server.transport.peer_frames import (
 )
 from waypost.errors import ERRORS_BY_CODE, Invalid, Overloaded, Unavailable, WaypostError
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.cluster")
 
 RENEW: Final = "renew"
 """Renew a session that the called node owns; the body is its id."""

@@ -41,7 +41,7 @@ from waypost._server.transport.peers import Peers
 from waypost.errors import ProtocolViolation, Unavailable, UnknownSession, WaypostError
 from waypost.model import LoadReport
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.cluster")
 
 _decode_drain = msgspec.msgpack.Decoder(tuple[str, int, int]).decode
 _decode_reports = msgspec.msgpack.Decoder(list[LoadReport]).decode

@@ -18,7 +18,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import CorruptData, WaypostError
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 60.0
 _STAMP: Final = "%Y%m%dT%H%M%SZ"

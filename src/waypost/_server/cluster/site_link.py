@@ -35,7 +35,7 @@ from waypost._server.registry.sites.site import Site, Updates
 from waypost.errors import Invalid, TooStale, WaypostError
 from waypost.model import Query, Record, Revision, validate_instance
 
-log = logging.getLogger("waypost.sites")
+log = logging.getLogger("waypost.cluster.sites")
 
 ASK_EVERY_S: Final = 0.25
 SILENT_TICKS: Final = 6

@@ -37,7 +37,7 @@ from waypost._server.transport.peer_frames import (
 )
 from waypost.errors import CorruptData, Unavailable, WaypostError
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.cluster")
 
 CHUNK_BYTES: Final = 256 << 10
 WINDOW: Final = 4

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from waypost._server.engine.etcd.external_log import EtcdEpoch, ExternalLogs
 
 P = ParamSpec("P")
-log = logging.getLogger("waypost.engine")
+log = logging.getLogger("waypost.consensus")
 
 FRESH_KEPT_NS: Final = 1_000_000
 MEMBER: Final = "member"

@@ -25,7 +25,7 @@ from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.registry.engine import Sink
 from waypost.errors import CorruptData
 
-log = logging.getLogger("waypost.engine")
+log = logging.getLogger("waypost.consensus")
 
 SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
 """No snapshot is due before the log has grown by this."""

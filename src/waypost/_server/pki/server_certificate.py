@@ -22,7 +22,7 @@ from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.private_files import load_chain
 from waypost.errors import Invalid
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.server")
 
 LIFE_S: Final = 90 * 86_400
 """How long one that the registry signs is valid.  It is renewed after half of that."""

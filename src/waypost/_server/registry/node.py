@@ -51,7 +51,7 @@ from waypost.model import Attachment, Revision, Source
 if TYPE_CHECKING:
     from waypost._server.registry.sites.all_sites import Sites
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.server")
 
 
 TICK_S: Final = 0.05

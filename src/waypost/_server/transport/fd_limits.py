@@ -15,7 +15,7 @@ import sys
 import time
 from typing import Final
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.server")
 
 RESERVE_SHARE: Final = 8
 """One descriptor in this many is reserved."""

@@ -41,7 +41,7 @@ from waypost._server.transport.peer_frames import (
 )
 from waypost.errors import Invalid, ProtocolViolation, WaypostError
 
-log = logging.getLogger("waypost.peers")
+log = logging.getLogger("waypost.cluster")
 
 PING_S: Final = 0.25
 WANTS: Final = "wants"

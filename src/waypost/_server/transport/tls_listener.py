@@ -19,7 +19,7 @@ from typing import Final, Literal
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import RESERVE_SHARE, files_max
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.server")
 
 BACKLOG: Final = 4096
 _HANDSHAKES_AT_ONCE: Final = 4

@@ -7,7 +7,7 @@ from typing import Any
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.own_address import PROBE_HEADER, PROBE_PATH
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.integrations")
 
 Step = Callable[[], Awaitable[None]]
 

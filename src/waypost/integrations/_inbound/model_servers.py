@@ -11,7 +11,7 @@ from waypost._client.registry import Registry
 from waypost._protocol.host_port import join_host_port
 from waypost.model import Instance, LoadReport
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.integrations")
 
 SCRAPE_S: Final = 0.25
 _OPEN: Final = re.compile(

@@ -34,7 +34,7 @@ from waypost.integrations._inbound.workers import (
 from waypost.integrations._options import HookOptions, check_options
 from waypost.model import LoadReport, validate_service
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.integrations")
 
 LOOK_S: Final = 0.05
 SIGNALS_APART_S: Final = 0.5

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-log = logging.getLogger("waypost")
+log = logging.getLogger("waypost.integrations")
 
 _SERVING, _REGISTRAR = 0, 1
 """The bytes that are locked."""

@@ -13,7 +13,7 @@ import msgspec
 
 from waypost.balance.explanation import Choice
 
-log = logging.getLogger("waypost.calls")
+log = logging.getLogger("waypost.integrations")
 
 
 class AttemptReport(msgspec.Struct):

@@ -86,11 +86,11 @@ async def test_a_mistake_of_ours_is_logged_and_not_shown(world: World) -> None:
     records: list[logging.LogRecord] = []
     handler = logging.Handler()
     handler.emit = records.append  # type: ignore[method-assign]
-    logging.getLogger("waypost.http").addHandler(handler)
+    logging.getLogger("waypost.api.http").addHandler(handler)
     try:
         problem = await world.get(of("web") + "?zone=a", 500)
     finally:
-        logging.getLogger("waypost.http").removeHandler(handler)
+        logging.getLogger("waypost.api.http").removeHandler(handler)
 
     assert problem["code"] == "internal"
     assert "secret" not in str(problem)

@@ -171,7 +171,7 @@ def test_delta_is_served_too(registry: Registry) -> None:
 def test_a_refusal_is_counted_each_time_and_told_once(
     registry: Registry, stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.WARNING, "waypost.xds")
+    caplog.set_level(logging.WARNING, "waypost.api.xds")
     stream.ask(EDS, "orders", node={"id": "c1", "user_agent_name": "picky"})
 
     for n in range(3):
@@ -179,7 +179,7 @@ def test_a_refusal_is_counted_each_time_and_told_once(
         until(lambda count=n + 1: registry.metric("refused_total") == count)  # type: ignore[misc]
         registry.register("orders", f"i{n}", 1000 + n)
 
-    (line,) = [each.getMessage() for each in caplog.records if each.name == "waypost.xds"]
+    (line,) = [each.getMessage() for each in caplog.records if each.name == "waypost.api.xds"]
     assert line == (
         "client 'c1 picky' refuses ClusterLoadAssignment of orders, and goes on with what it had: "
         "no such locality"
@@ -189,7 +189,7 @@ def test_a_refusal_is_counted_each_time_and_told_once(
 def test_a_host_name_is_told_once_and_left_out(
     registry: Registry, stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.WARNING, "waypost.xds")
+    caplog.set_level(logging.WARNING, "waypost.api.xds")
     named = Instance("orders", "a", "db.internal", 80)
     submit = registry._thread.submit
     submit(registry.standalone.registry.register(named, ttl_ms=0)).result()

@@ -20,7 +20,7 @@ from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.replies import Alias
 from waypost._server.api.dns.reply_rate import ReplyRate
 
-log = logging.getLogger("waypost.dns")
+log = logging.getLogger("waypost.api.dns")
 
 BATCH: Final = 64
 RECEIVE_BYTES: Final = 4 << 20

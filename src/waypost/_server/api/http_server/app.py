@@ -22,7 +22,7 @@ from waypost._server.registry.chunking import in_pieces, joined
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import WaypostError
 
-log = logging.getLogger("waypost.http")
+log = logging.getLogger("waypost.api.http")
 
 Header = tuple[bytes, bytes]
 Headers = list[Header]

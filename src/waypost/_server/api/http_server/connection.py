@@ -28,7 +28,7 @@ from waypost.errors import Overloaded
 if TYPE_CHECKING:
     from waypost._server.api.http_server.server import HttpServer
 
-log = logging.getLogger("waypost.http")
+log = logging.getLogger("waypost.api.http")
 
 LINGER_S: Final = 2.0
 """How long a client may go on sending a body that is not read, before the connection is closed."""

@@ -21,7 +21,7 @@ from starlette.types import Scope
 
 from waypost._server.api.http_server.errors import UnknownHost
 
-log = logging.getLogger("waypost.http")
+log = logging.getLogger("waypost.api.http")
 
 PRIVATE_DOMAINS: Final = ("localhost", "local", "internal", "svc", "home.arpa", "test")
 """Nobody can register a name below these: RFC 6761, 6762 and 8375, ICANN's resolution of 2024 on

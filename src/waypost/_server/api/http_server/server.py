@@ -15,7 +15,7 @@ from waypost._server.pki.server_certificate import DoorCertificate
 from waypost._server.transport.fd_limits import Files
 from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, TlsListener, listen
 
-log = logging.getLogger("waypost.http")
+log = logging.getLogger("waypost.api.http")
 
 CONNECTIONS_MAX: Final = 16_384
 IDLE_MS: Final = 620_000

@@ -51,7 +51,7 @@ from waypost.model import Attachment, Record, SessionId
 if TYPE_CHECKING:
     from waypost._server.api.nacos.server import NacosServer
 
-log = logging.getLogger("waypost.nacos")
+log = logging.getLogger("waypost.api.nacos")
 
 NACOS: Final = "nacos"
 UNREAD_BYTES_MAX: Final = 4 << 20

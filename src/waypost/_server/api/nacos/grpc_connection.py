@@ -19,7 +19,7 @@ import ngh2
 
 from waypost.errors import ProtocolViolation, WaypostError
 
-log = logging.getLogger("waypost.nacos")
+log = logging.getLogger("waypost.api.nacos")
 
 CALLS_MAX: Final = 128
 UNSENT_BYTES_MAX: Final = 256 << 10

@@ -23,7 +23,7 @@ from waypost.errors import Unavailable
 PORT_OFFSET: Final = 1_000
 _TICK_S: Final = 1.0
 
-log = logging.getLogger("waypost.nacos")
+log = logging.getLogger("waypost.api.nacos")
 
 
 class NacosServer:

@@ -35,7 +35,7 @@ from waypost.model import Record
 if TYPE_CHECKING:
     from waypost._server.api.native.server import NativeServer
 
-log = logging.getLogger("waypost.native")
+log = logging.getLogger("waypost.api.native")
 
 SILENT_MS: Final = 2_000
 """A client that was silent for longer is pinged."""

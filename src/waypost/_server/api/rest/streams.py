@@ -28,7 +28,7 @@ from waypost._server.registry.reads.pull_watch import FEEDS_MAX, FeedItem, FeedS
 from waypost.errors import Overloaded
 from waypost.model import Change, Record, Revision
 
-log = logging.getLogger("waypost.http")
+log = logging.getLogger("waypost.api.http")
 
 STREAMS_MAX: Final = FEEDS_MAX
 BOOKMARK_S: Final = 10.0

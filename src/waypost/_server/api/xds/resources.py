@@ -49,7 +49,7 @@ _AS_SPOKEN_TO: Final[dict[str, Any]] = {
     "use_downstream_protocol_config": {"http_protocol_options": {}, "http2_protocol_options": {}}
 }
 _BY_ADS: Final[dict[str, Any]] = {"ads": {}, "resource_api_version": "V3"}
-log = logging.getLogger("waypost.xds")
+log = logging.getLogger("waypost.api.xds")
 _NAMES_PER_SERVICE_MAX: Final = 64
 """A client may add any port to the name of a service; so many of these names are cached."""
 _TOLD_MAX: Final = 1_000

@@ -24,7 +24,7 @@ from waypost._server.registry.reads.watches import ALL, Burst, Watcher
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import ServiceName
 
-log = logging.getLogger("waypost.xds")
+log = logging.getLogger("waypost.api.xds")
 
 STREAMS_MAX: Final = 4_096
 ROUND_S: Final = 0.01

@@ -18,7 +18,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost.errors import WaypostError
 
-log = logging.getLogger("waypost.etcd")
+log = logging.getLogger("waypost.consensus.etcd")
 
 _LOOK_S: Final = 1.0
 _EXPIRES_PER_BATCH: Final = 256

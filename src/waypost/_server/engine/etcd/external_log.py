@@ -45,7 +45,7 @@ from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.node import Node
 from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailable, WaypostError
 
-log = logging.getLogger("waypost.etcd")
+log = logging.getLogger("waypost.consensus.etcd")
 
 ENDPOINTS: Final = "endpoints"
 PREFIX: Final = "prefix"

@@ -22,7 +22,7 @@ from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable, WaypostError
 
-log = logging.getLogger("waypost.etcd")
+log = logging.getLogger("waypost.consensus.etcd")
 
 FRESH_S: Final = 1.0
 """How often a node that hears nothing asks whether there is nothing to hear."""

@@ -17,7 +17,7 @@ from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
 from waypost.errors import WaypostError
 
-log = logging.getLogger("waypost.etcd")
+log = logging.getLogger("waypost.consensus.etcd")
 
 Guard = tuple[bytes, int]
 """A key, and the revision at which it was created."""

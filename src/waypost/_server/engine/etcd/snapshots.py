@@ -21,7 +21,7 @@ from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost.errors import TimedOut
 
-log = logging.getLogger("waypost.etcd")
+log = logging.getLogger("waypost.consensus.etcd")
 
 LOG_BYTES_MIN: Final = 16 << 20
 LOG_ENTRIES_MIN: Final = 20_000

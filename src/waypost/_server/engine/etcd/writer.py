@@ -26,7 +26,7 @@ from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailab
 if TYPE_CHECKING:
     from waypost._server.engine.etcd.log import EtcdLog
 
-log = logging.getLogger("waypost.etcd")
+log = logging.getLogger("waypost.consensus.etcd")
 
 WRITE_S: Final = 5.0
 """After so long without an answer the outcome is called unknown."""

@@ -14,7 +14,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
 from waypost.errors import Invalid, Unavailable
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.server")
 
 _AGAIN_S: Final = 0.02
 

@@ -27,7 +27,7 @@ from waypost.errors import Denied, Unauthenticated, WaypostError
 if TYPE_CHECKING:
     from waypost._server.registry.node import Node
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.server")
 
 NATIVE: Final = "native"
 RECENT_S: Final = 70

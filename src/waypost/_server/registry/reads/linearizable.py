@@ -13,7 +13,7 @@ from typing import Final, Protocol
 from waypost._server.registry.timers import Timer, Timers
 from waypost.errors import Unavailable, WaypostError
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.server")
 
 BARRIER_TIMEOUT_S: Final = 5.0
 RETRY_S: Final = 0.02

@@ -27,7 +27,7 @@ from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
 
-log = logging.getLogger("waypost.node")
+log = logging.getLogger("waypost.server")
 
 SWEEP_NS: Final = 1_000_000_000
 MOVE_NS: Final = 2_000_000_000
