@@ -25,6 +25,7 @@ from waypost._protocol.commands import (
     encode_batch,
     encode_part,
 )
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
 from waypost.model import Instance
@@ -79,7 +80,7 @@ class Bench:
                 )
             batch = decode_batch(payload)
             began = time.thread_time_ns()
-            self.catalog.apply(index, batch)
+            apply_entry(self.catalog, index, batch)
             took = time.thread_time_ns() - began
             spent += took
             longest = max(longest, took)
@@ -177,7 +178,7 @@ class Bench:
                 index = self.catalog.revision + 1
                 batch = decode_batch(encode_batch(index, [encode_part(part)]))
                 began = time.thread_time_ns()
-                self.catalog.apply(index, batch)
+                apply_entry(self.catalog, index, batch)
                 applies.append(time.thread_time_ns() - began)
             began = time.thread_time_ns()
             chunk = next(walk, None)

@@ -37,6 +37,7 @@ from waypost._protocol.commands import (
     decode_batch,
 )
 from waypost._protocol.identities import Grants, sha256_of
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.pki.node_keys import NodeProof, require_secret
@@ -151,7 +152,7 @@ class Strangers:
         for entry in self._world.oracle.shadow:
             if entry.kind != KIND_BATCH or not entry.payload:
                 continue
-            applied = catalog.apply(entry.index, decode_batch(entry.payload))
+            applied = apply_entry(catalog, entry.index, decode_batch(entry.payload))
             for change in applied.entry.unpacked([_OWNER]):
                 written.add(int(change.record.instance.version))
                 if change.by not in ("", _OWNER):

@@ -15,6 +15,7 @@ from waypost._protocol.commands import (
     Register,
 )
 from waypost._protocol.wire import Holding
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost.errors import Invalid, Rejected, Superseded
 from waypost.model import Instance
@@ -297,7 +298,9 @@ def test_whatever_goes_wrong_the_registry_ends_up_with_what_is_wanted(data: st.D
 
     def apply(command: Command, origin: Origin | None = None) -> tuple[int, Outcome]:
         index = catalog.revision + 1
-        applied = catalog.apply(index, LogBatch(index, [[command]], [origin] if origin else []))
+        applied = apply_entry(
+            catalog, index, LogBatch(index, [[command]], [origin] if origin else [])
+        )
         return applied.repeated.get(0, index), applied.outcomes[0][0]
 
     def attach() -> None:

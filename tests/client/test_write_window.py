@@ -8,6 +8,7 @@ from waypost._client.write_sender import WriteBatch, WriteWindow
 from waypost._protocol import wire
 from waypost._protocol.commands import Command, Detach, LogBatch, Origin, Refused
 from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 
 
@@ -116,7 +117,7 @@ def test_a_batch_that_may_be_sent_again_is_never_forgotten_by_the_registry(
     def carry_out(batch: WriteBatch[int]) -> None:
         commands: list[Command] = [Detach("nobody")] * len(batch.tokens)
         origin = Origin("c", batch.id)
-        applied = catalog.apply(catalog.revision + 1, LogBatch(1, [commands], [origin]))
+        applied = apply_entry(catalog, catalog.revision + 1, LogBatch(1, [commands], [origin]))
         assert len(applied.outcomes[0]) == len(batch.tokens)
         if not applied.repeated:
             carried_out[batch.id] = carried_out.get(batch.id, 0) + 1

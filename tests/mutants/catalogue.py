@@ -656,7 +656,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S1",
         "the-secret-speaks-for-any-member",
-        "waypost._server.catalog.trust",
+        "waypost._server.catalog.tables.trust",
         'if self.key_of(nid, members) not in (b"", key):',
         "if False:",
         ("simulate",),
@@ -664,7 +664,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S2",
         "an-invite-is-never-spent",
-        "waypost._server.catalog.trust",
+        "waypost._server.catalog.tables.trust",
         'elif invite.node_key not in (b"", command.node_key):',
         "elif False:",
         ("simulate",),
@@ -672,7 +672,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "S3",
         "the-door-has-the-last-word",
-        "waypost._server.catalog.identities",
+        "waypost._server.catalog.tables.identities",
         "if identity is not None and identity.generation == acts_for.generation:",
         "if True:",
         ("simulate",),

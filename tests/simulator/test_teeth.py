@@ -22,7 +22,7 @@ from waypost._consensus.core.raft import RaftCore
 from waypost._consensus.epochs.handover import Handover
 from waypost._protocol.commands import PutKey
 from waypost._server.catalog.draft import Draft, Miss
-from waypost._server.catalog.keys import Pair
+from waypost._server.catalog.tables.keys import Pair
 
 SEEDS_MAX = 60
 Break = Callable[[pytest.MonkeyPatch], None]

@@ -11,6 +11,7 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.health_checks import SEVERITIES
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost.model import Change, Instance, Record
@@ -58,7 +59,7 @@ class Feed:
         self.now_ms += later_ms
         batch = decode_batch(encode_batch(self.now_ms, [encode_part(list(commands))]))
         self.log.append(batch)
-        self.last = self.catalog.apply(self.catalog.revision + 1, batch)
+        self.last = apply_entry(self.catalog, self.catalog.revision + 1, batch)
         return self.last.outcomes[0]
 
     def one(self, command: Command, later_ms: int = 0) -> int:

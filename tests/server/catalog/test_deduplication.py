@@ -19,6 +19,7 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.wire import WRITES_PER_CLIENT
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
@@ -59,9 +60,11 @@ def test_repeats_leave_the_state_and_the_outcomes_of_the_run_without_them(
                 del numbers[client][:-WRITES_PER_CLIENT]
         kept_before = {client: list(seqs) for client, seqs in numbers.items()}
 
-        applied = with_repeats.apply(index, LogBatch(index, parts, origins))
-        expected = without.apply(
-            index, LogBatch(index, [parts[place] for place in once], [origins[p] for p in once])
+        applied = apply_entry(with_repeats, index, LogBatch(index, parts, origins))
+        expected = apply_entry(
+            without,
+            index,
+            LogBatch(index, [parts[place] for place in once], [origins[p] for p in once]),
         )
 
         assert applied.changed == expected.changed
@@ -97,7 +100,7 @@ def test_a_write_that_comes_twice_in_one_entry_is_applied_once() -> None:
     part: list[Command] = [Register(instance())]
     origin = Origin("c-1", 4)
 
-    applied = catalog.apply(1, LogBatch(1, [part, part], [origin, origin]))
+    applied = apply_entry(catalog, 1, LogBatch(1, [part, part], [origin, origin]))
 
     assert applied.outcomes == [[1], [1]]
     assert not applied.repeated, "it is of this revision"
@@ -107,10 +110,10 @@ def test_a_write_that_comes_twice_in_one_entry_is_applied_once() -> None:
 def test_a_write_that_was_refused_is_refused_again_though_it_might_succeed_now() -> None:
     catalog = Catalog()
     part: list[Command] = [Deregister("orders", "i-1")]
-    refusal = catalog.apply(1, LogBatch(1, [part], [Origin("c-1", 1)])).outcomes
-    catalog.apply(2, LogBatch(1, [[Register(instance())]]))
+    refusal = apply_entry(catalog, 1, LogBatch(1, [part], [Origin("c-1", 1)])).outcomes
+    apply_entry(catalog, 2, LogBatch(1, [[Register(instance())]]))
 
-    again = catalog.apply(3, LogBatch(1, [part], [Origin("c-1", 1)]))
+    again = apply_entry(catalog, 3, LogBatch(1, [part], [Origin("c-1", 1)]))
 
     assert again.outcomes == refusal
     assert again.repeated == {0: 1}
@@ -120,7 +123,7 @@ def test_a_write_that_was_refused_is_refused_again_though_it_might_succeed_now()
 def test_a_write_that_was_overtaken_by_later_ones_is_new() -> None:
     catalog = Catalog()
     for index, seq in enumerate((5, 9, 7), 1):
-        applied = catalog.apply(index, LogBatch(1, [takeover(index)], [Origin("c-1", seq)]))
+        applied = apply_entry(catalog, index, LogBatch(1, [takeover(index)], [Origin("c-1", seq)]))
         assert not applied.repeated
     ((_, window),) = catalog.origins.windows()
     assert list(window)[::3] == [5, 7, 9]
@@ -204,12 +207,12 @@ def test_a_client_that_was_forgotten_may_give_the_same_numbers_again() -> None:
 
 def test_a_window_that_is_being_written_is_replaced_and_not_changed() -> None:
     catalog = Catalog()
-    catalog.apply(1, LogBatch(1, [takeover(1)], [Origin("c-1", 1)]))
+    apply_entry(catalog, 1, LogBatch(1, [takeover(1)], [Origin("c-1", 1)]))
     expected = b"".join(dump(catalog))
 
     walk = dump(catalog, chunk_bytes=1)
     for index in range(2, 40):
-        catalog.apply(index, LogBatch(1, [takeover(index)], [Origin("c-1", index)]))
+        apply_entry(catalog, index, LogBatch(1, [takeover(index)], [Origin("c-1", index)]))
 
     assert b"".join(walk) == expected
     check_invariants(catalog)
@@ -219,6 +222,6 @@ def test_frames_of_windows_are_bounded_by_what_they_tell() -> None:
     catalog = Catalog()
     part: list[Command] = [Deregister("orders", "i-1")] * 4_096
     for index in range(1, 6):
-        catalog.apply(index, LogBatch(1, [part], [Origin(f"c-{index}", 1)]))
+        apply_entry(catalog, index, LogBatch(1, [part], [Origin(f"c-{index}", 1)]))
 
     assert len(list(dump(catalog, chunk_bytes=1, with_history=False))) == 1 + 1 + 5

@@ -36,12 +36,13 @@ from waypost._protocol.commands import (
     encode_part,
 )
 from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.draft import READ_BYTES_MAX, Miss
-from waypost._server.catalog.events import EVENTS_MAX
-from waypost._server.catalog.keys import Pair
 from waypost._server.catalog.lock_sessions import LOCK_SESSIONS_MAX, session_of
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.catalog.tables.events import EVENTS_MAX
+from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.transactions import OPERATIONS_MAX, Transacted, decode_transacted
 from waypost.errors import UnknownLockSession
 from waypost.model import Instance
@@ -58,7 +59,7 @@ class World:
     def do(self, *commands: Command) -> Outcome:
         """One entry; the outcome of its last command."""
         payload = encode_batch(self.stamp_ms, [encode_part(list(commands))])
-        self.applied = self.catalog.apply(self.catalog.revision + 1, decode_batch(payload))
+        self.applied = apply_entry(self.catalog, self.catalog.revision + 1, decode_batch(payload))
         return self.applied.outcomes[0][-1]
 
     def find(self, key: str) -> Pair | None:
@@ -500,7 +501,7 @@ def test_the_keyspace_does_what_the_plain_one_does(steps: list[tuple[int, Comman
 
     for revision, (wait_ms, command) in enumerate(steps, 1):
         now_ms += wait_ms
-        applied = catalog.apply(revision, LogBatch(now_ms, [[command]]))
+        applied = apply_entry(catalog, revision, LogBatch(now_ms, [[command]]))
         naive.apply(command, revision, now_ms)
 
         pairs = list(catalog.keys.under(""))

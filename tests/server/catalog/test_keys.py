@@ -3,7 +3,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._server.catalog.keys import GRAVES_MAX, PAIR_BYTES, KeyTable, Pair
+from waypost._server.catalog.tables.keys import GRAVES_MAX, PAIR_BYTES, KeyTable, Pair
 
 
 def pair(key: str, revision: int, holder: str = "", value: bytes = b"v") -> Pair:

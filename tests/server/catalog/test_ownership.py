@@ -26,6 +26,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.identities import OPERATOR, Grants, Quota
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.ownership import KEY, LOCK_SESSION, SESSION
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
@@ -80,7 +81,7 @@ def write(
 ) -> list[Outcome]:
     generation = 0 if name == OPERATOR else catalog.identities.by_name[name].generation
     batch = LogBatch(1, [[ActFor(name, generation, quota=quota), *part]])
-    return catalog.apply(catalog.revision + 1, batch).outcomes[0]
+    return apply_entry(catalog, catalog.revision + 1, batch).outcomes[0]
 
 
 def with_identities() -> Catalog:

@@ -1,7 +1,13 @@
 from tests.server.catalog.feed import Feed, check_invariants, instance
 
 from waypost._protocol.commands import Register
-from waypost._server.catalog.sessions import HELD_ROOM_MIN, SHARDS, Session, SessionTable, shard_of
+from waypost._server.catalog.tables.sessions import (
+    HELD_ROOM_MIN,
+    SHARDS,
+    Session,
+    SessionTable,
+    shard_of,
+)
 
 
 def session(session_id: str, node: str = "n-1") -> Session:

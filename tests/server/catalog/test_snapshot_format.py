@@ -23,10 +23,11 @@ from waypost._protocol.commands import (
     Suspect,
 )
 from waypost._protocol.health_checks import Check, CheckState, NodeEntry
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.eviction import Bucket
-from waypost._server.catalog.keys import Pair
 from waypost._server.catalog.snapshot_format import CHUNK_BYTES, digest, dump, load
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.keys import Pair
 from waypost.errors import CorruptData
 from waypost.model import Record
 
@@ -34,7 +35,7 @@ from waypost.model import Record
 def busy(count: int, seed: int = 7) -> Catalog:
     catalog = Catalog()
     for index, batch in enumerate(batches(seed, count), 1):
-        catalog.apply(index, batch)
+        apply_entry(catalog, index, batch)
     return catalog
 
 
@@ -122,7 +123,7 @@ def test_a_catalog_that_was_read_back_goes_on_exactly_as_one_that_was_not() -> N
     live = Catalog()
     loaded = Catalog()
     for index, batch in enumerate(batches(seed=8, count=300), 1):
-        assert live.apply(index, batch) == loaded.apply(index, batch)
+        assert apply_entry(live, index, batch) == apply_entry(loaded, index, batch)
         if index % 7 == 0:
             loaded = load(dump(loaded))
 
@@ -163,7 +164,7 @@ def test_a_snapshot_is_the_state_at_its_revision_whatever_happens_meanwhile(
     coming = iter(batches(seed, before + sum(between)))
     catalog = Catalog()
     for _ in range(before):
-        catalog.apply(catalog.revision + 1, next(coming))
+        apply_entry(catalog, catalog.revision + 1, next(coming))
     expected = b"".join(dump(catalog))
 
     walk = dump(catalog, chunk_bytes=1)
@@ -172,7 +173,7 @@ def test_a_snapshot_is_the_state_at_its_revision_whatever_happens_meanwhile(
     written: list[bytes] = []
     for number, count in enumerate(between):
         for _ in range(count):
-            catalog.apply(catalog.revision + 1, next(coming))
+            apply_entry(catalog, catalog.revision + 1, next(coming))
         written.append(next(walk, b""))
         if second and number == 2:
             later_expected = b"".join(dump(catalog))
@@ -392,7 +393,9 @@ def test_the_format_is_the_one_described() -> None:
     assert loaded.keys.revision == 8
     assert loaded.keys.graves() == [("gone/", 5)]
     assert loaded.lock_sessions.is_held_back("k", 8_999)
-    again = loaded.apply(10, LogBatch(0, [[]] * 3, [Origin("c-1", seq) for seq in (9, 8, 7)]))
+    again = apply_entry(
+        loaded, 10, LogBatch(0, [[]] * 3, [Origin("c-1", seq) for seq in (9, 8, 7)])
+    )
     assert again.repeated == {0: 6, 1: 5, 2: 4}
     assert again.outcomes == [[4], [3, 4], [Refused("invalid", "port: 0")]]
     loaded = load(framed(*written))
@@ -418,7 +421,7 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
     catalog, found = Catalog(), blake2b(digest_size=16)
 
     for index, batch in enumerate(entries, 1):
-        catalog.apply(index, batch)
+        apply_entry(catalog, index, batch)
         found.update(digest(catalog))
 
     assert found.hexdigest() == "e24e9faf44ed93cc274545d4dd2c6546"
@@ -488,9 +491,9 @@ def test_an_absurd_length_is_refused_before_it_is_waited_for() -> None:
         lambda feed: feed.one(PutCheck("", "", "m-1", Check("c", kind="manual"))),
         lambda feed: feed.one(PutNode(NodeEntry("m-1"))),
         lambda feed: feed.apply(),
-        lambda feed: feed.catalog.apply(feed.catalog.revision + 1, LogBatch(10**6, [])),
-        lambda feed: feed.catalog.apply(
-            feed.catalog.revision + 1, LogBatch(0, [[]], [Origin("c-1", 1)])
+        lambda feed: apply_entry(feed.catalog, feed.catalog.revision + 1, LogBatch(10**6, [])),
+        lambda feed: apply_entry(
+            feed.catalog, feed.catalog.revision + 1, LogBatch(0, [[]], [Origin("c-1", 1)])
         ),
     ],
 )

@@ -20,9 +20,10 @@ from waypost._protocol.commands import (
     Suspect,
     Sweep,
 )
+from waypost._server.catalog.apply import COMMANDS, apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_format import digest, dump, load
-from waypost._server.catalog.state import COMMANDS, Catalog
+from waypost._server.catalog.state import Catalog
 from waypost.errors import ERRORS_BY_CODE
 from waypost.model import Health
 
@@ -698,7 +699,7 @@ def test_a_sweep_tells_services_by_name_on_every_replica() -> None:
     feed.one(Sweep(), later_ms=60_000)
 
     assert list(feed.last.changed) == ["carts", "orders"]
-    again = restored.apply(restored.revision + 1, feed.log[-1])
+    again = apply_entry(restored, restored.revision + 1, feed.log[-1])
     assert list(again.changed) == ["carts", "orders"]
 
 
@@ -714,8 +715,8 @@ def test_a_sweep_of_nothing_does_nothing() -> None:
 
 def test_cluster_time_never_runs_backwards() -> None:
     catalog = Catalog()
-    catalog.apply(1, LogBatch(5_000, []))
-    applied = catalog.apply(2, LogBatch(4_000, [[Register(instance())]]))
+    apply_entry(catalog, 1, LogBatch(5_000, []))
+    applied = apply_entry(catalog, 2, LogBatch(4_000, [[Register(instance())]]))
 
     assert catalog.now_ms == 5_000
     assert applied.entry.unpacked(["orders"])[0].at_ms == 5_000
@@ -724,7 +725,8 @@ def test_cluster_time_never_runs_backwards() -> None:
 def test_outcomes_are_parallel_to_the_parts() -> None:
     catalog = Catalog()
 
-    applied = catalog.apply(
+    applied = apply_entry(
+        catalog,
         5,
         LogBatch(
             1,
@@ -746,10 +748,10 @@ def test_outcomes_are_parallel_to_the_parts() -> None:
 
 def test_entries_come_in_order() -> None:
     catalog = Catalog()
-    catalog.apply(5, LogBatch(1, []))
+    apply_entry(catalog, 5, LogBatch(1, []))
 
     with pytest.raises(AssertionError):
-        catalog.apply(5, LogBatch(1, []))
+        apply_entry(catalog, 5, LogBatch(1, []))
 
 
 def test_changes_are_told_in_the_order_in_which_they_happened() -> None:
@@ -823,7 +825,7 @@ def test_what_is_shared_never_changes_the_kind_of_a_value() -> None:
 def test_the_same_entries_give_the_same_bytes() -> None:
     first, second = Catalog(), Catalog()
     for index, batch in enumerate(batches(seed=3, count=400), 1):
-        a, b = first.apply(index, batch), second.apply(index, batch)
+        a, b = apply_entry(first, index, batch), apply_entry(second, index, batch)
         assert a == b
 
     assert digest(first) == digest(second)
@@ -834,13 +836,14 @@ def test_the_same_entries_give_the_same_bytes() -> None:
 def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
     program = (
         "from tests.server.catalog.workload import batches\n"
+        "from waypost._server.catalog.apply import apply_entry\n"
         "from waypost._server.catalog.snapshot_format import dump\n"
         "from waypost._server.catalog.state import Catalog\n"
         "import hashlib, msgspec\n"
         "catalog = Catalog()\n"
         "told = hashlib.sha256()\n"
         "for index, batch in enumerate(batches(seed=11, count=400), 1):\n"
-        "    told.update(msgspec.msgpack.encode(catalog.apply(index, batch)))\n"
+        "    told.update(msgspec.msgpack.encode(apply_entry(catalog, index, batch)))\n"
         "print(catalog.services.orphan_count, catalog.services.instance_count, told.hexdigest())\n"
         "print(hashlib.sha256(b''.join(dump(catalog))).hexdigest())\n"
     )

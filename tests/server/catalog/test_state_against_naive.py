@@ -30,6 +30,7 @@ from waypost._protocol.commands import (
     encode_batch,
     encode_part,
 )
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.catalog.state import Catalog
@@ -117,7 +118,7 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
         index = self.catalog.revision + 1
         told = len(self.naive.told)
 
-        applied = self.catalog.apply(index, decode_batch(payload))
+        applied = apply_entry(self.catalog, index, decode_batch(payload))
         expected = self.naive.apply(index, decode_batch(payload))
 
         outcomes = [

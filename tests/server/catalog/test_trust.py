@@ -9,12 +9,15 @@ from waypost._protocol.commands import (
     RotateSecret,
     Secure,
 )
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 
 
 def succeeds(catalog: Catalog, at_ms: int, command: Command) -> bool:
-    return catalog.apply(catalog.revision + 1, LogBatch(at_ms, [[command]])).outcomes == [[0]]
+    return apply_entry(catalog, catalog.revision + 1, LogBatch(at_ms, [[command]])).outcomes == [
+        [0]
+    ]
 
 
 def test_an_invite_is_good_for_one_key_until_its_time_is_over() -> None:

@@ -34,6 +34,7 @@ from waypost._protocol.commands import (
     Transact,
 )
 from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost.model import HEALTHS, Instance
@@ -63,7 +64,7 @@ def batches(seed: int, count: int) -> Iterator[LogBatch]:
         origins = [next(writes) for _ in parts]
         parts.append([_key_command(keyed, known) for _ in range(keyed.randint(1, 4))])
         batch = LogBatch(stamp_ms, parts, [*origins, None])
-        known.apply(index, batch)
+        apply_entry(known, index, batch)
         yield batch
 
 

@@ -10,6 +10,7 @@ from tests.server.probes.servers import ok, target
 
 from waypost._protocol.commands import LogBatch, Register
 from waypost._protocol.health_checks import Check
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost._server.probes.assignment import from_outside, owner_of, required_node, seed_of
 from waypost.model import Instance
@@ -75,7 +76,7 @@ def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lost(
 def test_only_what_is_on_loopback_is_of_a_machine(kind: str, given: str, outside: str) -> None:
     catalog = Catalog()
     instance = Instance("orders", "o-1", "fd00::7", 80, node="a")
-    catalog.apply(1, LogBatch(1, [[Register(instance)]]))
+    apply_entry(catalog, 1, LogBatch(1, [[Register(instance)]]))
     check, key = Check("c", kind=kind, target=given), ("orders", "o-1", "", "c")  # type: ignore[arg-type]
 
     assert required_node(catalog, key, check) == ("a" if outside else "")

@@ -20,6 +20,7 @@ from waypost._protocol.commands import (
     Transact,
 )
 from waypost._protocol.identities import Grants
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied
 from waypost._server.registry.auth import audit_log
 from waypost._server.registry.auth.audit_log import AuditTrail, time_text
@@ -37,7 +38,7 @@ def entries(count: int, size: int = 1) -> list[tuple[int, Applied]]:
     for index in range(1, count + 1):
         instance = Instance(service="orders", id=f"i{index}", host="10.0.0.1", port=80)
         batch = LogBatch(1, [[BY, *[Register(instance)] * size]], wall_ms=WALL_MS + index)
-        made.append((index, feed.catalog.apply(index, batch)))
+        made.append((index, apply_entry(feed.catalog, index, batch)))
     return made
 
 
@@ -60,7 +61,7 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
     ]
     trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
 
-    trail.applied(9, Feed().catalog.apply(9, LogBatch(1, [part], wall_ms=WALL_MS)))
+    trail.applied(9, apply_entry(Feed().catalog, 9, LogBatch(1, [part], wall_ms=WALL_MS)))
     trail.close()
 
     (line,) = told(tmp_path)

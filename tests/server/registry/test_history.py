@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from waypost._protocol.commands import Deregister, LogBatch, Register
 from waypost._protocol.timestamps import read_moment
 from waypost._protocol.wire import Inspect
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.diagnostics.history import changes_of, service_at
@@ -27,7 +28,7 @@ LOGS = st.lists(st.lists(COMMANDS, min_size=1, max_size=4), min_size=8, max_size
 def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(log: list, kept: int) -> None:
     catalog, states = Catalog(History(changes_max=kept)), {}
     for index, commands in enumerate(log, 1):
-        catalog.apply(index, LogBatch(index, [commands], [], index))
+        apply_entry(catalog, index, LogBatch(index, [commands], [], index))
         states[index] = {each.instance.id: each for each in catalog.records("a")}
     for index, state in states.items():
         try:
@@ -47,7 +48,7 @@ def test_the_pages_have_each_change_since_then_once(
 ) -> None:
     catalog, made, told = Catalog(History(changes_max=2_500)), [], []
     for index, commands in enumerate(log, 1):
-        made += catalog.apply(index, LogBatch(index, [commands], [], index)).entry.unpacked(
+        made += apply_entry(catalog, index, LogBatch(index, [commands], [], index)).entry.unpacked(
             name or None
         )
     before = len(log) + 1

@@ -1,7 +1,7 @@
 from collections.abc import Iterable
 
 from waypost._protocol.commands import Command, Expire
-from waypost._server.catalog.sessions import Session
+from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.lost_nodes import LOOK_NS, LostNodes, NodeSessions
 
 S = 1_000_000_000

@@ -1,7 +1,7 @@
 """The node that holds a client's connection decides whether the client is alive."""
 
 from waypost._protocol.commands import Command, Expire, Suspect
-from waypost._server.catalog.sessions import HELD_ROOM_MIN, Session
+from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost.model import Attachment
 

@@ -6,6 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._protocol.commands import Command, Deregister, LogBatch, Register
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
@@ -48,7 +49,7 @@ class World:
 
     def apply(self, *commands: Command) -> None:
         index = self.catalog.revision + 1
-        applied = self.catalog.apply(index, LogBatch(index, [list(commands)]))
+        applied = apply_entry(self.catalog, index, LogBatch(index, [list(commands)]))
         self.watches.publish(applied.entry)
 
     def state(self, service: str) -> dict[tuple[str, str], str]:

@@ -18,7 +18,7 @@ from waypost._protocol.commands import (
     ReadKey,
 )
 from waypost._protocol.health_checks import NodeEntry
-from waypost._server.catalog.keys import Pair
+from waypost._server.catalog.tables.keys import Pair
 from waypost._server.registry.operations.keys import KeyVerbs
 from waypost.errors import Unavailable, UnknownLockSession, WaypostError
 from waypost.model import Instance

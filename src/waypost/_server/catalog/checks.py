@@ -9,10 +9,9 @@ told.  A check that only says something else is no change of the instance: it mo
 the checks, and no watcher of instances hears of it.
 """
 
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from waypost._protocol.commands import DropCheck, Outcome, PutCheck, Refused, ReportCheck
@@ -23,166 +22,28 @@ from waypost._protocol.health_checks import (
     CheckState,
     NodeName,
     cut_output,
-    worst,
 )
 from waypost._server.catalog.lock_sessions import end_without_checks
-from waypost._server.catalog.overlay import overlay
-from waypost._server.catalog.services import key_of, unknown_service
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.checks import CheckedInstance, States, find_state
+from waypost._server.catalog.tables.services import key_of, unknown_service
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance
-from waypost.model import Health, Instance, InstanceKey, Record, Revision, ServiceName
-
-if TYPE_CHECKING:
-    from waypost._server.catalog.state import Catalog
+from waypost.model import Health, Instance, InstanceKey, Record, ServiceName
 
 CHECKS_MAX: Final = 200_000
 WHY_CONNECTION_LOST: Final = "connection lost"
-
-States = tuple[CheckState, ...]
-"""All checks of one owner, by id."""
-
-
-class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
-    """An instance that checks count for."""
-
-    declared: Health
-    why: str
-    checks: States
-    """Its own; those of its node stand there."""
-    node: NodeName = ""
-    """The node that it is on; the table fills it in."""
-
-
-class CheckTable:
-    """All checks, by owner.
-
-    Values are immutable, and a table is never changed by a reader: a shallow copy is a snapshot.
-
-    Invariants: ``instances`` has exactly the instances with a check of their own or of their node;
-    an owner in ``nodes`` has one check at least; ``revisions`` names only services that have an
-    instance; ``count`` is that of all checks.
-    """
-
-    __slots__ = (
-        "_owners",
-        "_reported",
-        "_reported_at",
-        "changed",
-        "count",
-        "instances",
-        "nodes",
-        "revision",
-        "revisions",
-    )
-
-    def __init__(self) -> None:
-        self.instances: dict[InstanceKey, CheckedInstance] = {}
-        self.nodes: dict[NodeName, States] = {}
-        self.revision: Revision = 0
-        """Of the latest change of any check, one that is gone included."""
-        self.revisions: dict[ServiceName, Revision] = {}
-        """Of the latest change of a check, or of a node, that counts for the service."""
-        self.count = 0
-        self.changed: dict[InstanceKey | NodeName, None] | None = None
-        """Whose checks have changed, once somebody asks for that by putting a dict here."""
-        self._owners: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
-        """The instances on a node that have a check with an id.  An index, and no state."""
-        self._reported: dict[CheckKey, bool] = {}
-        self._reported_at: Revision = 0
-
-    def reported_at(self, revision: Revision) -> dict[CheckKey, bool]:
-        """Of which checks the entry of that revision, the latest one, spoke; no part of the state.
-
-        True stands for one that was there, and was given again.
-        """
-        if self._reported_at != revision:
-            self._reported, self._reported_at = {}, revision
-        return self._reported
-
-    def own(self, key: InstanceKey) -> States:
-        """Tell the checks of an instance itself."""
-        held = self.instances.get(key)
-        return () if held is None else held.checks
-
-    def of_node(self, node: NodeName) -> States:
-        """Tell the checks that count for all instances on a node."""
-        return self.nodes.get(node, ())
-
-    def find(self, key: InstanceKey, node: NodeName, check_id: str) -> CheckState | None:
-        """Look a check up, of a node if one is named, or else of an instance."""
-        return _find(self.nodes.get(node, ()) if node else self.own(key), check_id)
-
-    def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
-        """The instances on a node that have a check with this id: one, as a rule."""
-        return self._owners.get((node, check_id), {})
-
-    def overlaid(self) -> "CheckTable":
-        copy = CheckTable()
-        copy.instances, copy.nodes = overlay(self.instances), overlay(self.nodes)
-        copy.revisions, copy._owners = overlay(self.revisions), overlay(self._owners, overlay)
-        copy.revision, copy.count = self.revision, self.count
-        return copy
-
-    def declare(
-        self, key: InstanceKey, node: NodeName, health: Health, why: str
-    ) -> tuple[Health, str]:
-        """Take what an instance on a node declares; tell how it is with all its checks."""
-        if key not in self.instances and node not in self.nodes:
-            return health, why
-        return self.put(key, node, CheckedInstance(health, why, self.own(key)))
-
-    def put(self, key: InstanceKey, node: NodeName, checked: CheckedInstance) -> tuple[Health, str]:
-        """Take what an instance declares, and its own checks; tell how it is with all of them."""
-        of_node = self.nodes.get(node, ()) if node else ()
-        if not checked.checks and not of_node:
-            self.store(key, None)
-            return checked.declared, checked.why
-        self.store(key, replace(checked, node=node))
-        return worst(checked.declared, checked.why, (*checked.checks, *of_node))
-
-    def store(self, key: InstanceKey, checked: CheckedInstance | None) -> None:
-        """Replace what is kept of an instance, or forget it."""
-        if self.changed is not None and self.own(key) != (checked.checks if checked else ()):
-            self.changed[key] = None
-        before = self.instances.get(key)
-        if before is not None:
-            self.count -= len(before.checks)
-            for place in _places(before):
-                del self._owners[place][key]
-                if not self._owners[place]:
-                    del self._owners[place]
-        if checked is not None:
-            self.instances[key] = checked
-            self.count += len(checked.checks)
-            for place in _places(checked):
-                self._owners.setdefault(place, {})[key] = True
-        elif before is not None:
-            del self.instances[key]
-
-    def put_of_node(self, node: NodeName, states: States) -> None:
-        """Give a node these checks; then call ``declare`` for each instance on it."""
-        if self.changed is not None:
-            self.changed[node] = None
-        self.count += len(states) - len(self.of_node(node))
-        if states:
-            self.nodes[node] = states
-        else:
-            self.nodes.pop(node, None)
-
-
-def _places(checked: CheckedInstance) -> list[tuple[NodeName, str]]:
-    return [(checked.node, state.check.id) for state in checked.checks] if checked.node else []
 
 
 # What the commands do
 
 
-def put_check(catalog: "Catalog", command: PutCheck) -> Outcome:
+def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
     record = _owner(catalog, command)
     if isinstance(record, Refused):
         return record
     checks = catalog.checks
     states = _states(catalog, command.node, record)
-    before = _find(states, command.check.id)
+    before = find_state(states, command.check.id)
     if before is None and (len(states) >= CHECKS_PER_OWNER_MAX or checks.count >= CHECKS_MAX):
         return Refused(
             Invalid.code,
@@ -212,24 +73,24 @@ def put_check(catalog: "Catalog", command: PutCheck) -> Outcome:
     return 0
 
 
-def drop_check(catalog: "Catalog", command: DropCheck) -> Outcome:
+def drop_check(catalog: Catalog, command: DropCheck) -> Outcome:
     record = _owner(catalog, command)
     if isinstance(record, Refused):
         return record
     states = _states(catalog, command.node, record)
-    if _find(states, command.check_id) is None:
+    if find_state(states, command.check_id) is None:
         return _unknown_check(command)
     left = tuple(state for state in states if state.check.id != command.check_id)
     _set_states(catalog, command.node, record, left)
     return 0
 
 
-def report_check(catalog: "Catalog", command: ReportCheck) -> Outcome:
+def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
     record = _owner(catalog, command)
     if isinstance(record, Refused):
         return record
     states = _states(catalog, command.node, record)
-    before = _find(states, command.check_id)
+    before = find_state(states, command.check_id)
     if before is None:
         return _unknown_check(command)
     catalog.checks.reported_at(catalog.revision)[_key(command, command.check_id)] = False
@@ -247,7 +108,7 @@ def report_check(catalog: "Catalog", command: ReportCheck) -> Outcome:
 # What commands on instances and nodes do to checks
 
 
-def known_states(catalog: "Catalog", key: InstanceKey, checks: Sequence[Check]) -> States:
+def known_states(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) -> States:
     """Make these the checks of an instance: what was found stands if they look at the same."""
     known = {state.check.id: state for state in catalog.checks.own(key)}
     now: dict[str, CheckState] = {}
@@ -263,7 +124,7 @@ def known_states(catalog: "Catalog", key: InstanceKey, checks: Sequence[Check]) 
     return tuple(now[check_id] for check_id in sorted(now))
 
 
-def set_checked(catalog: "Catalog", record: Record, checked: CheckedInstance) -> None:
+def set_checked(catalog: Catalog, record: Record, checked: CheckedInstance) -> None:
     """Take what an instance declares, and its own checks."""
     instance, key = record.instance, key_of(record)
     if checked.checks != catalog.checks.own(key):
@@ -272,7 +133,7 @@ def set_checked(catalog: "Catalog", record: Record, checked: CheckedInstance) ->
     end_without_checks(catalog, instance.node)
 
 
-def set_node_checks(catalog: "Catalog", node: NodeName, states: States) -> None:
+def set_node_checks(catalog: Catalog, node: NodeName, states: States) -> None:
     """Give a node these checks, which count for all instances on it."""
     checks = catalog.checks
     checks.put_of_node(node, states)
@@ -285,7 +146,7 @@ def set_node_checks(catalog: "Catalog", node: NodeName, states: States) -> None:
     end_without_checks(catalog, node)
 
 
-def node_changed(catalog: "Catalog", node: NodeName) -> None:
+def node_changed(catalog: Catalog, node: NodeName) -> None:
     """The entry or a check of a node changed, and so what is told of the services on it."""
     for name in sorted({service for service, _ in catalog.nodes.each_on(node)}):
         catalog.checks.revisions[name] = catalog.revision
@@ -293,14 +154,14 @@ def node_changed(catalog: "Catalog", node: NodeName) -> None:
     catalog.applied.rechecked[""] = None
 
 
-def instance_moved(catalog: "Catalog", instance: Instance, left: NodeName) -> None:
+def instance_moved(catalog: Catalog, instance: Instance, left: NodeName) -> None:
     """An instance is on another node than before, with its checks; empty names stand for none."""
     catalog.nodes.moved((instance.service, instance.id), left, instance.node)
     if left:
         end_without_checks(catalog, left)
 
 
-def instance_gone(catalog: "Catalog", instance: Instance) -> None:
+def instance_gone(catalog: Catalog, instance: Instance) -> None:
     """An instance went, and its checks with it."""
     checks, key = catalog.checks, (instance.service, instance.id)
     if instance.node:
@@ -318,7 +179,7 @@ def instance_gone(catalog: "Catalog", instance: Instance) -> None:
 
 
 def _owner(
-    catalog: "Catalog", command: PutCheck | DropCheck | ReportCheck
+    catalog: Catalog, command: PutCheck | DropCheck | ReportCheck
 ) -> Record | Refused | None:
     """Find the instance whose check it is; None stands for a node."""
     if bool(command.service) == bool(command.node):
@@ -341,13 +202,13 @@ def _owner(
     return record
 
 
-def _states(catalog: "Catalog", node: NodeName, record: Record | None) -> States:
+def _states(catalog: Catalog, node: NodeName, record: Record | None) -> States:
     checks = catalog.checks
     return checks.of_node(node) if record is None else checks.own(key_of(record))
 
 
 def _set_state(
-    catalog: "Catalog", node: NodeName, record: Record | None, states: States, state: CheckState
+    catalog: Catalog, node: NodeName, record: Record | None, states: States, state: CheckState
 ) -> None:
     """Put a check among others of its owner, in place of the one with its id."""
     now = {each.check.id: each for each in states}
@@ -355,7 +216,7 @@ def _set_state(
     _set_states(catalog, node, record, tuple(now[check_id] for check_id in sorted(now)))
 
 
-def _set_states(catalog: "Catalog", node: NodeName, record: Record | None, states: States) -> None:
+def _set_states(catalog: Catalog, node: NodeName, record: Record | None, states: States) -> None:
     if record is None:
         set_node_checks(catalog, node, states)
         return
@@ -363,7 +224,7 @@ def _set_states(catalog: "Catalog", node: NodeName, record: Record | None, state
     set_checked(catalog, record, replace(checked, checks=states))
 
 
-def _show(catalog: "Catalog", record: Record, health: Health, why: str) -> None:
+def _show(catalog: Catalog, record: Record, health: Health, why: str) -> None:
     """Put a record anew if its checks changed what it shows."""
     if record.suspect and not why:  # then why it is suspect is what there is to say
         why = record.why if health == record.health else WHY_CONNECTION_LOST
@@ -380,14 +241,10 @@ def _show(catalog: "Catalog", record: Record, health: Health, why: str) -> None:
     catalog.services.put(service, record, shown)
 
 
-def _changed(catalog: "Catalog", name: ServiceName) -> None:
+def _changed(catalog: Catalog, name: ServiceName) -> None:
     """A check of an instance of that service changed."""
     catalog.checks.revision = catalog.checks.revisions[name] = catalog.revision
     catalog.applied.rechecked[name] = None
-
-
-def _find(states: States, check_id: str) -> CheckState | None:
-    return next((state for state in states if state.check.id == check_id), None)
 
 
 def _declared(record: Record) -> CheckedInstance:

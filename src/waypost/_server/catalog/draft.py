@@ -5,16 +5,14 @@ same steps in the same order.  A command on one key is a draft with one operatio
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final, Literal, assert_never
+from typing import Final, Literal, assert_never
 
 import msgspec
 
 from waypost._protocol.commands import CheckKey, DropKey, KeyOperation, Outcome, PutKey, ReadKey
-from waypost._server.catalog.keys import Pair
 from waypost._server.catalog.lock_sessions import unknown_lock_session
-
-if TYPE_CHECKING:
-    from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.keys import Pair
 
 READ_BYTES_MAX: Final = 1 << 20
 """That one transaction reads of keys."""
@@ -47,7 +45,7 @@ class Miss(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Draft:
     """The keys of a catalog as they would be."""
 
-    def __init__(self, catalog: "Catalog") -> None:
+    def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._changed: dict[str, Pair | None] = {}
         self._steps: list[Pair | DropKey] = []
@@ -159,7 +157,7 @@ class Draft:
         return [pair_or_none] if len(pair_or_none.value) <= room else Miss("too-large")
 
 
-def put_key(catalog: "Catalog", command: PutKey) -> Outcome:
+def put_key(catalog: Catalog, command: PutKey) -> Outcome:
     draft = Draft(catalog)
     done = draft.put(command)
     if isinstance(done, Miss):
@@ -168,7 +166,7 @@ def put_key(catalog: "Catalog", command: PutKey) -> Outcome:
     return 1
 
 
-def drop_key(catalog: "Catalog", command: DropKey) -> Outcome:
+def drop_key(catalog: Catalog, command: DropKey) -> Outcome:
     draft = Draft(catalog)
     if isinstance(draft.operate(command), Miss):
         return 0

@@ -8,116 +8,36 @@ Invariants: no two identities have the same proof; ``by_proof`` lists exactly th
 are; an enforced registry without operators keeps an admin whose token does not end.
 """
 
-from typing import TYPE_CHECKING, Final
-
 from msgspec.structs import replace
 
 from waypost._protocol.commands import (
-    IDENTITY_CHANGED,
     ActFor,
     AddProof,
     CloseLockSession,
-    Command,
     Detach,
     EndProofs,
-    Expire,
     Outcome,
     PutIdentity,
-    ReapCheck,
     Refused,
-    ReportCheck,
     RevokeIdentity,
     SetAccess,
-    Suspect,
-    Sweep,
 )
-from waypost._protocol.identities import (
-    IDENTITIES_MAX,
-    OPERATOR,
-    PROOFS_MAX,
-    WITHOUT_TOKEN,
-    Identity,
-    Proof,
-)
+from waypost._protocol.identities import IDENTITIES_MAX, PROOFS_MAX, WITHOUT_TOKEN, Identity, Proof
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
 from waypost._server.catalog.ownership import LOCK_SESSION
 from waypost._server.catalog.permissions import session_of
-from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import Revision
-
-if TYPE_CHECKING:
-    from waypost._server.catalog.state import Catalog
-
-_OF_NODES: Final = frozenset((Suspect, Expire, Sweep, ReapCheck, ReportCheck, EndProofs))
-"""Commands that nodes give of their own accord, and so for nobody."""
-_OF_ADMINS: Final = frozenset((PutIdentity, AddProof, RevokeIdentity, SetAccess))
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.identities import IdentityTable, is_lasting_admin
+from waypost.errors import Invalid, Rejected
 
 
-class IdentityTable:
-    """All identities, by their names and by their proofs."""
-
-    __slots__ = ("by_name", "by_proof", "has_admin", "is_enforced", "next_end_ms", "revision")
-
-    def __init__(self) -> None:
-        self.by_name: dict[str, Identity] = {}
-        self.by_proof: dict[bytes, str] = {}
-        self.is_enforced = False
-        self.revision: Revision = 0
-        """Of the latest change; 0 if there never was an identity."""
-        self.has_admin = False
-        """Whether an admin has a token that does not end."""
-        self.next_end_ms = 0
-        """Cluster time at which the next proof ends; 0 if none does."""
-
-    def put(self, identity: Identity) -> None:
-        """Add an identity, or replace the one of its name."""
-        self.drop(identity.name)
-        self.by_name[identity.name] = identity
-        for proof in identity.proofs:
-            self.by_proof[proof.sha256] = identity.name
-
-    def drop(self, name: str) -> None:
-        before = self.by_name.pop(name, None)
-        for proof in () if before is None else before.proofs:
-            del self.by_proof[proof.sha256]
-
-    def recount(self) -> None:
-        """Find out again what follows from the identities."""
-        self.has_admin = any(map(_is_lasting_admin, self.by_name.values()))
-        ends = (proof.until_ms for each in self.by_name.values() for proof in each.proofs)
-        self.next_end_ms = min(filter(None, ends), default=0)
-
-    def change_of(self, acts_for: ActFor) -> Refused | None:
-        """Refuse a write if the identity that it is for has changed since; None if it has not."""
-        name = acts_for.name
-        if name == OPERATOR:  # the node that wrote this knows its own operator
-            return None
-        identity = self.by_name.get(name)
-        if identity is not None and identity.generation == acts_for.generation:
-            return None
-        return Refused(
-            IDENTITY_CHANGED, f"{name!r} was revoked or changed while this was under way"
-        )
-
-    def refusal(self, part: list[Command], *, is_mixed: bool) -> Refused | None:
-        """Say why a write that is for nobody may not take effect; None if it may."""
-        kinds = set(map(type, part))
-        if self.is_enforced:
-            is_allowed = kinds <= _OF_NODES
-        else:
-            is_allowed = not ((self.has_admin or is_mixed) and kinds & _OF_ADMINS)
-        if is_allowed:
-            return None
-        return Refused(Denied.code, "the registry is secured, and this says not for whom it is")
-
-
-def act_for(_: "Catalog", command: ActFor) -> Outcome:
+def act_for(_: Catalog, command: ActFor) -> Outcome:
     return Refused(Invalid.code, f"only the first command says for whom a write is: {command}")
 
 
-def put_identity(catalog: "Catalog", command: PutIdentity) -> Outcome:
+def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     table, name = catalog.identities, command.name
     before = table.by_name.get(name)
     proofs = () if before is None else before.proofs
@@ -147,7 +67,7 @@ def put_identity(catalog: "Catalog", command: PutIdentity) -> Outcome:
     return 1
 
 
-def add_proof(catalog: "Catalog", command: AddProof) -> Outcome:
+def add_proof(catalog: Catalog, command: AddProof) -> Outcome:
     table = catalog.identities
     before = table.by_name.get(command.name)
     if before is None or command.name in WITHOUT_TOKEN:
@@ -168,7 +88,7 @@ def add_proof(catalog: "Catalog", command: AddProof) -> Outcome:
     return 0
 
 
-def revoke_identity(catalog: "Catalog", command: RevokeIdentity) -> Outcome:
+def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     table, name = catalog.identities, command.name
     if name not in table.by_name:
         return _unknown(name)
@@ -188,7 +108,7 @@ def revoke_identity(catalog: "Catalog", command: RevokeIdentity) -> Outcome:
     return before - catalog.services.instance_count
 
 
-def end_proofs(catalog: "Catalog", _: EndProofs) -> Outcome:
+def end_proofs(catalog: Catalog, _: EndProofs) -> Outcome:
     table, count = catalog.identities, 0
     for identity in list(table.by_name.values()):
         left = tuple(p for p in identity.proofs if not 0 < p.until_ms <= catalog.now_ms)
@@ -199,7 +119,7 @@ def end_proofs(catalog: "Catalog", _: EndProofs) -> Outcome:
     return count
 
 
-def set_access(catalog: "Catalog", command: SetAccess) -> Outcome:
+def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
     table = catalog.identities
     if command.is_first:
         if table.revision:
@@ -218,13 +138,13 @@ def set_access(catalog: "Catalog", command: SetAccess) -> Outcome:
     return 0
 
 
-def _changed(catalog: "Catalog") -> None:
+def _changed(catalog: Catalog) -> None:
     catalog.identities.revision = catalog.revision
     catalog.identities.recount()
     catalog.applied.has_new_access = True
 
 
-def _taken(catalog: "Catalog", sha256: bytes) -> Refused | None:
+def _taken(catalog: Catalog, sha256: bytes) -> Refused | None:
     owner = catalog.identities.by_proof.get(sha256)
     if owner is None:
         return None
@@ -236,15 +156,11 @@ def _no_admin_left(table: IdentityTable, name: str, after: Identity | None) -> R
     left = [each for each in table.by_name.values() if each.name != name]
     if after is not None:
         left.append(after)
-    if not (table.is_enforced and table.has_admin) or any(map(_is_lasting_admin, left)):
+    if not (table.is_enforced and table.has_admin) or any(map(is_lasting_admin, left)):
         return None
     return Refused(
         Rejected.code, f"{name!r} is the only admin, and nobody could make another: do that first"
     )
-
-
-def _is_lasting_admin(identity: Identity) -> bool:
-    return identity.grants.admin and any(not proof.until_ms for proof in identity.proofs)
 
 
 def _unknown(name: str) -> Refused:

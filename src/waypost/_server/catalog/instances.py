@@ -9,8 +9,6 @@ A registration with checks is a command of its own: those without pay nothing fo
 no moment at which the instance stands there without them.
 """
 
-from typing import TYPE_CHECKING
-
 from msgspec.structs import replace
 
 from waypost._protocol.commands import (
@@ -25,27 +23,25 @@ from waypost._protocol.commands import (
 from waypost._protocol.health_checks import CHECKS_PER_OWNER_MAX, worst
 from waypost._server.catalog.checks import (
     CHECKS_MAX,
-    CheckedInstance,
     instance_gone,
     instance_moved,
     known_states,
     set_checked,
 )
 from waypost._server.catalog.rows import unpack
-from waypost._server.catalog.services import ServiceEntry, is_orphan, unknown_service
-from waypost._server.catalog.sessions import Session
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.checks import CheckedInstance
+from waypost._server.catalog.tables.services import ServiceEntry, is_orphan, unknown_service
+from waypost._server.catalog.tables.sessions import Session
 from waypost.errors import Invalid, Superseded, UnknownInstance, UnknownSession
 from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record, SessionId
-
-if TYPE_CHECKING:
-    from waypost._server.catalog.state import Catalog
 
 INCARNATION_MAX = 2**53 - 1
 """That a client may claim: what JSON readers in every language tell apart (RFC 8259, 6)."""
 WHY_DEREGISTERED = "deregistered"
 
 
-def register(catalog: "Catalog", command: Register) -> Outcome:
+def register(catalog: Catalog, command: Register) -> Outcome:
     given = command.instance
     service = catalog.services.by_name.get(given.service)
     if service is None:
@@ -85,7 +81,7 @@ def register(catalog: "Catalog", command: Register) -> Outcome:
 
 
 def _register_again(
-    catalog: "Catalog", command: Register, service: ServiceEntry, before: Record
+    catalog: Catalog, command: Register, service: ServiceEntry, before: Record
 ) -> Outcome:
     given, held = command.instance, before.instance
     session_id, session = command.session, None
@@ -131,7 +127,7 @@ def _register_again(
     return life
 
 
-def register_checked(catalog: "Catalog", command: RegisterChecked) -> Outcome:
+def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
     given, checks = command.register, catalog.checks
     instance = given.instance
     key = instance.service, instance.id
@@ -157,7 +153,7 @@ def register_checked(catalog: "Catalog", command: RegisterChecked) -> Outcome:
     return life
 
 
-def set_health(catalog: "Catalog", command: SetHealth) -> Outcome:
+def set_health(catalog: Catalog, command: SetHealth) -> Outcome:
     found = _find(catalog, command)
     if isinstance(found, Refused):
         return found
@@ -178,7 +174,7 @@ def set_health(catalog: "Catalog", command: SetHealth) -> Outcome:
     return 0
 
 
-def deregister(catalog: "Catalog", command: Deregister) -> Outcome:
+def deregister(catalog: Catalog, command: Deregister) -> Outcome:
     found = _find(catalog, command)
     if isinstance(found, Refused):
         return found
@@ -186,7 +182,7 @@ def deregister(catalog: "Catalog", command: Deregister) -> Outcome:
     return 0
 
 
-def reap_check(catalog: "Catalog", command: ReapCheck) -> Outcome:
+def reap_check(catalog: Catalog, command: ReapCheck) -> Outcome:
     """Deregister an instance whose check stayed critical."""
     key = command.service, command.id
     state = catalog.checks.find(key, "", command.check_id)
@@ -198,7 +194,7 @@ def reap_check(catalog: "Catalog", command: ReapCheck) -> Outcome:
     return 1
 
 
-def remove(catalog: "Catalog", service: ServiceEntry, record: Record, why: str) -> None:
+def remove(catalog: Catalog, service: ServiceEntry, record: Record, why: str) -> None:
     """Take an instance out, and its checks with it."""
     last = Record(
         record.instance,
@@ -242,7 +238,7 @@ def _impossible(incarnation: int) -> Refused:
 
 
 def _find(
-    catalog: "Catalog", command: SetHealth | Deregister
+    catalog: Catalog, command: SetHealth | Deregister
 ) -> tuple[ServiceEntry, Record] | Refused:
     """Find an instance, in that life of it if one is named."""
     name, instance_id, incarnation = command.service, command.id, command.incarnation

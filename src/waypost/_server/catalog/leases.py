@@ -5,7 +5,6 @@ eviction is held back by the guard (``eviction``), because only eviction is a gu
 """
 
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -13,19 +12,17 @@ from waypost._protocol.commands import Attach, Detach, Expire, Outcome, Refused,
 from waypost._server.catalog.checks import WHY_CONNECTION_LOST
 from waypost._server.catalog.instances import remove, unknown_session
 from waypost._server.catalog.lock_sessions import session_ended
-from waypost._server.catalog.sessions import HELD_ROOM_MIN, Session
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
 from waypost.errors import Invalid
 from waypost.model import Attachment, Record, ServiceName, SessionId
-
-if TYPE_CHECKING:
-    from waypost._server.catalog.state import Catalog
 
 WHY_SESSION_ENDED = "session ended"
 WHY_LEASE_EXPIRED = "lease expired"
 WHY_SWEPT = "lease expired; eviction was rate-limited"
 
 
-def attach(catalog: "Catalog", command: Attach) -> Outcome:
+def attach(catalog: Catalog, command: Attach) -> Outcome:
     if not command.session:
         return Refused(
             Invalid.code,
@@ -51,7 +48,7 @@ def attach(catalog: "Catalog", command: Attach) -> Outcome:
     return session.attachment
 
 
-def detach(catalog: "Catalog", command: Detach) -> Outcome:
+def detach(catalog: Catalog, command: Detach) -> Outcome:
     session = catalog.sessions.find(command.session)
     if session is None:
         return unknown_session(command.session)
@@ -62,7 +59,7 @@ def detach(catalog: "Catalog", command: Detach) -> Outcome:
     return 0
 
 
-def suspect(catalog: "Catalog", command: Suspect) -> Outcome:
+def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     """Yield how many became suspect."""
     session = _attached(catalog, command)
     if session is None:
@@ -73,7 +70,7 @@ def suspect(catalog: "Catalog", command: Suspect) -> Outcome:
     return len(trusted)
 
 
-def expire(catalog: "Catalog", command: Expire) -> Outcome:
+def expire(catalog: Catalog, command: Expire) -> Outcome:
     """Yield how many were evicted; the others of the session became orphans."""
     session = _attached(catalog, command)
     if session is None:
@@ -99,7 +96,7 @@ def expire(catalog: "Catalog", command: Expire) -> Outcome:
     return evicted
 
 
-def sweep(catalog: "Catalog", _: Sweep) -> Outcome:
+def sweep(catalog: Catalog, _: Sweep) -> Outcome:
     """Yield how many were evicted."""
     services = catalog.services
     evicted = 0
@@ -112,7 +109,7 @@ def sweep(catalog: "Catalog", _: Sweep) -> Outcome:
     return evicted
 
 
-def _attached(catalog: "Catalog", command: Suspect | Expire) -> Session | None:
+def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
     """Find the session, unless it has attached anew since."""
     session = catalog.sessions.find(command.session)
     is_current = session is not None and session.attachment == command.attachment
@@ -120,7 +117,7 @@ def _attached(catalog: "Catalog", command: Suspect | Expire) -> Session | None:
 
 
 def _doubt(
-    catalog: "Catalog",
+    catalog: Catalog,
     record: Record,
     is_suspect: bool,
     why: str,
@@ -133,7 +130,7 @@ def _doubt(
     catalog.services.put(service, record, doubted)
 
 
-def _close(catalog: "Catalog", session: Session) -> None:
+def _close(catalog: Catalog, session: Session) -> None:
     catalog.sessions.remove(session)
     catalog.applied.reattached.append(session.id)
     session_ended(catalog, session.id)

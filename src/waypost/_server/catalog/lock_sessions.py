@@ -12,104 +12,23 @@ delay: whoever still believes to hold it has that long to notice (Burrows, Chubb
 Knows no clock: time is cluster time, the stamp of the entry that is being applied.
 """
 
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final
 
 import msgspec
 
 from waypost._protocol.commands import CloseLockSession, OpenLockSession, Outcome, Refused
 from waypost._protocol.health_checks import NodeName
 from waypost._server.catalog.ownership import LOCK_SESSION
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on
 from waypost.errors import Invalid, UnknownLockSession
-from waypost.model import Revision, SessionId
-
-if TYPE_CHECKING:
-    from waypost._server.catalog.state import Catalog
+from waypost.model import SessionId
 
 LOCK_SESSIONS_MAX: Final = 65_536
 LOCK_DELAY_MS_MAX: Final = 60_000
-_DELAYS_KEPT_MIN: Final = 64
-ALIVE: Final = "serfHealth"
-"""The check that every node has in Consul; it fails with the node alone, so it is none here."""
 LEASE_TTLS: Final = 2
 """The lease of a lock session, in TTLs."""
 _SESSION: Final = "holder:"
-
-
-class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Somebody who may hold keys."""
-
-    id: str
-    name: str
-    node: str
-    """The machine or agent that it is on, as its client says."""
-    ttl_ms: int
-    """0 for one that lives until it is closed; see ``LEASE_TTLS``."""
-    behavior: Literal["release", "delete"]
-    """What becomes of its keys when it ends."""
-    lock_delay_ms: int
-    node_checks: tuple[str, ...]
-    service_checks: tuple[str, ...]
-    created: Revision
-
-
-class LockSessionTable:
-    """All open lock sessions by id, in the order in which they were opened.
-
-    Invariant: ``dependent`` lists exactly those that depend on a check.
-    """
-
-    __slots__ = ("_by_id", "_delays", "_delays_kept", "dependent", "revision")
-
-    def __init__(self) -> None:
-        self.revision: Revision = 0
-        """Of the latest that was opened or closed."""
-        self._by_id: dict[str, LockSession] = {}
-        self.dependent: dict[NodeName, dict[str, None]] = {}
-        """By node, those that some check keeps alive."""
-        self._delays: dict[str, int] = {}
-        self._delays_kept = _DELAYS_KEPT_MIN
-
-    def __len__(self) -> int:
-        return len(self._by_id)
-
-    def find(self, lock_session_id: str) -> LockSession | None:
-        return self._by_id.get(lock_session_id)
-
-    def all(self) -> list[LockSession]:
-        return list(self._by_id.values())
-
-    def put(self, lock_session: LockSession) -> None:
-        self._by_id[lock_session.id] = lock_session
-        if _depends_on(lock_session):
-            self.dependent.setdefault(lock_session.node, {})[lock_session.id] = None
-
-    def remove(self, lock_session: LockSession) -> None:
-        del self._by_id[lock_session.id]
-        if _depends_on(lock_session):
-            of_node = self.dependent[lock_session.node]
-            del of_node[lock_session.id]
-            if not of_node:
-                del self.dependent[lock_session.node]
-
-    def hold_back(self, key: str, until_ms: int, now_ms: int) -> None:
-        """Let nobody acquire a key until then."""
-        self._delays.pop(key, None)  # one that is over may be here still, and not after a restart
-        self._delays[key] = until_ms
-        if len(self._delays) > self._delays_kept:
-            self._delays = dict(self.delays(now_ms))
-            self._delays_kept = max(_DELAYS_KEPT_MIN, 2 * len(self._delays))
-
-    def is_held_back(self, key: str, now_ms: int) -> bool:
-        """Whether nobody may acquire a key yet."""
-        return self._delays.get(key, 0) > now_ms
-
-    def delays(self, now_ms: int) -> list[tuple[str, int]]:
-        """Tell which keys are held back, and until when."""
-        return [(key, until) for key, until in self._delays.items() if until > now_ms]
-
-    def restore_delays(self, delays: list[tuple[str, int]]) -> None:
-        """Put back what a snapshot holds."""
-        self._delays.update(delays)
 
 
 def session_of(lock_session_id: str) -> SessionId:
@@ -117,9 +36,9 @@ def session_of(lock_session_id: str) -> SessionId:
     return _SESSION + lock_session_id
 
 
-def open_lock_session(catalog: "Catalog", command: OpenLockSession) -> Outcome:
+def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
     table, revision = catalog.lock_sessions, catalog.revision
-    lost = [each for each in _depends_on(command) if _is_lost(catalog, command.node, each)]
+    lost = [each for each in depends_on(command) if _is_lost(catalog, command.node, each)]
     if lost:
         return Refused(
             Invalid.code,
@@ -154,7 +73,7 @@ def open_lock_session(catalog: "Catalog", command: OpenLockSession) -> Outcome:
     return revision
 
 
-def close_lock_session(catalog: "Catalog", command: CloseLockSession) -> int:
+def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
     """End a lock session, and the session that keeps it alive."""
     session = catalog.sessions.find(session_of(command.id))
     if session is not None:
@@ -163,19 +82,19 @@ def close_lock_session(catalog: "Catalog", command: CloseLockSession) -> int:
     return _end(catalog, command.id)
 
 
-def session_ended(catalog: "Catalog", session_id: SessionId) -> None:
+def session_ended(catalog: Catalog, session_id: SessionId) -> None:
     """End the lock session that lived as long as a session, if it was that of one."""
     if session_id.startswith(_SESSION):
         _end(catalog, session_id.removeprefix(_SESSION))
 
 
-def end_without_checks(catalog: "Catalog", node: NodeName) -> None:
+def end_without_checks(catalog: Catalog, node: NodeName) -> None:
     """Checks on a node changed: end the lock sessions that depend on one that is lost."""
     table = catalog.lock_sessions
     for lock_session_id in list(table.dependent.get(node, ())):
         lock_session = table.find(lock_session_id)
         assert lock_session is not None, "whoever depends is open"
-        if any(_is_lost(catalog, node, check_id) for check_id in _depends_on(lock_session)):
+        if any(_is_lost(catalog, node, check_id) for check_id in depends_on(lock_session)):
             close_lock_session(catalog, CloseLockSession(lock_session_id))
 
 
@@ -188,7 +107,7 @@ def unknown_lock_session(lock_session_id: str) -> Refused:
     )
 
 
-def _end(catalog: "Catalog", lock_session_id: str) -> int:
+def _end(catalog: Catalog, lock_session_id: str) -> int:
     """End a lock session, and let its keys go."""
     table, keys = catalog.lock_sessions, catalog.keys
     lock_session = table.find(lock_session_id)
@@ -214,13 +133,7 @@ def _end(catalog: "Catalog", lock_session_id: str) -> int:
     return 1
 
 
-def _depends_on(lock_session: LockSession | OpenLockSession) -> list[str]:
-    """Tell the checks, of its node or of what runs there, without which a lock session ends."""
-    checks = (*lock_session.node_checks, *lock_session.service_checks)
-    return [each for each in checks if each != ALIVE]
-
-
-def _is_lost(catalog: "Catalog", node: NodeName, check_id: str) -> bool:
+def _is_lost(catalog: Catalog, node: NodeName, check_id: str) -> bool:
     """Whether a check on a node, or on what runs there, is critical or gone."""
     found = catalog.check_on(node, check_id)
     return found is None or found.status == "critical"

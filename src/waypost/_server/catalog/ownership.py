@@ -8,7 +8,7 @@ Invariant: between two entries, ``owned`` names only what exists, and ``totals``
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -27,15 +27,11 @@ from waypost._protocol.commands import (
     Transact,
 )
 from waypost._protocol.health_checks import Check
-from waypost._protocol.identities import OPERATOR, Quota, covers
-from waypost.errors import Rejected
+from waypost._protocol.identities import OPERATOR, covers
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.ownership import OwnerTable, Share, Thing
 from waypost.model import Instance
 
-if TYPE_CHECKING:
-    from waypost._server.catalog.state import Catalog
-
-Thing = tuple[str, str]
-"""A service and the id of an instance, or one of the next three kinds and an id."""
 KEY: Final = "\0key"
 SESSION: Final = "\0session"
 LOCK_SESSION: Final = "\0lock session"
@@ -44,80 +40,6 @@ _ROW_BYTES: Final = 512
 _LOCK_SESSION_BYTES: Final = 8 << 10
 """More than one takes, so that no identity can open all that a registry may have."""
 _encode = msgspec.msgpack.Encoder().encode
-
-
-class Share(msgspec.Struct, array_like=True, gc=False):
-    """What one thing takes of a quota, or all things of one identity."""
-
-    owner: str
-    instances: int = 0
-    checks: int = 0
-    bytes: int = 0
-
-    def add(self, other: "Share", sign: int = 1) -> None:
-        self.instances += sign * other.instances
-        self.checks += sign * other.checks
-        self.bytes += sign * other.bytes
-
-
-class OwnerTable:
-    """The owner of everything that was written with a token."""
-
-    __slots__ = ("_things", "owned", "totals")
-
-    def __init__(self) -> None:
-        self.owned: dict[Thing, Share] = {}
-        """These shares are replaced and never changed, because a snapshot may be reading them."""
-        self.totals: dict[str, Share] = {}
-        self._things: dict[str, dict[Thing, None]] = {}
-        """What each identity owns, in the order of ``owned``."""
-
-    def total_of(self, name: str) -> Share:
-        return self.totals.get(name) or Share(name)
-
-    def put(self, thing: Thing, share: Share) -> None:
-        self.release(thing)
-        total = self.totals[share.owner] = self.total_of(share.owner)
-        total.add(share)
-        share.owner = total.owner  # one string for all of them
-        self.owned[thing] = share
-        self._things.setdefault(share.owner, {})[thing] = None
-
-    def release(self, thing: Thing) -> None:
-        share = self.owned.pop(thing, None)
-        if share is not None:
-            self.totals[share.owner].add(share, -1)
-            del self._things[share.owner][thing]
-
-    def release_all(self, name: str) -> list[Thing]:
-        """Forget what an identity owns, and return it."""
-        things = list(self._things.pop(name, ()))
-        for thing in things:
-            del self.owned[thing]
-        self.totals.pop(name, None)
-        return things
-
-    def excess(self, claims: dict[Thing, Share], quota: Quota) -> Refused | None:
-        """Refuse these shares of one identity if they would take it beyond a quota."""
-        more = Share(next(iter(claims.values())).owner)
-        for thing, share in claims.items():
-            more.add(share)
-            before = self.owned.get(thing)
-            if before is not None and before.owner == share.owner:
-                more.add(before, -1)
-        total = self.total_of(more.owner)
-        for what, has, wants, limit in (
-            ("instances", total.instances, more.instances, quota.instances),
-            ("checks", total.checks, more.checks, quota.checks),
-            ("bytes", total.bytes, more.bytes, quota.bytes),
-        ):
-            if wants > 0 and has + wants > limit:
-                return Refused(
-                    Rejected.code,
-                    f"{what}: {more.owner!r} has {has} and asks for {wants} more, but the limit is "
-                    f"{limit}: remove some, or start the nodes with --limit {what}=N",
-                )
-        return None
 
 
 def changes_no_share(owners: OwnerTable, name: str, commands: list[Command]) -> bool:
@@ -133,10 +55,10 @@ def changes_no_share(owners: OwnerTable, name: str, commands: list[Command]) -> 
 
 
 def run_as_owner(
-    catalog: "Catalog",
+    catalog: Catalog,
     acts_for: ActFor,
     command: Command,
-    run: Callable[["Catalog", Any], Outcome],
+    run: Callable[[Catalog, Any], Outcome],
 ) -> Outcome:
     """Run a command unless it exceeds the quota, and record who owns what it has written."""
     owners = catalog.owners
@@ -157,7 +79,7 @@ def run_as_owner(
     return outcome
 
 
-def release_what_ended(catalog: "Catalog") -> None:
+def release_what_ended(catalog: Catalog) -> None:
     """Forget the keys and sessions that an entry has removed."""
     applied = catalog.applied
     things = [(SESSION, session) for session in applied.reattached]
@@ -168,7 +90,7 @@ def release_what_ended(catalog: "Catalog") -> None:
             catalog.owners.release(thing)
 
 
-def _claims(catalog: "Catalog", name: str, command: Command) -> dict[Thing, Share]:
+def _claims(catalog: Catalog, name: str, command: Command) -> dict[Thing, Share]:
     """The shares of what a command writes, as they are if it succeeds."""
     match command:
         case Register(instance):
@@ -202,7 +124,7 @@ def _claim_of_instance(
 
 
 def _claim_of_check(
-    catalog: "Catalog", name: str, command: PutCheck | DropCheck
+    catalog: Catalog, name: str, command: PutCheck | DropCheck
 ) -> dict[Thing, Share]:
     """A check counts for the owner of its instance.  Operating a service makes no owner."""
     key = command.service, command.id
@@ -220,7 +142,7 @@ def _claim_of_check(
     return _claim_of_instance(owner, record.instance, list(checks.values()))
 
 
-def _without_takeovers(catalog: "Catalog", claims: dict[Thing, Share]) -> dict[Thing, Share]:
+def _without_takeovers(catalog: Catalog, claims: dict[Thing, Share]) -> dict[Thing, Share]:
     """An admin who mends an instance must not take it along when he is revoked."""
     kept: dict[Thing, Share] = {}
     for thing, share in claims.items():
@@ -232,7 +154,7 @@ def _without_takeovers(catalog: "Catalog", claims: dict[Thing, Share]) -> dict[T
     return kept
 
 
-def _find(catalog: "Catalog", thing: Thing) -> object:
+def _find(catalog: Catalog, thing: Thing) -> object:
     kind, name = thing
     if kind == KEY:
         return catalog.keys.find(name)

@@ -53,19 +53,19 @@ from waypost._protocol.health_checks import NodeEntry, NodeName
 from waypost._protocol.identities import Identity
 from waypost._protocol.wire import WRITES_PER_CLIENT
 from waypost._server.catalog.capture import Capture
-from waypost._server.catalog.checks import CheckedInstance, States
 from waypost._server.catalog.deduplication import FIELDS, PackedOutcomes, Window
-from waypost._server.catalog.events import UserEvent
 from waypost._server.catalog.eviction import Bucket
 from waypost._server.catalog.history import CHANGES_MAX, Block, EntryChanges, History
-from waypost._server.catalog.keys import Pair
-from waypost._server.catalog.lock_sessions import LockSession
-from waypost._server.catalog.ownership import Share, Thing
 from waypost._server.catalog.rows import pack
-from waypost._server.catalog.services import ServiceEntry, ServiceTable
-from waypost._server.catalog.sessions import HELD_ROOM_MIN, Session
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.trust import Trust
+from waypost._server.catalog.tables.checks import CheckedInstance, States
+from waypost._server.catalog.tables.events import UserEvent
+from waypost._server.catalog.tables.keys import Pair
+from waypost._server.catalog.tables.lock_sessions import LockSession
+from waypost._server.catalog.tables.ownership import Share, Thing
+from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
+from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
+from waypost._server.catalog.tables.trust import Trust
 from waypost.errors import CorruptData
 from waypost.model import (
     Attachment,

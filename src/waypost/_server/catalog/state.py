@@ -1,88 +1,27 @@
-"""The catalog: what the registry knows, and what each command of the log does to it.
+"""The data of the catalog and the methods that read it. ``apply`` changes it."""
 
-``Catalog.apply`` is the only mutator, and it is total: whatever decodes as a command has an
-outcome, and a refusal is one.  Entries come in order of their index; an entry's index is the
-revision of all that it changes.
-
-Knows no clock: time is the highest stamp applied so far.
-"""
-
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from waypost._protocol.commands import (
-    ActFor,
-    AddProof,
-    AdmitNode,
-    Attach,
-    CloseLockSession,
-    Command,
-    Deregister,
-    Detach,
-    DismissNode,
-    DropCheck,
-    DropKey,
-    DropNode,
-    EndProofs,
-    Expire,
-    FinishRotation,
-    FireEvent,
-    LogBatch,
-    OpenLockSession,
-    Outcome,
-    Part,
-    PutCheck,
-    PutIdentity,
-    PutInvite,
-    PutKey,
-    PutNode,
-    ReapCheck,
-    Register,
-    RegisterChecked,
-    Reopen,
-    ReportCheck,
-    RevokeIdentity,
-    RotateSecret,
-    Secure,
-    SetAccess,
-    SetHealth,
-    Suspect,
-    Sweep,
-    Transact,
-    commands_of,
-    decode_command,
-    encode_part,
-)
+from waypost._protocol.commands import ActFor, Command, Outcome
 from waypost._protocol.health_checks import CheckState, NodeName
 from waypost._protocol.identities import Mode
-from waypost._server.catalog import (
-    checks,
-    draft,
-    events,
-    leases,
-    lock_sessions,
-    nodes,
-    speedups,
-    transactions,
-    trust,
-)
-from waypost._server.catalog import identities as identity_table
-from waypost._server.catalog import instances as instance_commands
+from waypost._server.catalog import speedups
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
-from waypost._server.catalog.history import Author, EntryChanges, History
-from waypost._server.catalog.keys import KeyTable
-from waypost._server.catalog.ownership import (
-    OwnerTable,
-    changes_no_share,
-    release_what_ended,
-    run_as_owner,
-)
+from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import unpack
-from waypost._server.catalog.services import ServiceEntry, ServiceTable, key_of
-from waypost._server.catalog.sessions import Session, SessionTable, held_by
+from waypost._server.catalog.tables.checks import CheckTable
+from waypost._server.catalog.tables.events import EventLog
+from waypost._server.catalog.tables.identities import IdentityTable
+from waypost._server.catalog.tables.keys import KeyTable
+from waypost._server.catalog.tables.lock_sessions import LockSessionTable
+from waypost._server.catalog.tables.nodes import NodeTable
+from waypost._server.catalog.tables.ownership import OwnerTable
+from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable, key_of
+from waypost._server.catalog.tables.sessions import Session, SessionTable, held_by
+from waypost._server.catalog.tables.trust import Trust
 from waypost.model import Change, Health, InstanceId, Record, Revision, ServiceName, SessionId
 
 
@@ -144,13 +83,13 @@ class Catalog:
         """The highest incarnation or attachment given so far: no revision, and often above it."""
         self.services = ServiceTable()
         self.sessions = SessionTable()
-        self.checks = checks.CheckTable()
-        self.nodes = nodes.NodeTable()
+        self.checks = CheckTable()
+        self.nodes = NodeTable()
         self.keys = KeyTable()
-        self.lock_sessions = lock_sessions.LockSessionTable()
-        self.events = events.EventLog()
-        self.identities = identity_table.IdentityTable()
-        self.trust = trust.Trust()
+        self.lock_sessions = LockSessionTable()
+        self.events = EventLog()
+        self.identities = IdentityTable()
+        self.trust = Trust()
         self.owners = OwnerTable()
         self.origins = Origins()
         self.history = History() if history is None else history
@@ -158,59 +97,6 @@ class Catalog:
         """Whether the compiled part applies what it can.  The results are the same without it."""
         self.applied = Applied()
         """What came of the last entry, or of the one that is being applied so far."""
-
-    def apply(self, index: int, batch: LogBatch) -> Applied:
-        """Apply the entry at ``index``."""
-        assert index > self.revision, (index, self.revision)
-        self.revision = index
-        self.now_ms = max(self.now_ms, batch.stamp_ms)
-        entry = EntryChanges(index, self.now_ms, batch.wall_ms)
-        self.applied = applied = Applied(entry=entry)
-        self.services.changes, self.services.changed = entry.changes, applied.changed
-        applied.outcomes, applied.repeated = self.origins.apply(index, batch, self._run_part)
-        if entry.changes:
-            self.history.add(entry, applied.changed)
-        if self.owners.owned:
-            release_what_ended(self)
-        return applied
-
-    def _run_part(self, part: Part, door: str) -> list[Outcome]:
-        self.services.author = Author(door)
-        if self.is_compiled and type(part) is not list and not self.identities.is_enforced:
-            outcomes = speedups.extension.apply(self, part)
-            if outcomes is not None:
-                return outcomes
-        commands = part if type(part) is list else commands_of(part)
-        if commands and type(commands[0]) is ActFor:
-            return self._run_for(commands[0], commands[1:], door)
-        if self.identities.revision or self.trust.is_secured:
-            refused = self.identities.refusal(commands, is_mixed=self.trust.is_secured)
-            if refused is not None:
-                return [refused] * len(commands)
-        if len(commands) == 1:  # as most have
-            command = commands[0]
-            return [COMMANDS[type(command)](self, command)]
-        return [COMMANDS[type(command)](self, command) for command in commands]
-
-    def _run_for(self, acts_for: ActFor, commands: list[Command], door: str) -> list[Outcome]:
-        """Run a write if the identity that it is for has not changed since."""
-        refused, name = self.identities.change_of(acts_for), acts_for.name
-        self.services.author = Author(door or acts_for.door, name, acts_for.address)
-        outcomes: list[Outcome] | None = None
-        if self.is_compiled and not refused and changes_no_share(self.owners, name, commands):
-            outcomes = speedups.extension.apply(self, encode_part(commands))
-        if outcomes is None:
-            outcomes = [
-                refused or run_as_owner(self, acts_for, command, COMMANDS[type(command)])
-                for command in commands
-            ]
-        self.applied.attributed.append((acts_for, commands, outcomes))
-        return outcomes
-
-    def run_encoded(self, encoded: bytes) -> Outcome:
-        """Run one command that the compiled part leaves to this code."""
-        command = decode_command(encoded)
-        return COMMANDS[type(command)](self, command)
 
     def next_serial(self) -> int:
         """Draw an incarnation or an attachment."""
@@ -239,7 +125,7 @@ class Catalog:
         return True
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:
-        """Show a service's records by id: a live view, good until the next ``apply``."""
+        """Show a service's records by id: a live view, good until the next entry."""
         return self.services.by_name.get(name)
 
     def service_names(self) -> list[ServiceName]:
@@ -321,42 +207,3 @@ class Catalog:
 
 def _listed(shard: dict[SessionId, Session]) -> list[Session]:
     return list(shard.values())
-
-
-COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
-    Register: instance_commands.register,
-    RegisterChecked: instance_commands.register_checked,
-    SetHealth: instance_commands.set_health,
-    Deregister: instance_commands.deregister,
-    ReapCheck: instance_commands.reap_check,
-    Attach: leases.attach,
-    Detach: leases.detach,
-    Suspect: leases.suspect,
-    Expire: leases.expire,
-    Sweep: leases.sweep,
-    PutCheck: checks.put_check,
-    DropCheck: checks.drop_check,
-    ReportCheck: checks.report_check,
-    PutNode: nodes.put_node,
-    DropNode: nodes.drop_node,
-    PutKey: draft.put_key,
-    DropKey: draft.drop_key,
-    OpenLockSession: lock_sessions.open_lock_session,
-    CloseLockSession: lock_sessions.close_lock_session,
-    FireEvent: events.fire_event,
-    Transact: transactions.transact,
-    ActFor: identity_table.act_for,
-    PutIdentity: identity_table.put_identity,
-    AddProof: identity_table.add_proof,
-    RevokeIdentity: identity_table.revoke_identity,
-    EndProofs: identity_table.end_proofs,
-    SetAccess: identity_table.set_access,
-    Secure: trust.secure,
-    Reopen: trust.reopen,
-    RotateSecret: trust.rotate_secret,
-    FinishRotation: trust.finish_rotation,
-    PutInvite: trust.put_invite,
-    AdmitNode: trust.admit_node,
-    DismissNode: trust.dismiss_node,
-}
-"""What each command does."""

@@ -10,7 +10,7 @@ So a lock session that ends with a check or a node of the transaction ends after
 An instance is looked for on the node that it names; one that names none is on no node here.
 """
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -35,12 +35,10 @@ from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._server.catalog.checks import drop_check, put_check
 from waypost._server.catalog.draft import Draft, Miss
 from waypost._server.catalog.instances import deregister, register
-from waypost._server.catalog.keys import Pair
 from waypost._server.catalog.nodes import drop_node, put_node
+from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.keys import Pair
 from waypost.model import INSTANCES_PER_SERVICE_MAX, InstanceId, Record
-
-if TYPE_CHECKING:
-    from waypost._server.catalog.state import Catalog
 
 OPERATIONS_MAX: Final = 128
 """Of one transaction."""
@@ -86,7 +84,7 @@ def is_read(operation: Operation) -> bool:
     return isinstance(operation, ReadKey | CheckKey)
 
 
-def transact(catalog: "Catalog", command: Transact) -> Outcome:
+def transact(catalog: Catalog, command: Transact) -> Outcome:
     if len(command.operations) <= OPERATIONS_MAX and all(
         _cannot_miss(catalog, each) for each in command.operations
     ):
@@ -104,12 +102,12 @@ def transact(catalog: "Catalog", command: Transact) -> Outcome:
     return _encoder.encode(done)
 
 
-def rehearse(catalog: "Catalog", operations: list[Operation]) -> Transacted:
+def rehearse(catalog: Catalog, operations: list[Operation]) -> Transacted:
     """Tell what would come of a transaction, and do nothing."""
     return _attempt(catalog, operations)[1]
 
 
-def _cannot_miss(catalog: "Catalog", operation: Operation) -> bool:
+def _cannot_miss(catalog: Catalog, operation: Operation) -> bool:
     """Whether it sets a service whatever others of this kind do, so that it needs no rehearsal."""
     return (
         isinstance(operation, OnService)
@@ -124,7 +122,7 @@ def _cannot_miss(catalog: "Catalog", operation: Operation) -> bool:
 
 
 def _attempt(
-    catalog: "Catalog", operations: list[Operation], target: "Catalog | None" = None
+    catalog: Catalog, operations: list[Operation], target: Catalog | None = None
 ) -> tuple[Draft, Transacted]:
     """Draft the operations on keys, and do the others to ``target`` or else to an overlay."""
     draft = Draft(catalog)
@@ -150,7 +148,7 @@ def _attempt(
 
 
 def _operate(
-    catalog: "Catalog", operation: CatalogOperation, pairs_before: int
+    catalog: Catalog, operation: CatalogOperation, pairs_before: int
 ) -> TransactionEntry | Miss | None:
     match operation:
         case OnNode():
@@ -171,7 +169,7 @@ def _operate(
             return TransactionEntry(pairs_before, record=owner, check=state)
 
 
-def _on_node(catalog: "Catalog", operation: OnNode) -> NodeEntry | Miss | None:
+def _on_node(catalog: Catalog, operation: OnNode) -> NodeEntry | Miss | None:
     given = operation.entry
     name = given.name
     before = catalog.nodes.entries.get(name)
@@ -189,7 +187,7 @@ def _on_node(catalog: "Catalog", operation: OnNode) -> NodeEntry | Miss | None:
     return None
 
 
-def _on_service(catalog: "Catalog", operation: OnService) -> Record | Miss | None:
+def _on_service(catalog: Catalog, operation: OnService) -> Record | Miss | None:
     given, before = operation.instance, _held_on(catalog, operation.node, operation.ids)
     if operation.verb == "get":
         return before or Miss("missing")
@@ -209,7 +207,7 @@ def _on_service(catalog: "Catalog", operation: OnService) -> Record | Miss | Non
     return miss or catalog.services.record((given.service, given.id))
 
 
-def _on_check(catalog: "Catalog", operation: OnCheck) -> CheckState | Miss | None:
+def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
     given, node = operation.check, operation.node
     before = catalog.check_on(node, given.id)
     if operation.verb == "get":
@@ -236,16 +234,16 @@ def _on_check(catalog: "Catalog", operation: OnCheck) -> CheckState | Miss | Non
     return _missed(put_check(catalog, put)) or catalog.check_on(node, given.id)
 
 
-def _drop(catalog: "Catalog", state: CheckState) -> None:
+def _drop(catalog: Catalog, state: CheckState) -> None:
     drop_check(catalog, DropCheck(state.service, state.id, state.node, state.check.id))
 
 
-def _has_node(catalog: "Catalog", name: NodeName, *, is_server: bool) -> bool:
+def _has_node(catalog: Catalog, name: NodeName, *, is_server: bool) -> bool:
     nodes = catalog.nodes
     return is_server or name in nodes.entries or nodes.has_any(name) or name in catalog.checks.nodes
 
 
-def _held_on(catalog: "Catalog", node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
+def _held_on(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> Record | None:
     """Find the instance on a node that has one of these ids."""
     found = min((key for each in ids for key in catalog.nodes.with_id(node, each)), default=None)
     return None if found is None else catalog.services.record(found)

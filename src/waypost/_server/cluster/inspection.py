@@ -19,6 +19,7 @@ from waypost._consensus.storage.records import BODY_START
 from waypost._consensus.storage.restart import recover_directory
 from waypost._consensus.storage.snapshots import SnapshotInfo, chunks_of, read_snapshot_info
 from waypost._protocol.commands import decode_batch
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import digest, load
 from waypost._server.catalog.state import Catalog
 from waypost.errors import CorruptData, Invalid, WaypostError
@@ -181,7 +182,7 @@ def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalo
         if entry.index > upto:
             break
         if entry.kind == KIND_BATCH and len(entry.payload):
-            catalog.apply(entry.index, decode_batch(entry.payload))
+            apply_entry(catalog, entry.index, decode_batch(entry.payload))
     return catalog
 
 

@@ -22,7 +22,7 @@ from waypost._consensus.storage.wal import Wal
 from waypost._protocol.member_names import validate_member_name
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.trust import Trust
+from waypost._server.catalog.tables.trust import Trust
 from waypost._server.cluster.directory_identity import (
     DirectoryIdentity,
     draw_nid,

@@ -8,7 +8,7 @@ import asyncio
 import msgspec
 
 from waypost._protocol.health_checks import CheckKey, CheckState
-from waypost._server.catalog.checks import CheckTable, States
+from waypost._server.catalog.tables.checks import CheckTable, States
 from waypost._server.probes.assignment import seed_of
 from waypost.model import ServiceName
 

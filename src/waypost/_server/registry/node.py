@@ -23,9 +23,9 @@ from waypost._consensus.core.contract import FOREVER
 from waypost._protocol.identities import IMPLIED, WITHOUT_TOKEN, grants_text
 from waypost._protocol.wire import NodeStatus, resolved_head
 from waypost._server.catalog import speedups
-from waypost._server.catalog.sessions import Session
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.sessions import Session
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.connections import Visitors

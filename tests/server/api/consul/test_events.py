@@ -5,7 +5,7 @@ import uuid
 from tests.server.api.mounted import Mounted, served
 
 from waypost._protocol.commands import FireEvent
-from waypost._server.catalog.events import EVENTS_MAX
+from waypost._server.catalog.tables.events import EVENTS_MAX
 
 
 async def fire(there: Mounted, name: str, payload: bytes = b"") -> int:

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -25,7 +26,6 @@ from waypost._protocol.commands import (
     Command,
     Deregister,
     LogBatch,
-    Outcome,
     PutIdentity,
     Refused,
     Register,
@@ -35,6 +35,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.identities import Grants, Quota
 from waypost._server.catalog import speedups
+from waypost._server.catalog.apply import apply_entry, run_encoded
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.operations.incarnations import with_new_incarnation
@@ -59,16 +60,11 @@ VARIANTS: dict[str, list[Any]] = {
 }
 
 
-class Counting(Catalog):
-    """Uses the compiled part, and counts the commands that it hands back."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.is_compiled, self.handed_back = True, 0
-
-    def run_encoded(self, encoded: bytes) -> Outcome:
-        self.handed_back += 1
-        return super().run_encoded(encoded)
+def compiled_catalog() -> Catalog:
+    """Return a catalog that uses the C extension, even if WAYPOST_PURE is set."""
+    catalog = Catalog()
+    catalog.is_compiled = True
+    return catalog
 
 
 def close_calls(seed: int, count: int) -> Iterator[LogBatch]:
@@ -93,12 +89,14 @@ def close_calls(seed: int, count: int) -> Iterator[LogBatch]:
 
 
 def compare(log: Iterator[LogBatch]) -> None:
-    fast, reference = Counting(), Catalog()
+    fast, reference = compiled_catalog(), Catalog()
     reference.is_compiled = False
     under_way, expected = dump(fast), list(dump(reference))
     for index, batch in enumerate(log, 1):
         encoded = replace(batch, parts=[encode_part(commands_of(part)) for part in batch.parts])
-        assert repr(fast.apply(index, encoded)) == repr(reference.apply(index, encoded))
+        assert repr(apply_entry(fast, index, encoded)) == repr(
+            apply_entry(reference, index, encoded)
+        )
         if index % 10 == 0:  # a snapshot is always under way
             assert list(under_way) == expected
             under_way, expected = dump(fast), list(dump(reference))
@@ -114,10 +112,10 @@ def test_a_log_gives_the_same_outcomes_and_snapshots_with_and_without_it(seed: i
 
 
 def test_it_does_the_frequent_cases_itself_even_while_a_snapshot_is_taken() -> None:
-    catalog = Counting()
+    catalog = compiled_catalog()
     Feed(catalog).apply(Attach("s-1", "n-1", 1, 1), Register(PLAIN))
     before, snapshot = list(dump(catalog)), dump(catalog)
-    catalog.apply(2, LogBatch(1, []))
+    apply_entry(catalog, 2, LogBatch(1, []))
     new = replace(PLAIN, id="i-2")
     part: list[Command] = [
         Register(new, "s-1"),
@@ -125,14 +123,15 @@ def test_it_does_the_frequent_cases_itself_even_while_a_snapshot_is_taken() -> N
         SetHealth("orders", "i-2", "warning", "slow"),
         Deregister("orders", "i-1"),
     ]
+    fallback = Mock(wraps=run_encoded)
 
-    assert speedups.extension.apply(catalog, encode_part(part)) == [3, 3, 0, 0]
-    assert catalog.handed_back == 0
+    assert speedups.extension.apply_part(catalog, encode_part(part), fallback) == [3, 3, 0, 0]
+    fallback.assert_not_called()
     assert list(snapshot) == before
 
 
 def test_it_lets_no_service_grow_beyond_the_limit() -> None:
-    feed = Feed(Counting())
+    feed = Feed(compiled_catalog())
     feed.one(Register(PLAIN))
     rows = feed.catalog.services.by_name["orders"].rows
     rows |= dict.fromkeys(map(str, range(model.INSTANCES_PER_SERVICE_MAX - 2)), rows["i-1"])
@@ -143,7 +142,7 @@ def test_it_lets_no_service_grow_beyond_the_limit() -> None:
 
 
 def test_it_keeps_no_reference_that_it_should_give_back() -> None:
-    catalog, new = Counting(), replace(PLAIN, id="i-2")
+    catalog, new = compiled_catalog(), replace(PLAIN, id="i-2")
     Feed(catalog).apply(Attach("s-1", "n-1", 1, 1), Register(PLAIN))
     twice: list[Command] = [Register(new, "s-1"), Register(new, "s-1", "warning")]
     leaving: list[Command] = [Deregister("orders", "i-2")] * 2
@@ -155,12 +154,13 @@ def test_it_keeps_no_reference_that_it_should_give_back() -> None:
         table.author,
         table.by_name["orders"],
         catalog.sessions,
+        run_encoded,
     ]
 
     def held_after(rounds: int) -> tuple[int, list[int]]:
         for _ in range(rounds):
             speedups.extension.validate(encode_part(twice), "s-1", table.by_name)
-            speedups.extension.apply(catalog, encode_part(twice + leaving))
+            speedups.extension.apply_part(catalog, encode_part(twice + leaving), run_encoded)
         table.changes.clear()
         gc.collect()
         return sys.getallocatedblocks(), list(map(sys.getrefcount, shared))
@@ -247,11 +247,11 @@ def damaged(seed: int, count: int) -> Iterator[bytes]:
 def test_what_it_takes_of_damaged_writes_is_applied_as_python_applies_it(seed: int) -> None:
     empty = Catalog()
     taken = [body for body in damaged(seed, 10_000) if is_taken(body, empty)]
-    fast, reference = Counting(), Catalog()
+    fast, reference = compiled_catalog(), Catalog()
     reference.is_compiled = False
 
     for catalog in (fast, reference):
-        catalog.apply(1, LogBatch(1, [[Attach("s-1", "n-1", 1, 1)], *taken]))
+        apply_entry(catalog, 1, LogBatch(1, [[Attach("s-1", "n-1", 1, 1)], *taken]))
 
     assert len(fast.history) > 100
     assert list(dump(fast)) == list(dump(reference))

@@ -16,7 +16,7 @@ from waypost._protocol.agents.descriptions import FIRST_KEYS, AgentProtocol, rea
 from waypost._protocol.health_checks import protocol_of
 from waypost._server.api.agents.listings import AgentReplica, Listing, ListingKey, descriptions_of
 from waypost._server.catalog.rows import pack
-from waypost._server.catalog.services import key_of
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Change, Record, Revision, ServiceName, is_pickable

@@ -16,7 +16,7 @@ from waypost._server.api.consul.blocking_queries import EventsTopic
 from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.app import WholeAnswer
-from waypost._server.catalog.events import UserEvent
+from waypost._server.catalog.tables.events import UserEvent
 
 
 class EventView(msgspec.Struct, rename="pascal", frozen=True):

@@ -15,7 +15,7 @@ from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.http_server.app import WholeAnswer
-from waypost._server.catalog.keys import VALUE_BYTES_MAX, Pair
+from waypost._server.catalog.tables.keys import VALUE_BYTES_MAX, Pair
 from waypost.errors import UnknownLockSession
 from waypost.model import Revision
 

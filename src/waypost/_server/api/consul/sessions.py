@@ -16,7 +16,8 @@ from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.catalog_view import SERF
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.http_server.app import WholeAnswer
-from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX, LockSession
+from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
+from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost.errors import Invalid, UnknownLockSession
 
 _LOCK_DELAY_NS: Final = 15 * 10**9

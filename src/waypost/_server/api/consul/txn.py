@@ -52,7 +52,7 @@ from waypost._server.api.consul.kv import pair_view
 from waypost._server.api.consul.names import node_of, qualified_id
 from waypost._server.api.http_server.app import WholeAnswer
 from waypost._server.catalog.draft import Miss
-from waypost._server.catalog.keys import VALUE_BYTES_MAX
+from waypost._server.catalog.tables.keys import VALUE_BYTES_MAX
 from waypost._server.catalog.transactions import (
     OPERATIONS_MAX,
     Transacted,

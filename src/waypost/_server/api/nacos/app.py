@@ -31,7 +31,7 @@ from waypost._server.api.nacos.logins import (
 from waypost._server.api.nacos.parameters import NacosParameters, read_parameters
 from waypost._server.api.nacos.payloads import message_of
 from waypost._server.api.nacos.registrations import Registrations
-from waypost._server.catalog.services import is_orphan, key_of
+from waypost._server.catalog.tables.services import is_orphan, key_of
 from waypost._server.interop.nacos.instances import ListedHost, host_of, id_of, timeouts_ms
 from waypost._server.interop.nacos.names import DEFAULT_GROUP
 from waypost._server.registry.auth.principals import CALLER

@@ -8,8 +8,8 @@ from typing import Final
 
 from waypost._protocol.commands import DropKey, PutKey, ReadKey
 from waypost._server.api.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
-from waypost._server.catalog.keys import Pair
 from waypost._server.catalog.permissions import denied, may
+from waypost._server.catalog.tables.keys import Pair
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, read_part
 from waypost._server.registry.auth.principals import Caller, require
 from waypost._server.registry.operations.services import NodeRegistry

@@ -16,7 +16,7 @@ from waypost._protocol.commands import Command, Deregister, Register, SetHealth
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import join_host_port
 from waypost._server.catalog.rows import pack, unpack
-from waypost._server.catalog.services import ServiceEntry, key_of
+from waypost._server.catalog.tables.services import ServiceEntry, key_of
 from waypost._server.interop.nacos.instances import (
     BEAT_MS,
     WHY_DISABLED,

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from waypost._protocol.commands import Register
 from waypost._server.api.nacos.registrations import BATCH_MAX
 from waypost._server.catalog.rows import Records
-from waypost._server.catalog.services import is_orphan
+from waypost._server.catalog.tables.services import is_orphan
 from waypost._server.interop.nacos.instances import WHY_DISABLED
 from waypost._server.interop.nacos.names import NacosName, name_of
 from waypost._server.registry.operations.services import NodeRegistry

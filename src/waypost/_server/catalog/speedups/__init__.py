@@ -23,6 +23,6 @@ else:
     except ImportError:
         extension = None
 
-IS_INSTALLED: Final = hasattr(extension, "apply")
+IS_INSTALLED: Final = hasattr(extension, "apply_part")
 IS_ACTIVE: Final = IS_INSTALLED and os.environ.get("WAYPOST_PURE", "") in ("", "0")
 BUILD: Final = "compiled" if IS_ACTIVE else "python"

@@ -1,3 +1,4 @@
+from collections.abc import Callable
 from typing import Any
 
 def count(part: bytes, /) -> int:
@@ -9,5 +10,10 @@ def validate(part: bytes, session: str, services: dict[str, Any], /) -> int:
     They may name ``session`` or none.  ``services`` is ``ServiceTable.by_name``.
     """
 
-def apply(catalog: object, part: object, /) -> list[Any] | None:
-    """Apply the bytes of a plain write and return its outcomes; do nothing to any other."""
+def apply_part(
+    catalog: object, part: object, fallback: Callable[[Any, bytes], object], /
+) -> list[Any] | None:
+    """Apply the bytes of a plain write and return its outcomes; return None for any other write.
+
+    Calls ``fallback(catalog, command)`` for each command that needs the Python code.
+    """

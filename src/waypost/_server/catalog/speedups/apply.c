@@ -1,7 +1,7 @@
 /* Applies plain commands to the catalog: a new row is put together from the bytes of the command
  * and those of the old row.
  *
- * Reference: the functions of the same names in catalog/instance_commands.py.  Each function here
+ * Reference: the functions of the same names in catalog/instances.py.  Each function here
  * first asks whether its case is the simple one, and calls `in_python` before it has changed
  * anything if not.  So refusals, takeovers, checks and new services have one implementation.
  */
@@ -12,6 +12,7 @@ enum { INSTANCES_PER_SERVICE_MAX = 100000 };
 /* What is needed of the catalog.  No command replaces one of these. */
 typedef struct {
     PyObject *object;
+    PyObject *run_encoded; /* Runs one command in Python: (catalog, bytes) -> outcome. */
     PyObject *services, *by_name, *changes, *author; /* The ServiceTable, and of it. */
     PyObject *checked;                               /* CheckTable.instances */
     PyObject *revision_object;
@@ -52,10 +53,12 @@ static void close_catalog(Catalog *catalog) {
 
 static PyObject *in_python(const Catalog *catalog, const Command *command) {
     OWNED *encoded = PyBytes_FromStringAndSize(command->encoded.at, command->encoded.size);
-    return encoded ? CALL(catalog->object, names.run_encoded, encoded) : NULL;
+    if (!encoded)
+        return NULL;
+    return PyObject_CallFunctionObjArgs(catalog->run_encoded, catalog->object, encoded, NULL);
 }
 
-/* Changing the table.  Reference: `put` and `remove` in catalog/service_records.py. */
+/* Changing the table.  Reference: `put` and `remove` in catalog/tables/services.py. */
 
 static PyObject *pack(const Record *record) {
     Writer counter = {NULL, 0};
@@ -235,8 +238,9 @@ static PyObject *run(const Catalog *catalog, const Command *command) {
     }
 }
 
-static PyObject *run_all(PyObject *object, const Command *commands, size_t count) {
-    __attribute__((cleanup(close_catalog))) Catalog catalog = {0};
+static PyObject *run_all(PyObject *object, PyObject *run_encoded, const Command *commands,
+                         size_t count) {
+    __attribute__((cleanup(close_catalog))) Catalog catalog = {.run_encoded = run_encoded};
     OWNED *outcomes = PyList_New(count);
     if (!outcomes || !open_catalog(object, &catalog))
         return NULL;
@@ -248,7 +252,7 @@ static PyObject *run_all(PyObject *object, const Command *commands, size_t count
     return Py_NewRef(outcomes);
 }
 
-PyObject *apply_part(PyObject *object, Span part) {
+PyObject *apply_part(PyObject *object, Span part, PyObject *run_encoded) {
     /* All commands are read before the first is applied, because Python gets all or none. */
     Reader in = reader_of(part, true); /* Nothing enters the log unless its texts are UTF-8. */
     size_t count = read_array(&in);
@@ -257,7 +261,8 @@ PyObject *apply_part(PyObject *object, Span part) {
         return PyErr_NoMemory();
     for (size_t i = 0; i < count && !in.has_failed; i++)
         read_command(&in, &commands[i]);
-    PyObject *outcomes = is_read(&in) ? run_all(object, commands, count) : Py_NewRef(Py_None);
+    PyObject *outcomes =
+        is_read(&in) ? run_all(object, run_encoded, commands, count) : Py_NewRef(Py_None);
     PyMem_Free(commands);
     return outcomes;
 }

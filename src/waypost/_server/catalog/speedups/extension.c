@@ -82,12 +82,12 @@ static PyObject *validate(PyObject *Py_UNUSED(module), PyObject *const *args, Py
 }
 
 static PyObject *apply(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ssize_t given) {
-    if (given != 2)
-        return PyErr_Format(PyExc_TypeError, "apply takes a catalog and a part");
+    if (given != 3)
+        return PyErr_Format(PyExc_TypeError, "apply_part takes a catalog, a part and a fallback");
     Py_buffer part;
     if (PyObject_GetBuffer(args[1], &part, PyBUF_SIMPLE) < 0)
         return NULL;
-    PyObject *outcomes = apply_part(args[0], (Span){part.buf, part.len});
+    PyObject *outcomes = apply_part(args[0], (Span){part.buf, part.len}, args[2]);
     PyBuffer_Release(&part);
     return outcomes;
 }
@@ -95,7 +95,7 @@ static PyObject *apply(PyObject *Py_UNUSED(module), PyObject *const *args, Py_ss
 static PyMethodDef functions[] = {
     {"count", count, METH_O, NULL},
     {"validate", (PyCFunction)(void (*)(void))validate, METH_FASTCALL, NULL},
-    {"apply", (PyCFunction)(void (*)(void))apply, METH_FASTCALL, NULL},
+    {"apply_part", (PyCFunction)(void (*)(void))apply, METH_FASTCALL, NULL},
     {0},
 };
 

@@ -19,7 +19,7 @@ static inline void give_back(PyObject **object) { Py_XDECREF(*object); }
 #define EACH_NAME(DO) \
     DO(author) DO(by_name) DO(captures) DO(changed) DO(changes) DO(checks) DO(down) DO(find) \
     DO(hold) DO(instance_count) DO(instances) DO(keep) DO(next_serial) DO(now_ms) \
-    DO(owned) DO(owners) DO(revision) DO(rows) DO(run_encoded) DO(services) DO(sessions) DO(up)
+    DO(owned) DO(owners) DO(revision) DO(rows) DO(services) DO(sessions) DO(up)
 // clang-format on
 #define DECLARE(name) PyObject *name;
 extern struct Names { EACH_NAME(DECLARE) } names;
@@ -44,4 +44,4 @@ static inline PyObject *new_text(Span text) {
 
 void classify_characters(void);
 PyObject *validate_part(Span part, Span session, PyObject *by_name);
-PyObject *apply_part(PyObject *catalog, Span part);
+PyObject *apply_part(PyObject *catalog, Span part, PyObject *run_encoded);

@@ -17,15 +17,15 @@ from waypost._protocol import wire
 from waypost._protocol.commands import CloseLockSession, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import Identity
-from waypost._server.catalog.checks import CheckTable, States
-from waypost._server.catalog.events import EventLog
 from waypost._server.catalog.history import History
-from waypost._server.catalog.keys import KeyTable, Pair
-from waypost._server.catalog.lock_sessions import LockSession, LockSessionTable
-from waypost._server.catalog.nodes import NodeTable
 from waypost._server.catalog.permissions import denied, may, may_ask
-from waypost._server.catalog.services import ServiceTable
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.checks import CheckTable, States
+from waypost._server.catalog.tables.events import EventLog
+from waypost._server.catalog.tables.keys import KeyTable, Pair
+from waypost._server.catalog.tables.lock_sessions import LockSession, LockSessionTable
+from waypost._server.catalog.tables.nodes import NodeTable
+from waypost._server.catalog.tables.services import ServiceTable
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revision, ServiceName
 

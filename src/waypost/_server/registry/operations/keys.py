@@ -36,15 +36,11 @@ from waypost._protocol.health_checks import (
     validate_node,
     validate_node_name,
 )
-from waypost._server.catalog.keys import KEY_BYTES_MAX, PAIR_BYTES, VALUE_BYTES_MAX
-from waypost._server.catalog.lock_sessions import (
-    LEASE_TTLS,
-    LockSession,
-    session_of,
-    unknown_lock_session,
-)
+from waypost._server.catalog.lock_sessions import LEASE_TTLS, session_of, unknown_lock_session
 from waypost._server.catalog.permissions import lock_session_id_of
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.keys import KEY_BYTES_MAX, PAIR_BYTES, VALUE_BYTES_MAX
+from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.transactions import (
     OPERATIONS_MAX,
     Transacted,

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import Final, Generic, TypeVar
 
 from waypost._server.catalog.rows import Records
-from waypost._server.catalog.services import key_of
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.watches import Burst

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol
 
 from waypost._protocol.commands import Command, Expire, Suspect
-from waypost._server.catalog.sessions import Session
+from waypost._server.catalog.tables.sessions import Session
 from waypost.model import Attachment, Record, SessionId
 
 LEASE_PREFIX: Final = "lease:"

@@ -20,8 +20,8 @@ from waypost._protocol.commands import (
     Sweep,
     encode_part,
 )
-from waypost._server.catalog.sessions import Session
 from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.leases import OwnedSessions
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost._server.registry.writes.queue import WriteQueue

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from waypost._protocol.commands import Command, Expire
-from waypost._server.catalog.sessions import Session
+from waypost._server.catalog.tables.sessions import Session
 
 LOOK_NS: Final = 250_000_000
 LIST_AGAIN_NS: Final = 5_000_000_000

@@ -13,8 +13,8 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._server.catalog.rows import pack, unpack
-from waypost._server.catalog.services import ServiceEntry
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.registry.sites.site import Site
 from waypost.model import (
     AS_OF_KEY,

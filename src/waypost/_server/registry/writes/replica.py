@@ -26,6 +26,7 @@ from waypost._protocol.commands import (
     decode_batch,
     encode_batch,
 )
+from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Applied, Catalog
 from waypost.errors import WaypostError
 from waypost.model import Revision
@@ -167,9 +168,9 @@ class Replica:
         ``token`` is 0 for an entry of another node, or from before a restart.
         """
         if token == 0:
-            return self.catalog.apply(index, decode_batch(payload))
+            return apply_entry(self.catalog, index, decode_batch(payload))
         proposal, batch = self._sealed.pop(token)
-        applied = self.catalog.apply(index, batch)
+        applied = apply_entry(self.catalog, index, batch)
         self._uncount(proposal)
         revisions = [index] * len(proposal.items)
         for number, revision in applied.repeated.items():

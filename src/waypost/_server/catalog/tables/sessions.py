@@ -18,7 +18,7 @@ from msgspec import Struct, structs
 
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.rows import Row, pack, unpack
-from waypost._server.catalog.services import ServiceTable
+from waypost._server.catalog.tables.services import ServiceTable
 from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceName, SessionId
 
 SHARDS = 256

@@ -1,0 +1,170 @@
+"""Apply log entries to the catalog.
+
+``apply_entry`` is the only mutator, and it is total: every command that decodes has an outcome,
+which may be a refusal. Entries are applied in index order, and an entry's index becomes the
+revision of everything it changes. Time is the highest stamp applied so far; no clock is read.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from waypost._protocol.commands import (
+    ActFor,
+    AddProof,
+    AdmitNode,
+    Attach,
+    CloseLockSession,
+    Command,
+    Deregister,
+    Detach,
+    DismissNode,
+    DropCheck,
+    DropKey,
+    DropNode,
+    EndProofs,
+    Expire,
+    FinishRotation,
+    FireEvent,
+    LogBatch,
+    OpenLockSession,
+    Outcome,
+    Part,
+    PutCheck,
+    PutIdentity,
+    PutInvite,
+    PutKey,
+    PutNode,
+    ReapCheck,
+    Register,
+    RegisterChecked,
+    Reopen,
+    ReportCheck,
+    RevokeIdentity,
+    RotateSecret,
+    Secure,
+    SetAccess,
+    SetHealth,
+    Suspect,
+    Sweep,
+    Transact,
+    commands_of,
+    decode_command,
+    encode_part,
+)
+from waypost._server.catalog import (
+    checks,
+    draft,
+    events,
+    leases,
+    lock_sessions,
+    nodes,
+    speedups,
+    transactions,
+    trust,
+)
+from waypost._server.catalog import identities as identity_table
+from waypost._server.catalog import instances as instance_commands
+from waypost._server.catalog.history import Author, EntryChanges
+from waypost._server.catalog.ownership import changes_no_share, release_what_ended, run_as_owner
+from waypost._server.catalog.state import Applied, Catalog
+
+
+def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
+    """Apply the log entry at ``index`` to the catalog, and return its outcomes and changes."""
+    assert index > catalog.revision, (index, catalog.revision)
+    catalog.revision = index
+    catalog.now_ms = max(catalog.now_ms, batch.stamp_ms)
+    entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
+    catalog.applied = applied = Applied(entry=entry)
+    catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
+    applied.outcomes, applied.repeated = catalog.origins.apply(
+        index, batch, partial(_run_part, catalog)
+    )
+    if entry.changes:
+        catalog.history.add(entry, applied.changed)
+    if catalog.owners.owned:
+        release_what_ended(catalog)
+    return applied
+
+
+def _run_part(catalog: Catalog, part: Part, door: str) -> list[Outcome]:
+    catalog.services.author = Author(door)
+    if catalog.is_compiled and type(part) is not list and not catalog.identities.is_enforced:
+        outcomes = speedups.extension.apply_part(catalog, part, run_encoded)
+        if outcomes is not None:
+            return outcomes
+    commands = part if type(part) is list else commands_of(part)
+    if commands and type(commands[0]) is ActFor:
+        return _run_for(catalog, commands[0], commands[1:], door)
+    if catalog.identities.revision or catalog.trust.is_secured:
+        refused = catalog.identities.refusal(commands, is_mixed=catalog.trust.is_secured)
+        if refused is not None:
+            return [refused] * len(commands)
+    if len(commands) == 1:  # as most have
+        command = commands[0]
+        return [COMMANDS[type(command)](catalog, command)]
+    return [COMMANDS[type(command)](catalog, command) for command in commands]
+
+
+def _run_for(
+    catalog: Catalog, acts_for: ActFor, commands: list[Command], door: str
+) -> list[Outcome]:
+    """Run a write if the identity that it is for has not changed since."""
+    refused, name = catalog.identities.change_of(acts_for), acts_for.name
+    catalog.services.author = Author(door or acts_for.door, name, acts_for.address)
+    outcomes: list[Outcome] | None = None
+    if catalog.is_compiled and not refused and changes_no_share(catalog.owners, name, commands):
+        outcomes = speedups.extension.apply_part(catalog, encode_part(commands), run_encoded)
+    if outcomes is None:
+        outcomes = [
+            refused or run_as_owner(catalog, acts_for, command, COMMANDS[type(command)])
+            for command in commands
+        ]
+    catalog.applied.attributed.append((acts_for, commands, outcomes))
+    return outcomes
+
+
+def run_encoded(catalog: Catalog, encoded: bytes) -> Outcome:
+    """Run one encoded command. The C extension calls this for the cases it does not handle."""
+    command = decode_command(encoded)
+    return COMMANDS[type(command)](catalog, command)
+
+
+COMMANDS: Final[dict[type[Command], Callable[[Catalog, Any], Outcome]]] = {
+    Register: instance_commands.register,
+    RegisterChecked: instance_commands.register_checked,
+    SetHealth: instance_commands.set_health,
+    Deregister: instance_commands.deregister,
+    ReapCheck: instance_commands.reap_check,
+    Attach: leases.attach,
+    Detach: leases.detach,
+    Suspect: leases.suspect,
+    Expire: leases.expire,
+    Sweep: leases.sweep,
+    PutCheck: checks.put_check,
+    DropCheck: checks.drop_check,
+    ReportCheck: checks.report_check,
+    PutNode: nodes.put_node,
+    DropNode: nodes.drop_node,
+    PutKey: draft.put_key,
+    DropKey: draft.drop_key,
+    OpenLockSession: lock_sessions.open_lock_session,
+    CloseLockSession: lock_sessions.close_lock_session,
+    FireEvent: events.fire_event,
+    Transact: transactions.transact,
+    ActFor: identity_table.act_for,
+    PutIdentity: identity_table.put_identity,
+    AddProof: identity_table.add_proof,
+    RevokeIdentity: identity_table.revoke_identity,
+    EndProofs: identity_table.end_proofs,
+    SetAccess: identity_table.set_access,
+    Secure: trust.secure,
+    Reopen: trust.reopen,
+    RotateSecret: trust.rotate_secret,
+    FinishRotation: trust.finish_rotation,
+    PutInvite: trust.put_invite,
+    AdmitNode: trust.admit_node,
+    DismissNode: trust.dismiss_node,
+}
+"""The handler of each command type."""

@@ -1,0 +1,1 @@
+"""The tables of the catalog. They hold data and indexes, and do not import the commands."""
