@@ -185,7 +185,7 @@ class Cluster:
             if self._etcd is not None:
                 engine = node.node.engine
                 assert isinstance(engine, MemberEngine)
-                assert engine._external is not None
+                assert isinstance(engine._external, EtcdEpoch)
                 _crash(node, engine._external)
             else:
                 await node.node.stop()

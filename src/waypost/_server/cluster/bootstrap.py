@@ -38,7 +38,7 @@ from waypost._server.cluster.directory_identity import (
 )
 from waypost._server.cluster.founding import FoundCluster, NewNode, find_cluster
 from waypost._server.cluster.peer_nodes import Cluster
-from waypost._server.engine.etcd.external_log import ExternalLogs, Participant
+from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
 from waypost._server.engine.etcd.log_setup import find_epoch
 from waypost._server.engine.etcd.preflight import require_private
 from waypost._server.engine.member_engine import MemberEngine
@@ -146,7 +146,7 @@ async def _open_over_etcd(
         )
     node = Node(config.name, cluster, Catalog(), clock=clock, keys=keys)
     me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
-    external_logs = ExternalLogs(me, etcd, config.settings)
+    external_logs = EtcdLogs(me, etcd, config.settings)
     boot, moment = Boot(epoch=epoch), MemberTime(clock)
     engine = _engine(
         config, boot, me.nid, epoch.lineage, 0, None, node, moment, external_logs, on_fatal
@@ -158,6 +158,7 @@ async def _open_over_etcd(
         await engine.stop()
         raise
     engine.start()
+    external_logs.attach(engine)
     node.waits_until_secured = config.must_be_secured
     node.founds_secured = config.must_be_secured and not node.catalog.serial
     node.start(engine)
@@ -263,7 +264,7 @@ def _open(
         applied = boot.snap.index
         moment = MemberTime(clock)
         taking_part = Participant(me, node, identity.cluster, config.address, has_disk=True)
-        external_logs = ExternalLogs(taking_part, config.etcd, config.settings)
+        external_logs = EtcdLogs(taking_part, config.etcd, config.settings)
         engine = _engine(
             config, boot, me, lineage, applied, storage, node, moment, external_logs, on_fatal
         )
@@ -285,6 +286,7 @@ def _open(
     if epoch is None and identity.epoch is not None:
         engine.begin_epoch(identity.epoch)
     engine.start()
+    external_logs.attach(engine)
     node.start(engine)
     if (config.initial_cluster or config.seeds) and not config.follows_only:
         cluster.join()
@@ -300,7 +302,7 @@ def _engine(
     storage: Storage | None,
     node: Node,
     moment: MemberTime,
-    external_logs: ExternalLogs | None,
+    external_logs: EtcdLogs | None,
     on_fatal: Callable[[BaseException], None],
 ) -> MemberEngine:
     settings = config.settings

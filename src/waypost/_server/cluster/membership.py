@@ -23,7 +23,7 @@ from waypost._protocol import wire
 from waypost._protocol.wire import ClusterAsk, ClusterState, MemberView
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
 from waypost._server.cluster.security import ClusterSecurity
-from waypost._server.engine.etcd.external_log import ANYWAY, ExternalLogs
+from waypost._server.engine.etcd.external_log import ANYWAY, EtcdLogs
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peer_frames import PeerHello
 from waypost._server.transport.peers import Peers
@@ -71,7 +71,7 @@ class Membership:
         self._calls = calls
         self._security = security
         self._clock = clock
-        self.external_logs: ExternalLogs | None = None
+        self.external_logs: EtcdLogs | None = None
         """Tests whether this node can use an etcd."""
         self._one_at_a_time = asyncio.Lock()
         calls.serve(PREFLIGHT, self._preflight_asked)

@@ -8,7 +8,7 @@ clients see.
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
+from typing import Concatenate, Final, ParamSpec
 
 from waypost._consensus.core.contract import FOREVER, Done, Snap, Write
 from waypost._consensus.core.epoch import Epoch, Peer
@@ -16,6 +16,7 @@ from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
 from waypost._consensus.epochs.peer_messages import PeerMessage
 from waypost._server.engine.disk_thread import DiskThread
+from waypost._server.engine.external_log import ExternalLog, ExternalLogs
 from waypost._server.engine.member_time import Alarm, MemberTime
 from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
 from waypost._server.registry.diagnostics.consensus_trace import AgreementTrace
@@ -23,9 +24,6 @@ from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied
 from waypost.errors import CorruptData, Unavailable, WaypostError
-
-if TYPE_CHECKING:
-    from waypost._server.engine.etcd.external_log import EtcdEpoch, ExternalLogs
 
 P = ParamSpec("P")
 log = logging.getLogger("waypost.consensus")
@@ -53,7 +51,7 @@ class MemberEngine:
         sink: Sink,
         on_fatal: Callable[[BaseException], None],
         time_of_member: "MemberTime",
-        external_logs: "ExternalLogs | None" = None,
+        external_logs: ExternalLogs | None = None,
     ) -> None:
         """``applied`` is the index of the snapshot from which the sink's state was loaded, or 0."""
         self._member = member
@@ -96,13 +94,11 @@ class MemberEngine:
     def start(self) -> None:
         """Apply what the log held at the start, and take part from now on."""
         self._run()
-        if self._external_logs is not None:
-            self._external_logs.attach(self)
 
     # Status
 
     @property
-    def _external(self) -> "EtcdEpoch | None":
+    def _external(self) -> ExternalLog | None:
         """This node's part in the present epoch if its log is an external one."""
         return None if self._external_logs is None else self._external_logs.present
 
@@ -114,8 +110,8 @@ class MemberEngine:
         leader = peers.get(status.leader) if external is None else None
         members = {peer.name: peer.address for peer in epoch.members.values()}
         if external is not None and self._storage is None:
-            members = external.node_leases.alive  # every node that is up takes part
-        is_writable = self._writable and (external is None or external.log.is_writable)
+            members = external.live_nodes  # every node that is up takes part
+        is_writable = self._writable and (external is None or external.is_writable)
         return EngineStatus(
             engine=epoch.engine,
             role=status.role if external is None else MEMBER,
@@ -147,7 +143,7 @@ class MemberEngine:
     def fresh_ns(self) -> int:
         """A time at which everything that was committed had been applied here."""
         if self._external is not None:
-            return self._external.log.fresh_ns
+            return self._external.fresh_ns
         now = self._time.clock()
         if self._fresh_ns != FOREVER and now - self._fresh_at_ns > FRESH_KEPT_NS:
             self._fresh_ns, self._fresh_at_ns = self._member.status.fresh, now
@@ -157,7 +153,7 @@ class MemberEngine:
     def is_busy(self) -> bool:
         """Whether a write is on its way to the disk or to the external log."""
         external = self._external
-        return self._writes_under_way > 0 if external is None else external.log.is_busy
+        return self._writes_under_way > 0 if external is None else external.is_busy
 
     @property
     def applied(self) -> int:
@@ -174,7 +170,7 @@ class MemberEngine:
         """How often the log was made durable, and how many seconds that took in total."""
         if self._disk is not None:
             return self._disk.syncs, self._disk.seconds
-        return (0, 0.0) if self._external is None else self._external.log.transactions
+        return (0, 0.0) if self._external is None else self._external.syncs
 
     # Requests of the node
 

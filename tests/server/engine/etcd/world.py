@@ -26,7 +26,7 @@ class Member:
     def part(self) -> EtcdEpoch:
         assert isinstance(self.node.engine, MemberEngine)
         part = self.node.engine._external
-        assert part is not None
+        assert isinstance(part, EtcdEpoch)
         return part
 
     async def register(self, n: int, version: str = "1") -> int:

@@ -71,7 +71,7 @@ class Participant(msgspec.Struct, frozen=True):
 
 
 class EtcdEpoch:
-    """One node's part in one epoch; follows its log (``etcd_log.Follower``)."""
+    """One node's part in one epoch. Implements ``ExternalLog``, and the log's ``Follower``."""
 
     def __init__(
         self, me: Participant, epoch: Epoch, core: ExternalCore, client: EtcdClient, root: str
@@ -92,6 +92,26 @@ class EtcdEpoch:
         self._root = root
         self._engine: MemberEngine
         self._task: asyncio.Task[None] | None = None
+
+    @property
+    def is_writable(self) -> bool:
+        return self.log.is_writable
+
+    @property
+    def is_busy(self) -> bool:
+        return self.log.is_busy
+
+    @property
+    def fresh_ns(self) -> int:
+        return self.log.fresh_ns
+
+    @property
+    def syncs(self) -> tuple[int, float]:
+        return self.log.transactions
+
+    @property
+    def live_nodes(self) -> dict[str, str]:
+        return self.node_leases.alive
 
     def start(self, engine: MemberEngine) -> None:
         """Take part, as soon as etcd lets this node."""
@@ -240,8 +260,8 @@ class EtcdEpoch:
             self._engine.fail(error)
 
 
-class ExternalLogs:
-    """The epochs of one node that are in an etcd: one at a time."""
+class EtcdLogs:
+    """Implements ``ExternalLogs`` on etcd."""
 
     def __init__(self, me: Participant, access: EtcdSettings, settings: Settings) -> None:
         """``access`` is how to get in; for a member, the epoch names endpoints and prefix."""
@@ -267,7 +287,7 @@ class ExternalLogs:
         return core
 
     def attach(self, engine: MemberEngine) -> None:
-        """This is the engine; from here on there is somebody to tell."""
+        """Start delivering entries to the engine, which must have been started."""
         self._engine = engine
         if self.present is not None:
             self.present.start(engine)

@@ -1,0 +1,68 @@
+"""The interface through which ``MemberEngine`` uses a log outside the cluster.
+
+On an external log every node appends and none leads. ``etcd.external_log`` implements it.
+"""
+
+from typing import Protocol
+
+from waypost._consensus.core.epoch import Epoch
+from waypost._consensus.epochs.member import MemberStatus
+
+
+class ExternalLog(Protocol):
+    """This node's connection to the external log of one epoch."""
+
+    @property
+    def epoch(self) -> Epoch:
+        """The epoch that the log belongs to."""
+        ...
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether the log accepts appends."""
+        ...
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether an append is in flight."""
+        ...
+
+    @property
+    def fresh_ns(self) -> int:
+        """A time at which this node had applied every committed entry."""
+        ...
+
+    @property
+    def syncs(self) -> tuple[int, float]:
+        """The number of durable writes and their total duration in seconds."""
+        ...
+
+    @property
+    def live_nodes(self) -> dict[str, str]:
+        """The address of each node that is connected to the log, by name."""
+        ...
+
+    def pump(self) -> bool:
+        """Submit the core's pending appends and reads. Return True if there were any."""
+        ...
+
+
+class ExternalLogs(Protocol):
+    """The external logs of a node, which uses at most one at a time."""
+
+    @property
+    def present(self) -> ExternalLog | None:
+        """The log of the current epoch, or None if that epoch's log is not external."""
+        ...
+
+    def moved(self, status: MemberStatus) -> None:
+        """Leave the current log if ``status`` belongs to a later epoch."""
+        ...
+
+    async def require_private(self, settings: dict[str, str]) -> None:
+        """Raise ``Invalid`` if unauthenticated clients can write to the log with these settings."""
+        ...
+
+    async def stop(self) -> None:
+        """Finish the appends in flight and disconnect."""
+        ...
