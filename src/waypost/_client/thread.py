@@ -19,12 +19,9 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar, cast
 
 from waypost.errors import Unavailable
-
-if TYPE_CHECKING:
-    from waypost._client.core import ClientCore
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
@@ -118,7 +115,16 @@ def client_loop_of(owner: OnClientLoop) -> ClientLoop:
     return owner._client_loop  # pyright: ignore[reportPrivateUsage]
 
 
+class Client(OnClientLoop, Protocol):
+    """A client that the thread closes when the process exits."""
+
+    async def close(self) -> None:
+        """Close the client."""
+        ...
+
+
 _L = TypeVar("_L", bound=OnClientLoop)
+_C = TypeVar("_C", bound=Client)
 
 
 def on_client_loop(
@@ -166,7 +172,7 @@ class ClientThread(ClientLoop):
         # Not uvloop, whatever the policy: a loop that was forked away must be safe to abandon.
         selector = _selector_for_greenlets() if has_green_threads() else None
         super().__init__(asyncio.SelectorEventLoop(selector))
-        self.clients: set[ClientCore] = set()
+        self.clients: set[Client] = set()
         self.count = 0
         """The number of clients that are open or being opened."""
         self.thread = threading.Thread(target=self._serve, name="waypost client", daemon=True)
@@ -237,11 +243,11 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_threads.leave_behind)
 
 
-def open_client(open_it: "Callable[[ClientLoop], ClientCore]") -> "ClientCore":
+def open_client(open_it: Callable[[ClientLoop], _C]) -> _C:
     """Open a client on the thread for clients."""
     thread = _threads.enter()
 
-    def begin() -> "ClientCore":
+    def begin() -> _C:
         client = open_it(thread)
         thread.clients.add(client)
         return client
@@ -253,7 +259,7 @@ def open_client(open_it: "Callable[[ClientLoop], ClientCore]") -> "ClientCore":
         raise
 
 
-def has_closed(client: "ClientCore") -> None:
+def has_closed(client: Client) -> None:
     """Note that a client is closed; the thread ends with the last one."""
     thread = client_loop_of(client)
     if isinstance(thread, ClientThread) and client in thread.clients:
