@@ -29,7 +29,7 @@ from waypost.model import Instance
 HOG: Final = "while True: pass"
 PER_WRITE: Final = 1_000
 PER_SERVICE: Final = 1_000
-LEADS: Final = "waypost.engine: epoch"
+LEADS: Final = "waypost.consensus: epoch"
 
 
 class Calm(msgspec.Struct, frozen=True):

@@ -123,7 +123,7 @@ def _tell_of(cluster: ClusterProcesses, fault: str, since: float) -> None:
         lines += [
             f"{line[:24]} {node.name}:{line[24:]}"
             for line in said
-            if line[:23] >= began[:23] and "waypost.node: a read is tried" not in line
+            if line[:23] >= began[:23] and "waypost.server: a read is tried" not in line
         ]
     print("\n".join(sorted(lines)), file=sys.stderr)
 
