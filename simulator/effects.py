@@ -6,11 +6,23 @@ The first node that applies an entry sets the expected outcome for all others.
 from collections.abc import Iterable
 from hashlib import blake2b
 
+from simulator.checkers.watch_order import WatchEvent
 from simulator.violation import Violation
 from waypost._consensus.core.contract import Index, Nid
 from waypost._protocol.commands import Origin, Outcome, Refused
 from waypost._server.catalog.state import Applied
 from waypost.errors import TooOld
+from waypost.model import Change, ChangeKind, Health
+
+ChangeSummary = tuple[ChangeKind, Health, int]
+"""The kind of a change, and the instance's health and port. The workload varies both."""
+
+
+def watch_event(change: Change) -> WatchEvent[ChangeSummary]:
+    """Convert a change for the watch checker."""
+    instance = change.record.instance
+    summary = change.kind, change.record.health, instance.port
+    return WatchEvent(change.revision, instance.service, summary, instance.id)
 
 
 class Effects:
@@ -19,6 +31,8 @@ class Effects:
     def __init__(self) -> None:
         self.once: list[tuple[str, int, Index]] = []
         """Client, number and log index of every write that took effect."""
+        self.changes: list[WatchEvent[ChangeSummary]] = []
+        """Every change of an instance, in log order."""
         self._outcomes: dict[Index, bytes] = {}
         self._digests: dict[Index, bytes] = {}
 
@@ -40,6 +54,7 @@ class Effects:
         self, origins: Iterable[Origin | None], applied: Applied, index: Index
     ) -> None:
         """Record the writes of an entry, except those that had been applied before."""
+        self.changes += map(watch_event, applied.entry.unpacked())
         for place, origin in enumerate(origins):
             if origin is None or place in applied.repeated:
                 continue

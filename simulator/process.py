@@ -30,6 +30,7 @@ from waypost._protocol.commands import decode_batch
 from waypost._server.catalog.snapshot_format import dump
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.registry.reads.linearizable import LinearizableReads
+from waypost._server.registry.reads.watches import Watches
 from waypost._server.registry.writes.errors import refusal
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
@@ -131,6 +132,9 @@ class Process:
         self._oracle = oracle
         self._marks = marks
         self._replica = Replica(catalog)
+        self.watches = Watches(catalog)
+        self.is_publishing = False
+        """Whether watchers are being sent the changes of one entry, which are never coalesced."""
         self.name = name
         self.is_stopping = False  # a simulated process only crashes
         self.now = now
@@ -291,6 +295,7 @@ class Process:
         self.now = now
         self._marks.hit("snapshot installed")
         self._replica.catalog = catalog
+        self.watches.replace(catalog)
         self._connections.liveness.reconcile(now)
         self._snapshot_at = self.life.applied = self.driver.loading
         self.driver.loaded(now, catalog.revision)
@@ -402,6 +407,9 @@ class Process:
         oracle, replica = self._oracle, self._replica
         oracle.applies(self.life, index, payload)
         applied = replica.committed(index, payload, token)
+        self.is_publishing = True
+        self.watches.publish(applied.entry)
+        self.is_publishing = False
         self._connections.applied(applied)
         if oracle.effects.record_outcomes(self.nid, index, _effect_of(applied)):
             oracle.effects.record_writes(decode_batch(payload).origins, applied, index)

@@ -9,6 +9,7 @@ import msgspec
 from simulator.checkers.models import RegistryModel
 from simulator.checkers.operations import Operation, Verdict
 from simulator.checkers.session_guarantees import check_monotonic, check_once, check_staleness
+from simulator.checkers.watch_order import check_watch
 from simulator.checkers.wgl import check_linearizable
 from simulator.checkers.witness import check_witness
 from simulator.plan import MS, Engine, Plan, draw_plan
@@ -101,6 +102,11 @@ def _check_history(plan: Plan, world: World, history: list[Operation]) -> Failur
         ("linearizable", check_witness(model, history)),
         ("monotonic", check_monotonic(history)),
         ("once", check_once(world.oracle.effects.once)),
+    ]
+    verdicts += [
+        ("watch", check_watch(world.oracle.effects.changes, watched))
+        for watcher in world.watchers
+        for watched in watcher.histories
     ]
     if not has_clock_faults:
         reads = [op for op in history if op.kind == "resolve" and op.stale is not None]

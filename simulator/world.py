@@ -34,6 +34,7 @@ from simulator.quiescence import leaders, reason_for_unrest, unanswered_requests
 from simulator.strangers import STRANGERS_EVERY, Strangers
 from simulator.trace import Trace
 from simulator.violation import Violation
+from simulator.watchers import WATCHED, WATCHERS_EVERY, SimulatedWatcher
 from waypost._consensus.core.contract import FOREVER, KIND_BATCH, KIND_SEAL, Index, Nid, Ns
 from waypost._consensus.core.election_timeout import LONGEST
 from waypost._consensus.core.epoch import Epoch
@@ -111,6 +112,10 @@ class World:
             machine.new_disk(nid)
         self.operator = Operator(self.machines, self.oracle, self.marks, stream(seed, "operator"))
         self._strangers = Strangers(self) if seed % STRANGERS_EVERY == 3 else None
+        self.watchers = [
+            SimulatedWatcher(service, self.machines, stream(seed, f"watcher {n}"), self.marks)
+            for n, service in enumerate(WATCHED)
+        ]
         self.clients = [
             SimulatedClient(
                 n,
@@ -157,6 +162,7 @@ class World:
         for fault in self.plan.faults:
             self.call(fault.at, lambda _, fault=fault: inject(self, fault))  # type: ignore[misc]
         self.call(EVERY, self._operate)
+        self.call(0, self._watch)
         if self._strangers is not None:
             self.call(EVERY, self._strangers.act)
         self.call(self.plan.horizon, self._heal)
@@ -166,6 +172,8 @@ class World:
             what(self.now)
             if self.trace.steps > STEPS_MAX:
                 raise Violation("rest", f"more than {STEPS_MAX} steps")
+        for watcher in self.watchers:
+            watcher.catch_up()
         self._compare()
         if self._strangers is not None:
             self._strangers.check()
@@ -296,6 +304,11 @@ class World:
     def story(self, what: str) -> None:
         """Add a line to the story of the run."""
         self.trace.tell(self.now, what)
+
+    def _watch(self, now: Ns) -> None:
+        for watcher in self.watchers:
+            watcher.act()
+        self.call(now + WATCHERS_EVERY, self._watch)
 
     def _operate(self, now: Ns) -> None:
         self.operator.try_next(now)

@@ -16,6 +16,7 @@ class WatchEvent(msgspec.Struct, Generic[E], frozen=True, array_like=True):
     index: Index
     key: str
     what: E
+    instance: str = ""
 
 
 class WatchHistory(msgspec.Struct, Generic[E], frozen=True):
@@ -32,6 +33,8 @@ class WatchHistory(msgspec.Struct, Generic[E], frozen=True):
     events: tuple[WatchEvent[E], ...]
     upto: Index
     """The highest index up to which the watch claimed to be complete."""
+    is_coalesced: bool = False
+    """Whether the watch was catching up, and so gets only the last change of each instance."""
 
 
 def check_watch(log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdict:
@@ -41,6 +44,9 @@ def check_watch(log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdi
         for event in log
         if watched.since < event.index <= watched.upto and watched.key in ("", event.key)
     ]
+    if watched.is_coalesced:
+        last = {(event.key, event.instance): event for event in due}
+        due = [event for event in due if last[event.key, event.instance] is event]
     for number, (reported, expected) in enumerate(zip(watched.events, due, strict=False)):
         if reported != expected:
             return _wrong(watched, number, reported, expected, due)

@@ -1,7 +1,8 @@
 """The mutants: known bugs of consensus systems, put back into this one.
 
 ``row`` is the number of the bug in the catalogue that the scripts are named after, or the guarantee
-(G: of a core, D: of a driver, E: of epochs, L: of liveness, S: of security) that it breaks.
+(G: of a core, D: of a driver, E: of epochs, L: of liveness, S: of security, W: of watches) that it
+breaks.
 """
 
 import msgspec
@@ -691,6 +692,31 @@ MUTANTS: tuple[Mutant, ...] = (
         "waypost._server.catalog.permissions",
         'is_own = session.startswith(session_of(identity.name, ""))',
         "is_own = True",
+        ("simulate",),
+    ),
+    # Watches
+    Mutant(
+        "W1",
+        "a-watch-that-is-ahead-gets-changes-again",
+        "waypost._server.registry.reads.watches",
+        "elif watcher.sent < burst.revision:",
+        "else:",
+        ("simulate",),
+    ),
+    Mutant(
+        "W2",
+        "a-slow-watch-skips-changes",
+        "waypost._server.registry.reads.watches",
+        "if watcher.is_lagging or reader.is_slow:\n                watcher.is_lagging = True",
+        "if watcher.is_lagging or reader.is_slow:\n                pass",
+        ("simulate",),
+    ),
+    Mutant(
+        "W3",
+        "a-watch-catches-up-out-of-order",
+        "waypost._server.registry.reads.watches",
+        "latest.pop(key, None)",
+        "pass",
         ("simulate",),
     ),
 )

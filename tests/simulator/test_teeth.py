@@ -22,7 +22,9 @@ from waypost._consensus.core.raft import RaftCore
 from waypost._consensus.epochs.handover import Handover
 from waypost._protocol.commands import PutKey
 from waypost._server.catalog.draft import Draft, Miss
+from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.tables.keys import Pair
+from waypost._server.registry.reads.watches import Watches
 
 SEEDS_MAX = 60
 Break = Callable[[pytest.MonkeyPatch], None]
@@ -77,9 +79,19 @@ def compare_with_nothing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Draft, "_put", wrong)
 
 
+def publish_changes_in_reverse(patch: pytest.MonkeyPatch) -> None:
+    publish = Watches.publish
+
+    def wrong(self: Watches, entry: EntryChanges) -> None:
+        publish(self, structs.replace(entry, changes=entry.changes[::-1]))
+
+    patch.setattr(Watches, "publish", wrong)
+
+
 BROKEN: dict[Break, tuple[Engine, tuple[str, ...]]] = {
     ack_before_durable: ("raft", ("G1",)),
     one_vote_too_few: ("paxos", ("quorum",)),
+    publish_changes_in_reverse: ("raft", ("watch",)),
     vote_for_any_log: ("raft", ("election", "safety", "immutable")),
     read_without_a_round: ("raft", ("I8",)),
     start_an_epoch_without_its_tail: ("raft", ("I6", "raised AssertionError")),
@@ -98,7 +110,7 @@ def first_failure(engine: Engine) -> tuple[int, str]:
 @pytest.mark.parametrize(
     "broken",
     [
-        pytest.param(each, id=each.__name__, marks=pytest.mark.prove if number > 2 else ())
+        pytest.param(each, id=each.__name__, marks=pytest.mark.prove if number > 3 else ())
         for number, each in enumerate(BROKEN)
     ],
 )

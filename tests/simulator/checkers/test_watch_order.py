@@ -53,6 +53,22 @@ def test_a_watch_that_is_told_what_its_cursor_covers_is_found() -> None:
     assert "which its snapshot or cursor covers" in verdict.why
 
 
+def test_catching_up_reports_only_the_last_change_of_each_instance() -> None:
+    a_up, b_up, a_down = log = [
+        WatchEvent(1, "web", "up", "a"),
+        WatchEvent(2, "web", "up", "b"),
+        WatchEvent(3, "web", "down", "a"),
+    ]
+
+    def is_ok(*events: WatchEvent[str], is_coalesced: bool = True) -> bool:
+        return check_watch(log, WatchHistory("w", "web", 0, events, 3, is_coalesced)).is_ok
+
+    assert is_ok(b_up, a_down)
+    assert not is_ok(b_up, a_down, is_coalesced=False)
+    assert not is_ok(a_up, b_up)
+    assert not is_ok(a_down, b_up)
+
+
 @given(st.lists(st.integers(0, 3), max_size=20), st.integers(0, 20), st.integers(0, 20), st.data())
 def test_every_stretch_passes_and_no_stretch_with_one_change_left_out(
     raw: list[int], since: int, length: int, data: st.DataObject
