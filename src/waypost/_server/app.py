@@ -29,8 +29,8 @@ from waypost._server.probes.script_probe import Scripts
 from waypost._server.registry.auth.bootstrap import wait_until_secured
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.metrics import Metric
-from waypost._server.registry.node import KEYS_BYTES_MAX
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.settings import KEYS_BYTES_MAX, NodeSettings
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
 from waypost._server.transport.port import NativePort
@@ -171,19 +171,20 @@ class Standalone:
         try:
             if not config.address:
                 config = msgspec.structs.replace(config, address=self.native_address)
+            advertised, _ = split_host_port(config.address)
+            settings = NodeSettings(
+                address="" if advertised in _ALL_ADDRESSES else config.address,
+                keys_bytes_max=self._keys_bytes_max,
+                runs_scripts=self._check_scripts,
+                has_users_certificate=self._tls_files is not None,
+                limits=self._limits,
+            )
             self.node = await open_node(
-                config, port=port, clock=self._clock, on_fatal=self._on_fatal
+                config, settings, port=port, clock=self._clock, on_fatal=self._on_fatal
             )
         except BaseException:
             port.close()
             raise
-        self.node.keys_bytes_max = self._keys_bytes_max
-        self.node.runs_scripts = self._check_scripts
-        self.node.visitors.limits = self._limits
-        self.node.has_users_certificate = self._tls_files is not None
-        advertised, _ = split_host_port(config.address)
-        if advertised not in _ALL_ADDRESSES:
-            self.node.address = config.address
         own_host = "" if is_loopback(self._host) else advertised
         dialer = Dialer(AllowedAddresses(self._check_allow, own_host=own_host))
         if self._links is not None:
@@ -196,8 +197,8 @@ class Standalone:
         try:
             self.native = NativeServer(self.node, self.registry, self._host, self._native_port)
             await self.native.start(port)
-            self.node.on_move = self._move_clients
-            self.node.on_rebalance = self.native.spread_clients
+            self.node.clients.on_move.append(self._move_clients)
+            self.node.clients.on_rebalance.append(self.native.spread_clients)
             await self._wait_for_peers()
             await wait_until_secured(self.node, self.registry.write)
             if self._http_port is not None:
@@ -302,7 +303,7 @@ class Standalone:
         self.xds_tls_port = self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self._xds_port)
         if self._http is not None and self.https_port is not None:
             address = self._http.start_tls(self.https_port, certificate, self._handshakes)
-            self.https_address, self.node.https_port = join_host_port(*address), address[1]
+            self.https_address, self.node.ports["https"] = join_host_port(*address), address[1]
             if self._nacos is not None:
                 self._nacos.start_tls(address[1], certificate, self._handshakes)
         if self._dns is not None and self._dns_tls_port is not None:
@@ -346,7 +347,7 @@ class Standalone:
         suits = None if self._nacos is None else self._nacos.suits
         self._http = HttpServer(doors, self.registry.files, self._host, port, suits)
         address = await self._http.start()
-        self.http_address, self.node.http_port = join_host_port(*address), address[1]
+        self.http_address, self.node.ports["http"] = join_host_port(*address), address[1]
         if self._nacos is not None and (grpc_address := await self._nacos.start(address[1])):
             self.nacos_address = join_host_port(*grpc_address)
 

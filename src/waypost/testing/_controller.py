@@ -81,7 +81,7 @@ class RegistryController:
 
     async def take_over(self) -> None:
         """Stop the node's own ticks: from now on time passes only by ``advance``."""
-        self._node.stop_timer()
+        self._node.ticker.stop()
 
     # Time
 

@@ -14,7 +14,8 @@ from waypost._protocol.wire import ClusterAsk, Resolve
 from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
-from waypost._server.registry.node import AGE_UNKNOWN_MS, Node
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS
+from waypost._server.registry.node import Node
 from waypost.errors import Invalid, TooStale, Unavailable
 from waypost.model import Instance
 

@@ -73,12 +73,12 @@ def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path: Path
     async def story(world: World) -> None:
         await world.start("a", initial_cluster={})
         node = world.up["a"].node
-        node.waits_until_secured = True
+        node.startup = node.startup._replace(waits_until_secured=True)
 
         with pytest.raises(Unavailable, match="before its registry is secured"):
             await ask_access(world.line["a"], STRANGER)
 
-        node.waits_until_secured = False
+        node.mark_secured()
         state = await ask_access(world.line["a"], STRANGER)
         assert state.identities, "until then the registry was there for the taking"
 

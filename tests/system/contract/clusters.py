@@ -125,7 +125,7 @@ class Cluster:
 
     def status(self, name: str) -> NodeStatus:
         """What a node says of itself."""
-        return self.up[name].node.status()
+        return self.up[name].registry.status()
 
     async def state(self, name: str) -> dict[tuple[str, str], Any]:
         """All that a node holds, once it has all that was acknowledged before."""
@@ -238,7 +238,7 @@ class Cluster:
 
 def _crash(node: Standalone, part: EtcdEpoch) -> None:
     """What a node is to etcd whose process is gone."""
-    node.node.stop_timer()
+    node.node.ticker.stop()
     part.node_leases.vanish()
     tasks = [*part.log.tasks, part._task]
     for task in tasks:

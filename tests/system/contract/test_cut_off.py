@@ -15,6 +15,7 @@ from tests.system.contract.telling import told
 from waypost._cli.main import commands
 from waypost._protocol import wire
 from waypost._protocol.wire import ClusterAsk
+from waypost._server.registry.status import status_of
 from waypost.errors import CutOff
 
 LEASE_S = 4
@@ -124,7 +125,7 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
 ) -> None:
     name = rough.caretaker()
     node = rough.up[name].node
-    assert node.status().trouble == ""
+    assert status_of(node).trouble == ""
     await rough.cut_off(name)
     await until(lambda: node.is_cut_off)
 
@@ -153,7 +154,7 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
         state = await rough.up[name].registry.cluster(ClusterAsk("status"))
         assert state.trouble.startswith(said)
     with pytest.raises(CutOff, match="ask another node"):
-        await node.require_majority()
+        await node.freshness.require_majority()
 
 
 @on(ASKING)

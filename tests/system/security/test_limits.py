@@ -104,7 +104,7 @@ async def test_connections_and_watches_count_by_identity_and_not_by_address(
 
         await one.hear(wire.SNAPSHOT, one.ask(wire.WATCH, wire.Watch("orders")))
         assert "watches" in (await two.fault(two.ask(wire.WATCH, wire.Watch("orders")))).message
-    await until(lambda: not node.node.connections)
+    await until(lambda: not node.node.clients.connections)
     async with connected(node, pay) as again:
         await again.hear(wire.SNAPSHOT, again.ask(wire.WATCH, wire.Watch("orders")))
 

@@ -294,7 +294,7 @@ def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed_write
             assert (await nameless.fault(nameless.ask(wire.BACKUP, "default"))).code == "denied"
             with pytest.raises(Rejected, match="comes to c by native without a token"):
                 await administer(a, "enforce")
-        await until(lambda: not any(each.node.connections for each in world.up.values()))
+        await until(lambda: not any(each.node.clients.connections for each in world.up.values()))
 
         assert (await administer(a, "enforce")).mode == "enforced"
         with pytest.raises(Unauthenticated):

@@ -39,7 +39,7 @@ async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
     await there.ask(SERVICES, 401, headers={"X-Forwarded-For": "127.0.0.1"})
     await there.ask(SERVICES, 403, headers={"Host": "evil.example"})
     await there.ask(SERVICES, headers={"Host": "any.example", **bearer(await allow(node, "pay"))})
-    assert "local may resolve *" in node.node.status().without_token
+    assert "local may resolve *" in node.registry.status().without_token
 
 
 @secured(proxy_from=["127.0.0.1"])
@@ -52,7 +52,7 @@ async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
     await there.ask("/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"})
 
     assert [line["address"] for line in await trail(node) if line["by"] == "pay"] == ["10.0.0.7"]
-    assert "sent in clear by 10.0.0.7" in node.node.status().warnings[0]
+    assert "sent in clear by 10.0.0.7" in node.registry.status().warnings[0]
 
 
 @secured(check_scripts=True)
@@ -63,7 +63,7 @@ async def test_a_script_is_taken_by_the_socket_alone(node: Standalone, there: Mo
     assert not node.node.catalog.checks.count
 
     by_socket = httpx2.AsyncHTTPTransport(
-        uds=f"{node.node.status().data_dir}/{SOCKET_FILE}", verify=False
+        uds=f"{node.registry.status().data_dir}/{SOCKET_FILE}", verify=False
     )
     async with httpx2.AsyncClient(transport=by_socket, base_url="http://localhost") as client:
         assert (await client.put(path, json=check)).is_success
@@ -175,7 +175,7 @@ async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
 
     async with connected(node) as peer:
         assert round((await peer.hello(token="its token")).token_left_ms / 3_600_000) == 48
-    assert "'ci' ends in 48 h" in node.node.status().warnings[0]
+    assert "'ci' ends in 48 h" in node.registry.status().warnings[0]
     assert "'ci'" not in (await there.ask("/api/v1/status", headers=pay)).text
     assert "waypost_tokens_ending 1" in (await there.ask("/metrics", headers=pay)).text
 

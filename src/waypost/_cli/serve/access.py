@@ -102,7 +102,7 @@ async def lines_for_others(standalone: Standalone, data_dir: str) -> str:
 async def _invites(node: Node) -> list[str]:
     """Two invites, if the node is alone and others can join it."""
     is_alone = node.engine.status.members == (node.name,)
-    if not (is_alone and node.peers is not None and node.fingerprint and node.address):
+    if not (is_alone and node.peers is not None and node.fingerprint and node.settings.address):
         return []
     drawn = [draw_invite(), draw_invite()]
     commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in drawn]
@@ -110,4 +110,4 @@ async def _invites(node: Node) -> list[str]:
         await write_for(node, OperatorCaller(node, door="terminal"), commands)
     except WaypostError:  # its disk may be full, which is no reason to serve nobody
         return []
-    return [connection_text(each, [node.address], node.fingerprint) for each in drawn]
+    return [connection_text(each, [node.settings.address], node.fingerprint) for each in drawn]

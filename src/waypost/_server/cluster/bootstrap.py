@@ -10,6 +10,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -46,9 +47,8 @@ from waypost._server.engine.member_time import MemberTime
 from waypost._server.engine.state_snapshots import Storage
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.pki.node_keys import NodeKeys
-from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.node import Node
+from waypost._server.registry.settings import NodeSettings
 from waypost._server.transport.peer_frames import PEER_VERSION, PeerHello
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid
@@ -95,6 +95,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 async def open_node(
     config: NodeConfig,
+    node_settings: NodeSettings | None = None,
     *,
     disk: Disk | None = None,
     port: NativePort | None = None,
@@ -111,20 +112,24 @@ async def open_node(
     """
     _validate(config)
     keys = None if port is None else port.keys
+    data_dir = "" if config.etcd.endpoints else config.data_dir
+    settings = msgspec.structs.replace(node_settings or NodeSettings(), data_dir=data_dir)
+    new_node = partial(Node, config.name, settings=settings, clock=clock, keys=keys)
     if config.etcd.endpoints:
-        return await _open_over_etcd(config, clock, on_fatal, keys)
+        return await _open_over_etcd(config, clock, on_fatal, new_node)
     shut: Callable[[], None] = _nothing
     if disk is None and config.data_dir:
         real = RealDisk(config.data_dir)
         disk, shut = real, real.shut
     if disk is None:
-        node = Node(config.name, secrets.token_hex(8), Catalog(), clock=clock, keys=keys)
-        node.founds_secured = node.waits_until_secured = config.must_be_secured
-        node.start(engine_in_memory(node, on_fatal))
+        node = new_node(secrets.token_hex(8), Catalog())
+        secured = config.must_be_secured
+        engine = engine_in_memory(node, on_fatal)
+        node.start(engine, waits_until_secured=secured, founds_secured=secured)
         return node
     try:
         identity = await _identity(config, disk, port)
-        return _open(config, identity, disk, shut, clock, on_fatal, keys)
+        return _open(config, identity, disk, shut, clock, on_fatal, new_node)
     except BaseException:
         shut()
         raise
@@ -134,7 +139,7 @@ async def _open_over_etcd(
     config: NodeConfig,
     clock: Callable[[], int],
     on_fatal: Callable[[BaseException], None],
-    keys: NodeKeys | None,
+    new_node: Callable[[str, Catalog], Node],
 ) -> Node:
     """Find or found the registry in an etcd, and take part in it without a disk."""
     etcd = config.etcd
@@ -144,7 +149,7 @@ async def _open_over_etcd(
         cluster, epoch = await find_epoch(
             client, etcd.prefix, config.name, accept_restored=config.accept_data_loss
         )
-    node = Node(config.name, cluster, Catalog(), clock=clock, keys=keys)
+    node = new_node(cluster, Catalog())
     me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
     external_logs = EtcdLogs(me, etcd, config.settings)
     boot, moment = Boot(epoch=epoch), MemberTime(clock)
@@ -159,9 +164,11 @@ async def _open_over_etcd(
         raise
     engine.start()
     external_logs.attach(engine)
-    node.waits_until_secured = config.must_be_secured
-    node.founds_secured = config.must_be_secured and not node.catalog.serial
-    node.start(engine)
+    node.start(
+        engine,
+        waits_until_secured=config.must_be_secured,
+        founds_secured=config.must_be_secured and not node.catalog.serial,
+    )
     return node
 
 
@@ -227,7 +234,7 @@ def _open(
     shut: Callable[[], None],
     clock: Callable[[], int],
     on_fatal: Callable[[BaseException], None],
-    keys: NodeKeys | None,
+    new_node: Callable[[str, Catalog], Node],
 ) -> Node:
     me, cluster_id = identity.nid, int(identity.cluster, 16)
     snapshots = SnapshotStore(disk, cluster=cluster_id, node=me)
@@ -254,13 +261,7 @@ def _open(
         lineage = cluster_id if begun is None else begun.lineage
         # Clients recognise the data by it, and drop the revisions that they saw of the old data.
         known_as = f"{lineage:016x}"
-        node = Node(
-            config.name, known_as, catalog, data_dir=config.data_dir, clock=clock, keys=keys
-        )
-        if config.data_dir:
-            node.audit_trail = AuditTrail(config.data_dir, node.wall_ms)
-        node.founds_secured = identity.founds_secured
-        node.waits_until_secured = config.must_be_secured or identity.founds_secured
+        node = new_node(known_as, catalog)
         applied = boot.snap.index
         moment = MemberTime(clock)
         taking_part = Participant(me, node, identity.cluster, config.address, has_disk=True)
@@ -287,7 +288,11 @@ def _open(
         engine.begin_epoch(identity.epoch)
     engine.start()
     external_logs.attach(engine)
-    node.start(engine)
+    node.start(
+        engine,
+        waits_until_secured=config.must_be_secured or identity.founds_secured,
+        founds_secured=identity.founds_secured,
+    )
     if (config.initial_cluster or config.seeds) and not config.follows_only:
         cluster.join()
     return node

@@ -85,7 +85,7 @@ class Cluster:
         self.serve(REPORT, partial(answer_peer, node))
         node.load_rounds.relay = self._relay_load
         node.writes.forwarding.send = self.peers.send
-        node.peers = self
+        node.attach_peers(self)
         engine.attach(self)
 
     def join(self) -> None:
@@ -119,7 +119,7 @@ class Cluster:
 
     async def _renewed(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         node = self._node
-        await node.require_majority()
+        await node.freshness.require_majority()
         held = node.owned(body.decode())
         if held is None:
             raise UnknownSession("session: this node does not own it: attach it again")

@@ -29,7 +29,8 @@ from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._server.registry.chunking import in_pieces
-from waypost._server.registry.node import CUT_OFF_MS, Node
+from waypost._server.registry.freshness import CUT_OFF_MS
+from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.site import Site, Updates
 from waypost.errors import Invalid, TooStale, WaypostError

@@ -11,6 +11,7 @@ Files are written whole or not at all, and only their owner can read them.
 """
 
 import asyncio
+import secrets
 import ssl
 from collections.abc import Callable
 from pathlib import Path
@@ -70,7 +71,16 @@ class NodeKeys:
         self.dials: dict[str, Any] = {}
         """The options of ``create_connection`` for a connection to another node."""
         self._by_server_name: dict[str | None, ssl.SSLContext] = {}
+        self._own_operator_key = secrets.token_bytes()
         self._changed()
+
+    @property
+    def operator_keys(self) -> list[bytes]:
+        """The keys that sign operator tokens. New tokens use the first."""
+        if self.present is not None:
+            return [self.present.operator_key]
+        given = [] if self.given is None else [self.given.operator_key]
+        return [self._own_operator_key, *given]
 
     @property
     def fingerprint(self) -> str:

@@ -5,7 +5,7 @@ import time
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -14,9 +14,8 @@ from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.identities import WARN_OF_END_MS
 from waypost._server.catalog import speedups
 from waypost._server.registry.diagnostics.consensus_trace import SYNC_BUCKETS_S
-
-if TYPE_CHECKING:
-    from waypost._server.registry.node import Node
+from waypost._server.registry.node import Node
+from waypost._server.registry.status import status_of
 
 
 class Metric(msgspec.Struct, frozen=True, gc=False):
@@ -33,9 +32,9 @@ SERVICES_MAX: Final = 500
 """So many services have series of their own, the worst first."""
 
 
-def metrics_of(node: "Node") -> list[Metric]:
+def metrics_of(node: Node) -> list[Metric]:
     """Every metric of a node, including those of its log."""
-    status = node.status(names_clients=False)
+    status = status_of(node, names_clients=False)
     ending = sum(left_ms < WARN_OF_END_MS for left_ms in node.tokens_left_ms().values())
     catalog = node.catalog
     syncs, sync_s = node.engine.syncs
@@ -74,7 +73,7 @@ def metrics_of(node: "Node") -> list[Metric]:
         _counter("commands_total", "Commands applied.", node.commands_applied),
         _counter("log_syncs_total", "Times the log was made durable.", syncs),
         _counter("log_sync_seconds_total", "Seconds that this took in total.", sync_s),
-        _counter("stalls_total", "Times the event loop was stalled.", node.stalls),
+        _counter("stalls_total", "Times the event loop was stalled.", node.ticker.stalls),
         _counter(
             "watch_coalesced_total",
             "Times a slow watcher got the latest state instead of each change.",
@@ -106,7 +105,7 @@ def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
     ]
 
 
-def _of_agreement(node: "Node") -> list[Metric]:
+def _of_agreement(node: Node) -> list[Metric]:
     status, trace = node.engine.member_status, node.engine.trace
     voters, count = (
         [each for each in (node.peers.members() if node.peers else ()) if each.votes],

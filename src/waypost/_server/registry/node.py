@@ -12,81 +12,72 @@ Invariant: doors see the catalog between two entries, never in the middle of one
 
 import asyncio
 import contextlib
-import logging
-import secrets
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
-from waypost import __version__
-from waypost._consensus.core.contract import FOREVER
-from waypost._protocol.identities import IMPLIED, WITHOUT_TOKEN, grants_text
-from waypost._protocol.wire import NodeStatus, resolved_head
-from waypost._server.catalog import speedups
+from waypost._protocol.wire import resolved_head
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.connections import Visitors
+from waypost._server.registry.clients import Clients
 from waypost._server.registry.diagnostics.consumers import Consumers
 from waypost._server.registry.engine import Engine
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS, CUT_OFF_MS, Freshness
 from waypost._server.registry.load_rounds import LoadRounds
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.registry.reads.check_listeners import CheckEvents
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.linearizable import LinearizableReads
 from waypost._server.registry.reads.response_cache import EncodedAnswers, ServiceHealths
 from waypost._server.registry.reads.watches import Watches
 from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
+from waypost._server.registry.settings import NodeSettings
+from waypost._server.registry.ticker import Ticker
 from waypost._server.registry.writes.admission import Admission, Kind
 from waypost._server.registry.writes.pending import AwaitedWrites
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
 from waypost._server.transport.fd_limits import Files
-from waypost.errors import CutOff, ReadOnly, TooStale, Unavailable, WaypostError
+from waypost.errors import ReadOnly, TooStale, Unavailable, WaypostError
 from waypost.model import Attachment, Revision, Source
 
 if TYPE_CHECKING:
     from waypost._server.registry.sites.all_sites import Sites
 
-log = logging.getLogger("waypost.server")
 
-
-TICK_S: Final = 0.05
-STALL_S: Final = 0.5
-"""If a tick comes later than this, the event loop was stalled and could hear nobody."""
-KEYS_BYTES_MAX: Final = 256 << 20
-AGE_UNKNOWN_MS: Final = 2**53 - 1
-CUT_OFF_MS: Final = 2_000
-"""A node that has not heard a majority for longer than this is cut off: the others may act without
-it."""
-MAJORITY_WAIT_S: Final = 0.5
-"""How long a node that was stalled gets to read what arrived in the meantime."""
 BOOKMARK_NS: Final = 10_000_000_000
-REBALANCE_NS: Final = 1_000_000_000
-"""How often the nodes compare how many clients they have."""
+
+
+class Startup(NamedTuple):
+    """When and how a node started."""
+
+    started_ns: int
+    waits_until_secured: bool = False
+    """Whether clients must wait until the registry is secured."""
+    founds_secured: bool = False
+    """Whether the first entry of the log has to secure the registry."""
 
 
 class Node:
     """One node with its catalog, its sessions and its watches."""
-
-    is_expirer = False
-    """On an etcd, where nobody leads: whether this node does what only one node should."""
 
     def __init__(
         self,
         name: str,
         cluster: str,
         catalog: Catalog,
+        settings: NodeSettings | None = None,
         *,
-        data_dir: str = "",
         clock: Callable[[], int] = time.monotonic_ns,
         wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
         keys: NodeKeys | None = None,
     ) -> None:
         self.name, self.cluster = name, cluster
+        self.settings = settings or NodeSettings()
         self.clock = clock
         self.wall_ms = wall_ms
         self.catalog = catalog
@@ -94,23 +85,13 @@ class Node:
         self.answers = EncodedAnswers(catalog)
         self.watches, self.load_rounds, self.consumers = Watches(catalog), LoadRounds(), Consumers()
         self.key_waits = KeyWaits()
-        self.keys_bytes_max = KEYS_BYTES_MAX
-        self.runs_scripts = False
-        """Whether programs on this machine may register checks that run scripts here."""
-        self.founds_secured = False
-        """Whether the first entry of its log has to secure the registry."""
-        self.waits_until_secured = False
-        """Whether clients must wait until the registry is secured (``registry.securing``)."""
-        self._loop = asyncio.get_running_loop()
-        self.writes = WriteQueue(self.replica, clock, wall_ms, self._loop)
+        self.startup = Startup(clock())
+        self.writes = WriteQueue(self.replica, clock, wall_ms, asyncio.get_running_loop())
         self.offer = self.writes.offer
         """Queue a write; see ``WriteQueue.offer``."""
         self.awaited = AwaitedWrites()
-        self._reads = LinearizableReads(self._start_read, self._loop)
-        self.on_move: Callable[[], None] = lambda: None
-        """Tells the clients of this node to move to another one."""
-        self.on_rebalance: Callable[[list[str]], None] = lambda _: None
-        """Tells some clients to move, one to each of these addresses."""
+        self.freshness = Freshness(name, clock)
+        self.clients = Clients(clock())
         self.on_new_access: list[Callable[[], None]] = []
         """Called after each change of an identity, and of whether grants are enforced."""
         self.on_status: list[Callable[[], list[str]]] = []
@@ -121,40 +102,50 @@ class Node:
         self.sites: Sites | None = None
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
-        self.connections = 0
         self.files = Files()
         self.native_addresses: tuple[str, ...] = ()
         """Where clients reach each member of the cluster; empty for a cluster of one."""
-        self._data_dir = data_dir
         self.admission = Admission()
         self._engine: Engine | None = None
         self._is_leaving = self.is_stopping = False
         self.keys = keys or NodeKeys("", name)
-        self._own_operator_key = secrets.token_bytes()
-        self.visitors = Visitors(self)
-        self.address = ""
-        """Where other machines reach its native port."""
-        self.http_port = self.https_port = 0
-        self.has_users_certificate = False
-        self.audit_trail: AuditTrail | None = None
-        """None for a node without a data directory."""
+        self.visitors = Visitors(self, self.settings.limits)
+        self.ports: dict[str, int] = {}
+        """The ports of the open "http" and "https" listeners, which the status reports."""
+        data_dir = self.settings.data_dir
+        self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
-        self._fresh_ns = 0
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
-        self._ticked_s = 0.0
-        self._bookmarked_ns = self._rebalanced_ns = self._started_ns = clock()
-        self._timer: asyncio.TimerHandle | None = None
-        self.commands_applied = self.stalls = 0
+        self._bookmarked_ns = clock()
+        self.ticker = Ticker(self.tick, lambda late_ns: self._liveness.stalled(late_ns, clock()))
+        self.commands_applied = 0
+        self.is_expirer = False
+        """On etcd, where no node leads: whether this node does the work of a leader."""
 
     # Start and stop
 
-    def start(self, engine: Engine) -> None:
-        """Start serving on this log, with a full lease for each session of this node."""
+    def start(
+        self, engine: Engine, *, waits_until_secured: bool = False, founds_secured: bool = False
+    ) -> None:
+        """Start serving on a log, with a full lease for each session of this node."""
         self._engine = engine
+        self.startup = Startup(self.startup.started_ns, waits_until_secured, founds_secured)
+        self.freshness.start(engine)
         self.changed()
         self._liveness.reconcile(self.clock())
-        self._ticked_s = self._loop.time()
-        self._timer = self._loop.call_later(TICK_S, self._on_timer)
+        self.ticker.start()
+
+    def attach_peers(self, peers: PeerNodes) -> None:
+        """Connect the node to the rest of its cluster, which needs the node to exist first."""
+        self.peers = peers
+
+    def set_expirer(self, is_expirer: bool) -> None:
+        """Record the result of the expirer election on etcd."""
+        self.is_expirer = is_expirer
+
+    def mark_secured(self) -> None:
+        """Admit clients, because the registry is now secured."""
+        self.startup = self.startup._replace(waits_until_secured=False)
 
     def changed(self) -> None:
         """The leader changed: send the waiting writes where they can be taken now."""
@@ -179,8 +170,7 @@ class Node:
         """Refuse new requests, finish the writes that were appended, and close the log."""
         self.is_stopping = True
         self.load_rounds.close()
-        if self._timer is not None:
-            self._timer.cancel()
+        self.ticker.stop()
         if self._engine is not None:
             self.writes.flush()
             if self.peers is not None:
@@ -190,7 +180,7 @@ class Node:
             await asyncio.to_thread(self.audit_trail.close)
         going = Unavailable("the node is stopping: ask another node, or wait until it is back")
         self.writes.refuse_all(going)
-        self._reads.refuse_all(going)
+        self.freshness.reads.refuse_all(going)
 
     # The path of a write
 
@@ -228,22 +218,19 @@ class Node:
     def refused(self, token: int, error: WaypostError, *, is_certain: bool = False) -> None:
         """A write or a read failed; unless ``is_certain``, the write may still be applied."""
         if token < 0:
-            self._reads.refused(token, error)
+            self.freshness.reads.refused(token, error)
         else:
             self.writes.refused(token, error, is_certain=is_certain)
 
     def caught_up(self, token: int) -> None:
         """Everything that the reads under ``token`` must see has been applied."""
-        self._reads.caught_up(token)
-
-    def _start_read(self, token: int) -> None:
-        self.engine.barrier(token)
+        self.freshness.reads.caught_up(token)
 
     def ended(self, error: WaypostError) -> None:
         """The log failed for good: refuse everything that waits, and everything that comes."""
         self._failure = error
         self.writes.refuse_all(error)
-        self._reads.refuse_all(error)
+        self.freshness.reads.refuse_all(error)
 
     def settled(self) -> None:
         """The engine can take the next batch."""
@@ -291,10 +278,7 @@ class Node:
     @property
     def operator_keys(self) -> list[bytes]:
         """The keys that tokens of operators are made with; the first is for new ones."""
-        if self.keys.present is not None:
-            return [self.keys.present.operator_key]
-        given = [] if self.keys.given is None else [self.keys.given.operator_key]
-        return [self._own_operator_key, *given]
+        return self.keys.operator_keys
 
     def left_ms(self, until_ms: int) -> int:
         """How long it is until a moment of cluster time, but at least 1; 0 stands for never."""
@@ -308,12 +292,6 @@ class Node:
             for name, identity in (table.by_name.items() if table.next_end_ms else ())
             if identity.proofs and all(proof.until_ms for proof in identity.proofs)
         }
-
-    def _without_token(self) -> list[str]:
-        table = self.catalog.identities
-        found = [table.by_name.get(name) or IMPLIED.get(name) for name in WITHOUT_TOKEN]
-        texts = [f"{each.name} may {grants_text(each.grants)}" for each in found if each]
-        return texts if table.is_enforced else []
 
     # Freshness
 
@@ -344,14 +322,7 @@ class Node:
     @property
     def age_ms(self) -> int:
         """An upper bound of how far this node may be behind what a majority has committed."""
-        fresh_ns = FOREVER if self._engine is None else self._engine.fresh_ns
-        if fresh_ns == FOREVER:
-            return 0
-        # The state never goes back, so it stays this fresh when a new epoch begins.
-        self._fresh_ns = max(self._fresh_ns, fresh_ns)
-        if self._fresh_ns == 0:
-            return AGE_UNKNOWN_MS
-        return max(0, self.clock() - self._fresh_ns) // 1_000_000
+        return self.freshness.age_ms()
 
     @property
     def is_cut_off(self) -> bool:
@@ -364,39 +335,12 @@ class Node:
 
     def barrier(self) -> "asyncio.Future[None]":
         """Wait until everything that was committed before this call has been applied here."""
-        asked_ns = self.clock()
-
-        def note_freshness(done: "asyncio.Future[None]") -> None:
-            if not done.cancelled() and done.exception() is None:
-                self._fresh_ns = max(self._fresh_ns, asked_ns)
-
-        barrier = self._reads.barrier()
-        barrier.add_done_callback(note_freshness)
-        return barrier
-
-    async def require_majority(self) -> None:
-        """Raise ``CutOff`` if this node cannot confirm anything for the whole cluster."""
-        if not self.is_cut_off:
-            return
-        with contextlib.suppress(TimeoutError, Unavailable):
-            async with asyncio.timeout(MAJORITY_WAIT_S):
-                await self.barrier()
-                return
-        raise CutOff(
-            f"{self._silence}, so it cannot confirm this: ask another node; no lease ends while "
-            "there is no majority"
-        )
+        return self.freshness.barrier()
 
     @property
     def is_blank(self) -> bool:
         """Whether this node holds no data and has not heard yet whether there is any."""
         return self.catalog.revision == 0 and self.age_ms == AGE_UNKNOWN_MS
-
-    @property
-    def _silence(self) -> str:
-        age_ms = self.age_ms
-        since = "since it started" if age_ms == AGE_UNKNOWN_MS else f"for {age_ms / 1000:.0f} s"
-        return f"{self.name} has heard no majority of the members {since}"
 
     @property
     def source(self) -> Source:
@@ -467,42 +411,21 @@ class Node:
 
     def move_clients(self) -> None:
         """Tell the clients of this node to move to another one."""
-        self.on_move()
+        self.clients.move_all()
 
     def tick(self) -> None:
         """Do everything that is due."""
         now = self.clock()
-        if self.engine.fresh_ns == FOREVER:
-            self._fresh_ns = now  # if peers join, it stays this fresh until they are heard
+        self.freshness.tick(now)
         self._liveness.tick(now)
         self.writes.tick(now)
         if self.audit_trail is not None:
             self.audit_trail.tick()
-        is_due = now - self._rebalanced_ns >= REBALANCE_NS
-        if is_due and self.peers is not None and self.is_ready()[0]:
-            self._rebalanced_ns = now
-            self.on_rebalance(self.peers.share_clients(self.connections))
+        if self.peers is not None and self.clients.is_rebalance_due(now) and self.is_ready()[0]:
+            self.clients.rebalance(self.peers, now)
         if now - self._bookmarked_ns >= BOOKMARK_NS:
             self._bookmarked_ns = now
             self.watches.bookmark()
-
-    def stop_timer(self) -> None:
-        """Stop the timer: a test that moves the clock itself calls ``tick``, too."""
-        if self._timer is not None:
-            self._timer.cancel()
-
-    def _on_timer(self) -> None:
-        # A test may replace ``clock``, so only the time of the event loop shows a stall.
-        now_s = self._loop.time()
-        late_s = now_s - self._ticked_s - TICK_S
-        if late_s > STALL_S:
-            self.stalls += 1
-            log.warning("stalled for %.1f s; every lease is extended by this time", late_s)
-            self._liveness.stalled(int(late_s * 1e9), self.clock())
-        self._ticked_s = now_s
-        self.tick()
-        if not self.is_stopping:
-            self._timer = self._loop.call_later(TICK_S, self._on_timer)
 
     # Status
 
@@ -515,8 +438,9 @@ class Node:
         if self.is_cut_off:
             if self.peers is not None and self.peers.removal:
                 return False, f"{self.peers.removal}: stop it, and erase its data directory"
+            silence = self.freshness.describe_silence()
             unheard = "" if self.catalog.mode == "open" else ", revoked tokens may still read"
-            return False, f"{self._silence}: writes fail{unheard}, and reads may be out of date"
+            return False, f"{silence}: writes fail{unheard}, and reads may be out of date"
         status = self._engine.status
         if not status.leader and status.role != "member":  # on an etcd every node writes
             return False, "no leader"
@@ -541,44 +465,6 @@ class Node:
             return ""
         status = self.engine.status
         return self.name if status.role == "member" else status.leader
-
-    def status(self, *, names_clients: bool = True) -> NodeStatus:
-        tellers = [*self.on_status, self.visitors.warnings] if names_clients else self.on_status
-        engine = self.engine.status
-        trouble = self.trouble
-        return NodeStatus(
-            node=self.name,
-            version=__version__,
-            cluster=self.cluster,
-            engine=engine.engine,
-            role=engine.role,
-            leader="" if self.is_cut_off else engine.leader,
-            epoch=engine.epoch,
-            revision=self.catalog.revision,
-            durable=engine.durable,
-            writable=not trouble,
-            uptime_s=round((self.clock() - self._started_ns) / 1e9, 3),
-            services=len(self.catalog.services),
-            instances=self.catalog.services.instance_count,
-            sessions=len(self.sessions),
-            connections=self.connections,
-            watchers=len(self.watches),
-            members=list(engine.members),
-            data_dir=self._data_dir,
-            released=engine.released,
-            age_ms=self.age_ms,
-            trouble=trouble,
-            warnings=[text for tell in tellers for text in tell()],
-            mode=self.catalog.mode,
-            wall_ms=self.wall_ms(),
-            https_port=self.https_port,
-            http_port=self.http_port,
-            has_users_certificate=self.has_users_certificate,
-            without_token=self._without_token(),
-            build=speedups.BUILD,
-            site=self.sites.own_name if self.sites else "",
-            sites=[site.status() for site in self.sites.others.values()] if self.sites else [],
-        )
 
     @property
     def engine(self) -> Engine:

@@ -4,6 +4,7 @@ import asyncio
 import base64
 import functools
 
+from msgspec.structs import replace
 from tests.server.api.mounted import Mounted, served
 
 
@@ -172,7 +173,7 @@ async def test_a_value_over_512_kib_is_413(there: Mounted) -> None:
 async def test_keys_take_no_more_than_they_may(there: Mounted) -> None:
     node = there.standalone.node
     await put(there, "old", bytes(2_000))
-    node.keys_bytes_max = node.catalog.keys.size + 1_000
+    node.settings = replace(node.settings, keys_bytes_max=node.catalog.keys.size + 1_000)
 
     refused = await there.ask("/v1/kv/k", 500, method="PUT", content=bytes(2_000))
 

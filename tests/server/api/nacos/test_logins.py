@@ -115,13 +115,13 @@ async def test_other_machines_are_served_by_tls_alone(world: World):
     for visitor in node.visitors.present:
         visitor.is_exposed = True
     context = ssl.create_default_context(cadata=node.certificate.decode())
-    by_tls = await world.connect(f"127.0.0.1:{node.https_port + 1000}", ssl=context)
+    by_tls = await world.connect(f"127.0.0.1:{node.ports['https'] + 1000}", ssl=context)
     by_tls.token = plain.token
 
     await by_tls.register("shop", 1)
     refusal = await plain.ask("ServiceQueryRequest", 403, serviceName="shop")
 
-    assert f"port {node.https_port}" in refusal["message"]
+    assert f"port {node.ports['https']}" in refusal["message"]
 
 
 @in_secured_world

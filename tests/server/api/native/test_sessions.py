@@ -235,7 +235,7 @@ async def test_a_session_moves_to_the_connection_that_attached_it_last(world: Wo
     asked = old.ask(wire.DETACH, "s")
     assert (await old.fault(asked)).field == "session"
     old.abort()
-    await until(lambda: world.node.connections == 1)
+    await until(lambda: world.node.clients.connections == 1)
     await world.idle()
     assert not world.record("orders", "o-1").suspect
 
@@ -272,7 +272,7 @@ async def test_who_loses_an_instance_to_a_newer_session_is_told_and_touches_it_n
     asked = old.ask(wire.DRAIN, wire.Drain("orders", "o-1", 0, first))
     assert (await old.fault(asked)).code == "superseded"
     old.abort()
-    await until(lambda: world.node.connections == 1)
+    await until(lambda: world.node.clients.connections == 1)
     await world.advance(8)
     record = world.record("orders", "o-1")
     assert (record.health, record.suspect, record.session) == ("passing", False, "newer")

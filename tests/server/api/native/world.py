@@ -94,7 +94,7 @@ class World:
         )
         self.gate = Gate(engine, self.node)
         self.node.start(self.gate)
-        self.node.stop_timer()  # only ``advance`` lets anything become due
+        self.node.ticker.stop()  # only ``advance`` lets anything become due
         self.server = NativeServer(self.node, NodeRegistry(self.node), "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []
@@ -118,7 +118,7 @@ class World:
         gc.collect()
         assert self.trouble == [], self.trouble
         assert self.server.connections == []
-        assert self.node.connections == 0
+        assert self.node.clients.connections == 0
         assert len(self.node.watches) == 0
 
     async def connect(self, *, hello: bool = True, receive_bytes: int = 0) -> Peer:

@@ -8,6 +8,7 @@ from tests.server.api.rest.world import INSTANCE, World, of, served
 
 from waypost._protocol.wire import Verified
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.status import status_of
 from waypost.model import Health
 
 WEB_1 = of("web") + "/instances/web-1"
@@ -535,7 +536,7 @@ async def test_the_node_says_how_it_is(world: World) -> None:
     assert status["node"] == world.node.name
     assert status["instances"] == 1
     assert status["role"] == "leader"
-    assert status["members"] == list(world.node.status().members)
+    assert status["members"] == list(status_of(world.node).members)
 
 
 class Leaderless(NodeRegistry):

@@ -24,7 +24,8 @@ from waypost._server.api.xds.server import SERVICE
 from waypost._server.api.xds.streams import XdsStreams
 from waypost._server.app import Standalone, StandaloneThread
 from waypost._server.cluster.bootstrap import NodeConfig
-from waypost._server.registry.node import AGE_UNKNOWN_MS, Node
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS
+from waypost._server.registry.node import Node
 from waypost.errors import Unavailable
 from waypost.model import Instance
 

@@ -44,7 +44,7 @@ async def attach(who: Member, session: str, n: int) -> None:
 
 async def crash(who: Member) -> None:
     """Stop without a word: etcd learns of it by the lease."""
-    who.node.stop_timer()
+    who.node.ticker.stop()
     who.part.node_leases.vanish()
     for task in who.part.log.tasks:
         task.cancel()
@@ -53,7 +53,7 @@ async def crash(who: Member) -> None:
 def test_the_sessions_of_a_lost_node_end_a_full_lease_later(settings: EtcdSettings) -> None:
     async def story() -> None:
         async with member(settings, "a") as a, member(settings, "b") as b:
-            a.node.stop_timer()  # or on a slow machine it ends the session itself
+            a.node.ticker.stop()  # or on a slow machine it ends the session itself
             await attach(a, "of-a", 1)
             await until(lambda: "o-1" in b.local() and "a" in b.node.engine.status.members)
             await crash(a)

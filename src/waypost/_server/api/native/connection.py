@@ -112,7 +112,7 @@ class NativeConnection(asyncio.Protocol):
         self.is_tls = transport.get_extra_info("ssl_object") is not None
         self.visitor = self._node.visitors.enter_by(NATIVE, transport)
         self._door.entered(self)
-        self._node.connections += 1
+        self._node.clients.connected()
 
     def data_received(self, data: bytes) -> None:
         """Take every complete frame."""
@@ -164,7 +164,7 @@ class NativeConnection(asyncio.Protocol):
         self._count_unfinished(0)
         self.visitor.leave()
         self._door.left(self)
-        self._node.connections -= 1
+        self._node.clients.disconnected()
 
     # Taking what came
 

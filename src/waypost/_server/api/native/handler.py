@@ -389,7 +389,7 @@ class Conversation:
                 f"{self._node.name} holds nothing yet, and waits for the others to tell it what is "
                 "registered: ask another node, or wait"
             )
-        if self._node.waits_until_secured:
+        if self._node.startup.waits_until_secured:
             raise Unavailable(
                 f"{self._node.name} serves nobody before its registry is secured: ask again soon"
             )

@@ -18,8 +18,9 @@ from waypost._server.api.xds.resources import Kind, ResourceCache, short
 from waypost._server.api.xds.sotw import SotwStream
 from waypost._server.api.xds.stream import Nack
 from waypost._server.catalog.rows import Records
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric
-from waypost._server.registry.node import AGE_UNKNOWN_MS, Node
+from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import ALL, Burst, Watcher
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import ServiceName

@@ -54,7 +54,7 @@ class Expirer:
             if guard != self._node_leases.guard:
                 guard = self._node_leases.guard
                 self._lost_nodes.begin(self._clock())
-            self._node.is_expirer = guard is not None
+            self._node.set_expirer(guard is not None)
             if guard is None:
                 continue
             try:

@@ -22,13 +22,13 @@ _AGAIN_S: Final = 0.02
 async def wait_until_secured(node: Node, write: Write) -> None:
     """Return once the registry is secured; raises ``Invalid`` if it is an open one."""
     complaint = ""
-    while node.waits_until_secured:
+    while node.startup.waits_until_secured:
         identities = node.catalog.identities
         if node.catalog.mode != "open":
-            node.waits_until_secured = False
+            node.mark_secured()
             return
         try:
-            if node.founds_secured and not identities.revision:
+            if node.startup.founds_secured and not identities.revision:
                 await write([SetAccess(True, is_first=True)])
             else:
                 await node.barrier()

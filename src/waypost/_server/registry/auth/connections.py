@@ -13,19 +13,19 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
 from weakref import WeakValueDictionary
 
 from waypost._protocol.identities import ANYONE, LOCAL, WARN_OF_END_MS
 from waypost._protocol.ip import is_loopback
+from waypost._server.pki.node_keys import NodeKeys
+from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.limits import Limits, Usage
-from waypost._server.registry.auth.principals import Caller, caller_of
+from waypost._server.registry.auth.principals import Caller, WritingNode, caller_of
 from waypost._server.transport.allowed_addresses import network_of
+from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Unauthenticated, WaypostError
-
-if TYPE_CHECKING:
-    from waypost._server.registry.node import Node
 
 log = logging.getLogger("waypost.server")
 
@@ -34,6 +34,20 @@ RECENT_S: Final = 70
 """Clients that poll have no connection in between.  Prometheus, the slowest, asks once a minute."""
 _RECENT_MAX: Final = 4_096
 _SHOWN_MAX: Final = 20
+
+
+class ServingNode(WritingNode, Protocol):
+    """The parts of a node that connection tracking uses."""
+
+    name: str
+    clock: Callable[[], int]
+    keys: NodeKeys
+    files: Files
+    audit_trail: AuditTrail | None
+
+    def tokens_left_ms(self) -> dict[str, int]:
+        """Return the remaining lifetime of each identity whose tokens all expire."""
+        ...
 
 
 class Visitor:
@@ -107,7 +121,7 @@ class Visitor:
         if not self.is_exposed or (mode := node.catalog.mode) == "open":
             return
         remedy = self._all.ways_to_tls.get(self.door)
-        if remedy is None and not node.fingerprint:
+        if remedy is None and not node.keys.fingerprint:
             return  # a node in memory that was started with --insecure has no other way
         if caller is not None and caller.has_token:
             self._all.exposed(caller, self.address)
@@ -153,9 +167,9 @@ class Visitor:
 class Visitors:
     """All visitors of one node."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: ServingNode, limits: Limits) -> None:
         self.node = node
-        self.limits = Limits()
+        self.limits = limits
         self.present: set[Visitor] = set()
         self.ways_to_tls: dict[str, str] = {}
         """For each door with a port for TLS, what a client must do to use it."""

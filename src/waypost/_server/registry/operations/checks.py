@@ -106,7 +106,7 @@ class CheckVerbs:
         output = cut_output(output)
         command = ReportCheck(service, instance_id, node, check_id, status, output)
         require(command)
-        await self._node.require_majority()
+        await self._node.freshness.require_majority()
         local_checks = self._node.check_events.local_checks
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if (

@@ -81,7 +81,7 @@ class IdentityVerbs:
             node.fingerprint,
             node.catalog.mode,
             sent_to,
-            node.native_addresses or tuple(filter(None, [node.address])),
+            node.native_addresses or tuple(filter(None, [node.settings.address])),
         )
 
     def audit(self, ago_ms: int, *, of_this_node: bool = False) -> Iterator[bytes]:

@@ -164,7 +164,7 @@ class KeyVerbs:
     async def renew(self, lock_session_id: str) -> LockSession:
         """Give a lock session a full lease from now on, or raise ``UnknownLockSession``."""
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
-        await self._node.require_majority()
+        await self._node.freshness.require_majority()
         lock_session = self.catalog.lock_sessions.find(lock_session_id)
         if lock_session is None:  # it may have just been opened at another node
             await self._node.barrier()
@@ -239,7 +239,7 @@ class KeyVerbs:
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
         """Refuse writes that need more space than is left; replacing a value is always possible."""
-        limit, keys = self._node.keys_bytes_max, self.catalog.keys
+        limit, keys = self._node.settings.keys_bytes_max, self.catalog.keys
         grows = 0
         for put in puts:
             before = keys.find(put.key)

@@ -69,6 +69,7 @@ from waypost._server.registry.operations.reachability import Reachability
 from waypost._server.registry.reads.pull_watch import FEEDS_MAX, Feed, FeedItem
 from waypost._server.registry.reads.watches import Reader
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
+from waypost._server.registry.status import status_of
 from waypost._server.registry.writes.admission import Backups
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.dialer import Dialer
@@ -108,7 +109,7 @@ class NodeRegistry:
         self._dialer = dialer or Dialer()
         self._reachability = Reachability(self._dialer)
         self.backups = Backups()
-        self.require_majority = node.require_majority
+        self.require_majority = node.freshness.require_majority
         """Raise ``CutOff`` if this node cannot confirm anything for the whole cluster."""
         self._metrics: list[Callable[[], list[Metric]]] = [lambda: metrics_of(node)]
         if node.sites is not None:
@@ -219,7 +220,7 @@ class NodeRegistry:
     async def renew(self, service: str, instance_id: str, incarnation: int = 0) -> Revision:
         """Renew the lease of an instance that was registered with ``register``."""
         require(Attach(_lease_of(service, instance_id), self._node.name, 0, 0))
-        await self._node.require_majority()
+        await self._node.freshness.require_majority()
         try:
             record = self.record(service, instance_id)
         except (UnknownService, UnknownInstance):
@@ -536,7 +537,7 @@ class NodeRegistry:
         """How this node is.  Only who may operate everything is told about other clients."""
         caller = caller or CALLER.get()
         is_told = caller is None or not caller.is_limited or caller.may_operate("")
-        return self._node.status(names_clients=is_told)
+        return status_of(self._node, names_clients=is_told)
 
     def is_ready(self) -> tuple[bool, str]:
         """Whether this node takes writes, and the reason if it does not."""
@@ -553,7 +554,7 @@ class NodeRegistry:
         caller = CALLER.get()
         is_by_socket = caller is not None and caller.door == SOCKET
         is_trusted = is_by_socket or self._node.whole_catalog.mode == "open"
-        return self._node.name if self._node.runs_scripts and is_trusted else ""
+        return self._node.name if self._node.settings.runs_scripts and is_trusted else ""
 
     @property
     def age_ms(self) -> int:

@@ -18,7 +18,7 @@ from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.rows import Row, pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry
-from waypost._server.registry.node import AGE_UNKNOWN_MS
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.reads.response_cache import EncodedAnswers
 from waypost._server.registry.reads.watches import Watches
 from waypost.errors import TooStale

@@ -1,0 +1,46 @@
+"""Count a node's native connections and move clients to other nodes."""
+
+from collections.abc import Callable
+from typing import Final
+
+from waypost._server.registry.peer_interfaces import PeerNodes
+
+REBALANCE_NS: Final = 1_000_000_000
+"""How often the nodes compare their client counts. Moved clients reconnect well within this."""
+
+
+class Clients:
+    """The clients of one node. The APIs subscribe here to redirect their connections."""
+
+    def __init__(self, now_ns: int) -> None:
+        self.connections = 0
+        """The number of open native connections."""
+        self.on_move: list[Callable[[], None]] = []
+        """Called when all clients should move to another node."""
+        self.on_rebalance: list[Callable[[list[str]], None]] = []
+        """Called with addresses when one client should move to each of them."""
+        self._rebalanced_ns = now_ns
+
+    def connected(self) -> None:
+        """Count a new native connection."""
+        self.connections += 1
+
+    def disconnected(self) -> None:
+        """Stop counting a native connection."""
+        self.connections -= 1
+
+    def move_all(self) -> None:
+        """Send all clients to another node."""
+        for move in self.on_move:
+            move()
+
+    def is_rebalance_due(self, now_ns: int) -> bool:
+        """Return whether it is time to compare client counts again."""
+        return now_ns - self._rebalanced_ns >= REBALANCE_NS
+
+    def rebalance(self, peers: PeerNodes, now_ns: int) -> None:
+        """Send surplus clients to the nodes that have fewer."""
+        self._rebalanced_ns = now_ns
+        addresses = peers.share_clients(self.connections)
+        for rebalance in self.on_rebalance:
+            rebalance(addresses)

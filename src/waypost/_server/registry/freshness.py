@@ -1,0 +1,85 @@
+"""Track how far a node's catalog may lag behind the cluster."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+from waypost._consensus.core.contract import FOREVER
+from waypost._server.registry.engine import Engine
+from waypost._server.registry.reads.linearizable import LinearizableReads
+from waypost.errors import CutOff, ReadOnly, Unavailable
+
+AGE_UNKNOWN_MS: Final = 2**53 - 1
+"""The age of data that was never confirmed: the largest integer that JSON clients read exactly."""
+CUT_OFF_MS: Final = 2_000
+"""A node without a quorum for longer than this is cut off, and the others may act without it."""
+MAJORITY_WAIT_S: Final = 0.5
+"""How long a node that was stalled gets to read the messages that arrived in the meantime."""
+
+
+class Freshness:
+    """The age of one node's catalog, and the read barriers that reset it."""
+
+    def __init__(self, name: str, clock: Callable[[], int]) -> None:
+        self._name = name
+        self._clock = clock
+        self._engine: Engine | None = None
+        self._fresh_ns = 0
+        self.reads = LinearizableReads(self._start_read, asyncio.get_running_loop())
+
+    def start(self, engine: Engine) -> None:
+        """Follow the engine of a node that has started."""
+        self._engine = engine
+
+    def tick(self, now_ns: int) -> None:
+        """Record that a node without peers is current, so that its age is known if peers join."""
+        if self._engine is not None and self._engine.fresh_ns == FOREVER:
+            self._fresh_ns = now_ns
+
+    def age_ms(self) -> int:
+        """Return an upper bound on how far the node lags behind the committed log."""
+        fresh_ns = FOREVER if self._engine is None else self._engine.fresh_ns
+        if fresh_ns == FOREVER:
+            return 0
+        # The state never goes back, so it stays this fresh when a new epoch begins.
+        self._fresh_ns = max(self._fresh_ns, fresh_ns)
+        if self._fresh_ns == 0:
+            return AGE_UNKNOWN_MS
+        return max(0, self._clock() - self._fresh_ns) // 1_000_000
+
+    def barrier(self) -> "asyncio.Future[None]":
+        """Wait until every entry committed before this call has been applied on this node."""
+        asked_ns = self._clock()
+
+        def note_freshness(done: "asyncio.Future[None]") -> None:
+            if not done.cancelled() and done.exception() is None:
+                self._fresh_ns = max(self._fresh_ns, asked_ns)
+
+        barrier = self.reads.barrier()
+        barrier.add_done_callback(note_freshness)
+        return barrier
+
+    async def require_majority(self) -> None:
+        """Raise ``CutOff`` if the node cannot confirm anything for the whole cluster."""
+        if self.age_ms() <= CUT_OFF_MS:
+            return
+        with contextlib.suppress(TimeoutError, Unavailable):
+            async with asyncio.timeout(MAJORITY_WAIT_S):
+                await self.barrier()
+                return
+        raise CutOff(
+            f"{self.describe_silence()}, so it cannot confirm this: ask another node; no lease "
+            "ends while there is no majority"
+        )
+
+    def describe_silence(self) -> str:
+        """Describe how long the node has been without a quorum."""
+        age_ms = self.age_ms()
+        since = "since it started" if age_ms == AGE_UNKNOWN_MS else f"for {age_ms / 1000:.0f} s"
+        return f"{self._name} has heard no majority of the members {since}"
+
+    def _start_read(self, token: int) -> None:
+        if self._engine is None:
+            raise ReadOnly("the node is starting: try again in a moment")
+        self._engine.barrier(token)

@@ -1,0 +1,55 @@
+"""Build the status report of a node."""
+
+from waypost import __version__
+from waypost._protocol.identities import IMPLIED, WITHOUT_TOKEN, grants_text
+from waypost._protocol.wire import NodeStatus
+from waypost._server.catalog import speedups
+from waypost._server.catalog.state import Catalog
+from waypost._server.registry.node import Node
+
+
+def status_of(node: Node, *, names_clients: bool = True) -> NodeStatus:
+    """Return the status of a node. Warnings about clients are included if ``names_clients``."""
+    sources = [*node.on_status, node.visitors.warnings] if names_clients else node.on_status
+    engine = node.engine.status
+    trouble = node.trouble
+    return NodeStatus(
+        node=node.name,
+        version=__version__,
+        cluster=node.cluster,
+        engine=engine.engine,
+        role=engine.role,
+        leader="" if node.is_cut_off else engine.leader,
+        epoch=engine.epoch,
+        revision=node.catalog.revision,
+        durable=engine.durable,
+        writable=not trouble,
+        uptime_s=round((node.clock() - node.startup.started_ns) / 1e9, 3),
+        services=len(node.catalog.services),
+        instances=node.catalog.services.instance_count,
+        sessions=len(node.sessions),
+        connections=node.clients.connections,
+        watchers=len(node.watches),
+        members=list(engine.members),
+        data_dir=node.settings.data_dir,
+        released=engine.released,
+        age_ms=node.age_ms,
+        trouble=trouble,
+        warnings=[text for source in sources for text in source()],
+        mode=node.catalog.mode,
+        wall_ms=node.wall_ms(),
+        https_port=node.ports.get("https", 0),
+        http_port=node.ports.get("http", 0),
+        has_users_certificate=node.settings.has_users_certificate,
+        without_token=_anonymous_grants(node.catalog),
+        build=speedups.BUILD,
+        site=node.sites.own_name if node.sites else "",
+        sites=[site.status() for site in node.sites.others.values()] if node.sites else [],
+    )
+
+
+def _anonymous_grants(catalog: Catalog) -> list[str]:
+    table = catalog.identities
+    identities = [table.by_name.get(name) or IMPLIED.get(name) for name in WITHOUT_TOKEN]
+    texts = [f"{each.name} may {grants_text(each.grants)}" for each in identities if each]
+    return texts if table.is_enforced else []

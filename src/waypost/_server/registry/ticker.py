@@ -1,0 +1,50 @@
+"""Run a node's periodic work and detect stalls of the event loop."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Final
+
+log = logging.getLogger("waypost.server")
+
+TICK_S: Final = 0.05
+"""The resolution of lease expiry: small against the shortest lease, and cheap on an idle node."""
+STALL_S: Final = 0.5
+"""A tick this late means that the event loop was blocked and could not receive renewals."""
+
+
+class Ticker:
+    """A periodic timer that reports when it fires late."""
+
+    def __init__(self, tick: Callable[[], None], on_stall: Callable[[int], None]) -> None:
+        """Create a stopped timer. ``on_stall`` receives the length of a stall in nanoseconds."""
+        self._tick = tick
+        self._on_stall = on_stall
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._ticked_s = 0.0
+        self.stalls = 0
+
+    def start(self) -> None:
+        """Schedule the first tick."""
+        self._ticked_s = self._loop.time()
+        self._timer = self._loop.call_later(TICK_S, self._on_timer)
+
+    def stop(self) -> None:
+        """Cancel the next tick."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _on_timer(self) -> None:
+        # A test may fake the node's clock, so only the time of the event loop shows a stall.
+        now_s = self._loop.time()
+        late_s = now_s - self._ticked_s - TICK_S
+        if late_s > STALL_S:
+            self.stalls += 1
+            log.warning("stalled for %.1f s; every lease is extended by this time", late_s)
+            self._on_stall(int(late_s * 1e9))
+        self._ticked_s = now_s
+        self._tick()
+        if self._timer is not None:
+            self._timer = self._loop.call_later(TICK_S, self._on_timer)
