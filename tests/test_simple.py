@@ -9,7 +9,9 @@ import textwrap
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
 
 import httpx2
 import pytest
@@ -253,23 +255,76 @@ def test_calls_teach_the_consumer_whom_to_avoid(registry: ServiceRegistry) -> No
         bad.close()
 
 
-def test_a_provider_that_cannot_be_reached_is_the_callers_to_hear_and_is_avoided(
-    registry: ServiceRegistry, app: App
-) -> None:
+def url_at(consumer: ServiceConsumer, service: str, app: App) -> str:
+    """Pick providers in turn until the one at ``app`` is chosen."""
+    urls = (consumer.get_service_url(service) for _ in range(10))
+    return next(url for url in urls if url.startswith(app.url))
+
+
+def test_unreachable_provider_is_avoided(registry: ServiceRegistry, app: App) -> None:
     dead = App()
     dead.close()
     with ServiceConsumer(registry) as consumer:
         for url in (app.url, dead.url):
             registry.register("s8", url)
-        errors = 0
+        chosen: list[str] = []
         for _ in range(40):
-            try:
-                consumer.call_service(consumer.get_service_url("s8"))
-            except httpx2.ConnectError:
-                errors += 1
+            chosen.append(consumer.get_service_url("s8"))
+            consumer.call_service(chosen[-1])
 
-        assert errors < 10
-        assert len(app.asked) == 40 - errors
+        assert chosen.count(dead.url) < 10
+        assert len(app.asked) == 40
+
+
+def test_unsent_request_goes_to_another_provider(registry: ServiceRegistry, app: App) -> None:
+    dead = App()
+    dead.close()
+    registry.register("failover", f"{app.url}/new")
+    registry.register("failover", f"{dead.url}/old")
+    with ServiceConsumer(registry, policy="round_robin") as consumer:
+        url = url_at(consumer, "failover", dead)
+
+        assert consumer.call_service(f"{url}/orders?a=1", "POST").text == "POST /new/orders?a=1"
+        with pytest.raises(httpx2.ConnectError):
+            consumer.call_service(f"{dead.url}/older")
+
+
+@pytest.mark.parametrize(
+    ("method", "options", "status"),
+    [
+        ("GET", {}, 200),
+        ("POST", {}, 503),
+        ("POST", {"headers": {"Idempotency-Key": "1"}}, 200),
+        ("GET", {"content": iter(list[bytes]()), "headers": {"Content-Length": "0"}}, 503),
+    ],
+)
+def test_only_repeatable_request_is_retried_after_server_error(
+    registry: ServiceRegistry, app: App, method: str, options: dict[str, Any], status: int
+) -> None:
+    with (
+        closing(App()) as failing,
+        ServiceProvider(name := f"retry-{failing.server.server_port}", app.url, registry),
+        ServiceProvider(name, failing.url, registry),
+        ServiceConsumer(registry, policy="round_robin") as consumer,
+    ):
+        failing.status = 503
+        response = consumer.call_service(url_at(consumer, name, failing), method, **options)
+
+        assert response.status_code == status
+        assert len(failing.asked) == 1
+
+
+def test_request_never_fails_over_to_another_service(registry: ServiceRegistry, app: App) -> None:
+    dead = App()
+    dead.close()
+    for service, url in (("shop", dead.url), ("bills", dead.url), ("bills", app.url)):
+        registry.register(service, url)
+    with ServiceConsumer(registry, policy="round_robin") as consumer:
+        url = consumer.get_service_url("shop")
+        url_at(consumer, "bills", dead)
+
+        with pytest.raises(httpx2.ConnectError):
+            consumer.call_service(url)
 
 
 def test_a_callers_mistake_is_not_held_against_the_provider(

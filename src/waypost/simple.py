@@ -16,11 +16,12 @@ be used by any number of threads.  Whoever needs more (health, drains, watches, 
 
 import atexit
 import logging
+import math
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from http.cookiejar import CookieJar
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 from urllib.parse import urlsplit
 
 from waypost._client.blocking import BlockingRegistration, BlockingService, live_service_of
@@ -28,9 +29,19 @@ from waypost._client.check import Check
 from waypost._client.connect import connect
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
+from waypost._protocol.host_port import url_host
 from waypost.balance import DEFAULT_POLICY, Endpoint, PolicyName
 from waypost.balance.pool import validate_policy
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService
+from waypost.integrations._outbound.balanced_call import FailureKind, SyncCall
+from waypost.integrations._outbound.balancer import (
+    SAFE_METHODS,
+    Balancer,
+    CallRouter,
+    router_of,
+    shared_route,
+)
+from waypost.integrations._outbound.httpx_transports import classify_httpx_error
 from waypost.model import Instance, validate_host, validate_service
 
 if TYPE_CHECKING:
@@ -42,9 +53,6 @@ log = logging.getLogger("waypost.client")
 
 PORTS: Final = {"http": 80, "https": 443}
 CHOSEN_MAX: Final = 4096
-SAFE: Final = ("GET", "HEAD", "OPTIONS")
-BODIES: Final = ("content", "data", "files", "json")
-"""What may be readable only once."""
 SCHEME: Final = "scheme"
 PATH: Final = "path"
 """Keys in an instance's meta for what host and port do not say."""
@@ -247,32 +255,20 @@ class ServiceProvider:
 
 
 class _Http:
-    """HTTP requests to providers; connections are kept only where losing one costs nothing.
+    """Two HTTP clients, created on first use: one with keep-alive and one without.
 
-    A server may close an idle connection at any time, also just as the next request leaves on it.
-    Nobody can tell then whether the request was carried out.  So a kept connection is used only for
-    what may be said twice, and that is said again on a new one; anything else has a new connection
-    from the start.  Source: RFC 9112, section 9.3.1, and RFC 9110, section 9.2.1.
-
-    The clients are made when they are first needed.  Any number of threads may use them.
+    A server may close an idle connection just as a request is sent on it, and the client cannot
+    know whether the request was processed (RFC 9112, section 9.3.1). Only a request that can be
+    retried may therefore use keep-alive.
     """
 
     def __init__(self) -> None:
         self._clients: tuple[httpx2.Client, httpx2.Client] | None = None
-        """The one that keeps its connections, and the one that does not."""
         self._lock = threading.Lock()
 
-    def request(self, method: str, url: str, **options: Any) -> "httpx2.Response":
-        """Make a request, as ``httpx2.request`` does."""
-        import httpx2
-
-        keeping, fresh = self._made()
-        if method.upper() in SAFE and not any(options.get(body) for body in BODIES):
-            try:
-                return keeping.request(method, url, **options)
-            except (httpx2.RemoteProtocolError, httpx2.ReadError, httpx2.WriteError):
-                pass  # there was no answer: the connection may have been closed meanwhile
-        return fresh.request(method, url, **options)
+    def client(self, *, keep_alive: bool) -> "httpx2.Client":
+        """Return one of the clients. Both are thread-safe."""
+        return self._made()[0 if keep_alive else 1]
 
     def close(self) -> None:
         """Close all connections.  Closing twice does nothing."""
@@ -294,6 +290,72 @@ class _Http:
                     ),
                 )
             return self._clients
+
+
+class _Choice(NamedTuple):
+    """The provider that ``get_service_url`` last returned for an origin."""
+
+    service: LiveService
+    endpoint: Endpoint
+    is_ambiguous: bool
+    """Whether the origin was also returned for another service."""
+
+
+class _ProviderCall(SyncCall["httpx2.Response"]):
+    """A request that starts at the chosen provider, under the retry rules of the integrations."""
+
+    status_field = "status_code"
+
+    def __init__(
+        self,
+        router: CallRouter,
+        http: _Http,
+        choice: _Choice,
+        method: str,
+        url: str,
+        options: dict[str, Any],
+    ) -> None:
+        import httpx2
+
+        self._library, self._http, self._chosen = httpx2, http, choice.endpoint
+        self._method, self._url, self._options = method, url, options
+        base = url_of(choice.endpoint.instance).rstrip("/")
+        self._suffix = url.removeprefix(base)
+        # Another provider is only equivalent if the URL certainly belongs to this service.
+        self._may_fail_over = not choice.is_ambiguous and self._suffix[:1] in ("", "/", "?")
+        headers = httpx2.Headers(options.get("headers"))
+        is_idempotent = _is_replayable(options) and router.may_repeat(method, "", headers)
+        super().__init__(
+            router, shared_route(choice.service), is_idempotent, method in SAFE_METHODS
+        )
+
+    def first(self) -> Endpoint:
+        return self._chosen
+
+    def send(self, endpoint: Endpoint, limit_s: float) -> "httpx2.Response":  # noqa: ARG002
+        url = self._url
+        if endpoint is not self._chosen:
+            base = url_of(endpoint.instance)
+            url = base.rstrip("/") + self._suffix if self._suffix else base
+        client = self._http.client(keep_alive=self.is_idempotent and len(self.tried) == 1)
+        return client.request(self._method, url, **self._options)
+
+    def classify(self, error: Exception) -> FailureKind:
+        return classify_httpx_error(self._library, error)
+
+    def no_instance(self, why: str) -> Exception:
+        return NoInstance(why)
+
+    def _untried(self) -> Endpoint | None:
+        return super()._untried() if self._may_fail_over else None
+
+
+def _is_replayable(options: dict[str, Any]) -> bool:
+    """Return whether the request body can be sent twice, unlike a file or a generator."""
+    bodies = options.get("content"), options.get("data")
+    return not options.get("files") and all(
+        isinstance(body, bytes | str | Mapping | None) for body in bodies
+    )
 
 
 class ServiceConsumer:
@@ -319,8 +381,9 @@ class ServiceConsumer:
         self._given = registry
         self._registry = registry or ServiceRegistry()
         self._policy: PolicyName = policy
-        self._chosen: dict[str, tuple[LiveService, Endpoint]] = {}
-        """By origin: what ``call_service`` was told to call, and whom that teaches something."""
+        self._chosen: dict[str, _Choice] = {}
+        # A blocking hedge would abort a slow request before the timeout that the user has set.
+        self._router = router_of(Balancer(hedge=math.inf))
         self._http = _Http()
         self._lock = threading.Lock()
 
@@ -346,8 +409,11 @@ class ServiceConsumer:
         endpoint = service.pool.pick()
         url = url_of(endpoint.instance)
         with self._lock:
-            self._chosen.pop(_origin(url), None)
-            self._chosen[_origin(url)] = service, endpoint
+            last = self._chosen.pop(_origin(url), None)
+            is_ambiguous = last is not None and (
+                last.is_ambiguous or last.service.name != service.name
+            )
+            self._chosen[_origin(url)] = _Choice(service, endpoint, is_ambiguous)
             if len(self._chosen) > CHOSEN_MAX:
                 del self._chosen[next(iter(self._chosen))]
         return url
@@ -360,29 +426,28 @@ class ServiceConsumer:
         return response
 
     def call_service(self, url: str, method: str = "GET", **options: Any) -> "httpx2.Response":
-        """Make an HTTP request, and learn from how it goes for the next choice.
+        """Send an HTTP request to a provider, and record the result for load balancing.
 
-        ``url`` is what ``get_service_url`` returned, or one below it; ``options`` are those of
-        ``httpx2.request`` (``json=``, ``params=``, ``headers=``, ``timeout=``...).  Returns the
-        response whatever its status; raises ``httpx2.HTTPError`` if there is none.
+        If the provider is unreachable, the request goes to another provider of the service. An
+        idempotent request is also retried after a broken connection, a timeout, or a status of
+        500, 502, 503 or 504.
+
+        Args:
+            url: A URL from ``get_service_url``, optionally with a path or query appended. A URL
+                on any other server is requested once.
+            method: The HTTP method.
+            **options: Arguments for ``httpx2.Client.request``, such as ``json`` or ``timeout``.
+
+        Returns:
+            The response of the last attempt, whatever its status.
+
+        Raises:
+            httpx2.HTTPError: The last attempt got no response.
         """
-        import httpx2
-
-        chosen = self._chosen.get(_origin(url))
-        if chosen is None:
-            return self._http.request(method, url, **options)
-        service, endpoint = chosen
-        started = service.begin(endpoint)
-        ok: bool | None = None
-        try:
-            response = self._http.request(method, url, **options)
-            ok = not response.is_server_error  # 5xx is the provider's failure, 4xx the caller's
-        except httpx2.HTTPError:
-            ok = False  # all else is the caller's: an option that does not exist, or an interrupt
-            raise
-        finally:
-            service.end(started, ok)
-        return response
+        choice = self._chosen.get(_origin(url))
+        if choice is None:
+            return self._http.client(keep_alive=False).request(method, url, **options)
+        return _ProviderCall(self._router, self._http, choice, method.upper(), url, options).run()
 
     def close(self) -> None:
         """Close the connections to the providers.  Closing twice does nothing."""
@@ -400,9 +465,8 @@ class ServiceConsumer:
 def url_of(instance: Instance) -> str:
     """Put an instance's URL together; http, if its provider said nothing else."""
     scheme = instance.meta.get(SCHEME, "http")
-    host = f"[{instance.host}]" if ":" in instance.host else instance.host
     port = "" if PORTS.get(scheme) == instance.port else f":{instance.port}"
-    return f"{scheme}://{host}{port}{instance.meta.get(PATH, '')}"
+    return f"{scheme}://{url_host(instance.host)}{port}{instance.meta.get(PATH, '')}"
 
 
 def _taken_apart(url: str) -> tuple[str, str, int, str]:

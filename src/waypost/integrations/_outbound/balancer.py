@@ -263,6 +263,7 @@ class _SharedClients:
 
 
 _shared: Final = _SharedClients()
+shared_route: Final = _shared.route
 close_shared_clients: Final = _shared.close
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_shared.forget)

@@ -159,6 +159,15 @@ class _AnyTransport:
         return [*self._pools.take_all(), self._direct, *([plain_client] if plain_client else [])]
 
 
+def classify_httpx_error(library: Any, error: Exception) -> FailureKind:
+    """Return the cause of an exception from ``library``, which is httpx or httpx2."""
+    if isinstance(error, library.ConnectError | library.ConnectTimeout | library.PoolTimeout):
+        return "connect"
+    if isinstance(error, library.NetworkError | library.RemoteProtocolError):
+        return "reset"
+    return "timeout" if isinstance(error, library.TimeoutException) else "client_error"
+
+
 class _HttpxCall(BalancedCall[Any]):
     status_field = "status_code"
 
@@ -175,12 +184,7 @@ class _HttpxCall(BalancedCall[Any]):
         super().__init__(router, route, is_idempotent, method in SAFE_METHODS)
 
     def classify(self, error: Exception) -> FailureKind:
-        library = self.library
-        if isinstance(error, library.ConnectError | library.ConnectTimeout | library.PoolTimeout):
-            return "connect"
-        if isinstance(error, library.NetworkError | library.RemoteProtocolError):
-            return "reset"
-        return "timeout" if isinstance(error, library.TimeoutException) else "client_error"
+        return classify_httpx_error(self.library, error)
 
     def no_instance(self, why: str) -> Exception:
         error: Exception = self.library.ConnectError(why, request=self.request)
