@@ -5,6 +5,6 @@ instance.  A call with one request and one answer is tried again; a stream stays
 """
 
 from waypost.integrations.grpc import aio
-from waypost.integrations.grpc.sync_channel import channel
+from waypost.integrations.grpc._sync_channel import channel
 
 __all__ = ["aio", "channel"]

@@ -14,8 +14,8 @@ from waypost.balance import Endpoint
 from waypost.integrations._options import ServeOptions
 from waypost.integrations._outbound.balanced_call import AsyncCall
 from waypost.integrations._outbound.balancer import Balancer
-from waypost.integrations.grpc.aio_server import LoadInterceptor, serve
-from waypost.integrations.grpc.sub_channels import (
+from waypost.integrations.grpc._aio_server import LoadInterceptor, serve
+from waypost.integrations.grpc._sub_channels import (
     LOOK_S,
     GrpcCall,
     NamedChannel,

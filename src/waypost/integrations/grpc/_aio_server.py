@@ -13,7 +13,7 @@ import grpc
 from waypost.integrations._inbound.load_meter import LoadMeter
 from waypost.integrations._inbound.server_registration import ServerRegistration
 from waypost.integrations._options import ServeOptions
-from waypost.integrations.grpc.sub_channels import FAILURE_KINDS
+from waypost.integrations.grpc._sub_channels import FAILURE_KINDS
 
 ORCA_KEY: Final = "endpoint-load-metrics"
 """With ``-bin`` it is the trailer for gRPC's own balancers, which Python is never shown."""

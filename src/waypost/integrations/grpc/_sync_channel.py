@@ -13,7 +13,7 @@ import grpc
 from waypost.balance import Endpoint
 from waypost.integrations._outbound.balanced_call import SyncCall
 from waypost.integrations._outbound.balancer import Balancer
-from waypost.integrations.grpc.sub_channels import (
+from waypost.integrations.grpc._sub_channels import (
     LOOK_S,
     GrpcCall,
     NamedChannel,
