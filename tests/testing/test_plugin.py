@@ -76,6 +76,29 @@ def test_afterwards():
     assert "3 passed" in printed
 
 
+def test_async_fixture_controls_the_registry_that_the_environment_names(tmp_path: Path) -> None:
+    printed = run_pytest(
+        tmp_path,
+        """
+import pytest
+import waypost
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_it(anyio_backend, waypost_async_registry, waypost_registry):
+    assert waypost_async_registry.address == waypost_registry.address
+    async with waypost.connect() as provider:
+        registration = await provider.register("orders", port=80)
+        await waypost_async_registry.wait_for("orders", 1)
+        await waypost_async_registry.silence(registration)
+        await waypost_async_registry.clock.advance(10)
+        assert await waypost_async_registry.instances("orders") == []
+""",
+    )
+
+    assert "1 passed" in printed
+
+
 def test_the_fixture_says_what_it_is(tmp_path: Path) -> None:
     printed = run_pytest(tmp_path, "def test_it(): pass", "--fixtures")
 

@@ -52,8 +52,8 @@ def _blocking(verb: _Verb[_P, _T]) -> Callable[Concatenate[_Controls, _P], _T]:
             running = self._running  # pyright: ignore[reportPrivateUsage]
             return running.thread.submit(verb(running.controller, *args, **kwargs)).result()
         raise RuntimeError(
-            "this would block the event loop of the test, and with it every client that runs "
-            "there: use 'async with waypost.testing.registry()', or await it by asyncio.to_thread"
+            "This call would block the event loop of the test. Use the waypost_async_registry "
+            "fixture or 'async with waypost.testing.registry()'."
         )
 
     return call
@@ -132,6 +132,11 @@ class AsyncTemporaryRegistry(_Controls):
     async def stop(self) -> None:
         """Stop as a registry that crashed.  Stopping twice does nothing."""
         await asyncio.to_thread(self._running.stop)
+
+
+def as_async(registry: TemporaryRegistry) -> AsyncTemporaryRegistry:
+    """Return an awaitable interface to the same registry."""
+    return AsyncTemporaryRegistry(registry._running)  # pyright: ignore[reportPrivateUsage]
 
 
 class RegistryContext:

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from waypost.testing._registry import TemporaryRegistry
+    from waypost.testing._registry import AsyncTemporaryRegistry, TemporaryRegistry
+
+__all__ = ["waypost_async_registry", "waypost_registry"]
 
 
 @pytest.fixture
@@ -30,3 +32,13 @@ def waypost_registry(
         close_shared_clients()  # an HTTP client of a module may have called another registry
         yield temporary
         close_shared_clients()
+
+
+# A plain fixture works with every async plugin and mode, whereas pytest-asyncio and anyio each need
+# async fixtures declared in their own way. The registry has its own thread, and needs no loop.
+@pytest.fixture
+def waypost_async_registry(waypost_registry: "TemporaryRegistry") -> "AsyncTemporaryRegistry":
+    """Provide the registry of ``waypost_registry`` to an asyncio test, with methods to await."""
+    from waypost.testing._registry import as_async
+
+    return as_async(waypost_registry)
