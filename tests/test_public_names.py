@@ -1,13 +1,17 @@
 """``import waypost`` is fast, and what it promises is there."""
 
 import ast
+import re
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 import waypost
+from tests import public_api
+from waypost import errors
 
 HEAVY = ("httpx2", "starlette", "httptools", "asyncio", "msgspec", "rich", "click", "uvloop")
 HEAVY += ("aiohttp", "grpc", "httpx", "mcp", "opentelemetry", "requests", "urllib3")
@@ -35,19 +39,63 @@ def test_the_client_needs_no_part_of_the_server(name: str) -> None:
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n[]\n"
 
 
-def test_the_types_name_exactly_what_there_is() -> None:
+def test_stub_declares_exactly_the_run_time_names() -> None:
     stub = ast.parse(Path(waypost.__file__).with_suffix(".pyi").read_text())
-    told = {
-        (alias.asname, node.module)
+    imported = {
+        (alias.name, node.module)
         for node in stub.body
         if isinstance(node, ast.ImportFrom)
         for alias in node.names
     }
+    (exported,) = (node.value for node in stub.body if isinstance(node, ast.Assign))
 
-    adapters = {(name, "waypost.integrations") for name in (*waypost._CALLERS, *waypost._SERVERS)}
-    assert told == set(waypost._HOMES.items()) | adapters
-    for name in waypost._HOMES:
-        assert getattr(waypost, name).__name__ == name or name == "Health"
+    integrations = {(name, "waypost.integrations") for name in waypost._INTEGRATIONS}
+    assert imported == set(waypost._HOMES.items()) | integrations
+    assert sorted(ast.literal_eval(exported)) == sorted(waypost.__all__)
+
+
+def test_public_api_matches_the_pinned_list() -> None:
+    """After an intended change, run ``python -m tests.public_api > tests/public_api.txt``."""
+    pinned = Path(public_api.__file__).with_suffix(".txt").read_text()
+
+    assert list(public_api.describe()) == pinned.splitlines()
+
+
+def test_every_type_in_a_public_signature_is_exported() -> None:
+    exported = [value for _, value in public_api.exports()]
+
+    missing = {
+        f"{name}: {hint}"
+        for name, annotation in public_api.annotations()
+        for hint in public_api.unexported_types(annotation, exported)
+    }
+
+    assert missing == set()
+
+
+def test_every_error_that_a_server_can_send_is_exported() -> None:
+    assert {error.__name__ for error in errors.ERRORS_BY_CODE.values()} <= set(waypost.__all__)
+
+
+def test_every_integration_is_an_attribute_of_the_package() -> None:
+    names = [name for name in public_api.submodules("waypost.integrations") if name.count(".") == 2]
+
+    assert len(names) == len(waypost._INTEGRATIONS)
+    for name in names:
+        assert getattr(waypost, name.rpartition(".")[2]) is import_module(name)
+
+
+def test_documented_names_and_imports_exist() -> None:
+    root = Path(__file__).parents[1]
+    text = "".join(page.read_text() for page in (root / "README.md", *root.glob("docs/**/*.md")))
+    statement = r"^(?:from waypost\S* import [\w, ]+|import waypost\S*)$"
+    imports = re.findall(statement, text, re.MULTILINE)
+    attributes = re.findall(r"\bwaypost(?:\.\w+)+(?=\()", text)
+    assert imports
+    assert attributes
+    program = "\n".join(["import waypost, waypost.testing", *set(attributes), *set(imports)])
+
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_a_name_that_is_not_there_is_an_attribute_error() -> None:

@@ -9,8 +9,11 @@
 
 ``ServiceRegistry``, ``ServiceProvider`` and ``ServiceConsumer`` are the same in the plainest form.
 
-Every name is imported when it is first used, so that ``import waypost`` costs next to nothing
-wherever it stands.  Their types are in ``__init__.pyi``.
+Names are imported on first use, which keeps ``import waypost`` fast. ``__init__.pyi`` declares them
+for type checkers.
+
+Each module of ``waypost.integrations`` is also an attribute of this package, such as
+``waypost.httpx``. An ``import`` statement needs the full name, ``waypost.integrations.httpx``.
 """
 
 from importlib import import_module
@@ -18,30 +21,42 @@ from importlib import import_module
 __version__ = "0.1.0"
 
 _HOMES = {
-    "connect": "waypost._client.connect",
-    "Balancer": "waypost.integrations._outbound.balancer",
-    "explain": "waypost.integrations._outbound.call_report",
-    "description_of": "waypost._protocol.agents.descriptions",
-    "LoadReport": "waypost.model",
-    "ResolveResult": "waypost._client.registry",
-    "Registration": "waypost._client.registration",
-    "Registry": "waypost._client.registry",
-    "Service": "waypost._client.service",
-    "ServiceList": "waypost._client.registry",
-    "Watch": "waypost._client.live_views",
+    "BlockingCall": "waypost._client.blocking",
     "BlockingRegistration": "waypost._client.blocking",
     "BlockingRegistry": "waypost._client.blocking",
     "BlockingService": "waypost._client.blocking",
     "BlockingWatch": "waypost._client.blocking",
-    "ServiceConsumer": "waypost.simple",
-    "ServiceProvider": "waypost.simple",
-    "ServiceRegistry": "waypost.simple",
-    "Change": "waypost.model",
     "Check": "waypost._client.check",
-    "Health": "waypost.model",
-    "Instance": "waypost.model",
-    "Record": "waypost.model",
+    "CheckDefinition": "waypost._client.check",
+    "Connector": "waypost._client.connect",
+    "connect": "waypost._client.connect",
+    "RegistrationState": "waypost._client.desired_state",
+    "Watch": "waypost._client.live_views",
+    "PendingRegistration": "waypost._client.registration",
+    "Registration": "waypost._client.registration",
+    "Registry": "waypost._client.registry",
+    "ResolveResult": "waypost._client.registry",
+    "ServiceList": "waypost._client.registry",
+    "Service": "waypost._client.service",
+    "ServiceCall": "waypost._client.service",
+    "AgentProtocol": "waypost._protocol.agents.descriptions",
+    "Description": "waypost._protocol.agents.descriptions",
+    "description_of": "waypost._protocol.agents.descriptions",
+    "CheckKind": "waypost._protocol.health_checks",
+    "CheckState": "waypost._protocol.health_checks",
+    "CheckStatus": "waypost._protocol.health_checks",
+    "Mode": "waypost._protocol.identities",
+    "Checked": "waypost._protocol.wire",
+    "Consistency": "waypost._protocol.wire",
+    "Drained": "waypost._protocol.wire",
+    "NodeStatus": "waypost._protocol.wire",
+    "ServiceSummary": "waypost._protocol.wire",
+    "SiteStatus": "waypost._protocol.wire",
+    "Candidate": "waypost.balance",
+    "Choice": "waypost.balance",
+    "PolicyName": "waypost.balance",
     "CorruptData": "waypost.errors",
+    "Denied": "waypost.errors",
     "Invalid": "waypost.errors",
     "NoInstance": "waypost.errors",
     "Overloaded": "waypost.errors",
@@ -52,20 +67,52 @@ _HOMES = {
     "TimedOut": "waypost.errors",
     "TooOld": "waypost.errors",
     "TooStale": "waypost.errors",
+    "Unauthenticated": "waypost.errors",
     "Unavailable": "waypost.errors",
+    "UnknownCheck": "waypost.errors",
     "UnknownInstance": "waypost.errors",
+    "UnknownLockSession": "waypost.errors",
+    "UnknownNode": "waypost.errors",
     "UnknownService": "waypost.errors",
     "UnknownSession": "waypost.errors",
     "WaypostError": "waypost.errors",
+    "Balancer": "waypost.integrations._outbound.balancer",
+    "AttemptReport": "waypost.integrations._outbound.call_report",
+    "CallReport": "waypost.integrations._outbound.call_report",
+    "explain": "waypost.integrations._outbound.call_report",
+    "Change": "waypost.model",
+    "ChangeKind": "waypost.model",
+    "Health": "waypost.model",
+    "HealthFilter": "waypost.model",
+    "Instance": "waypost.model",
+    "LoadReport": "waypost.model",
+    "Record": "waypost.model",
+    "Source": "waypost.model",
+    "ServiceConsumer": "waypost.simple",
+    "ServiceProvider": "waypost.simple",
+    "ServiceRegistry": "waypost.simple",
 }
+# Not in __all__, because "from waypost import *" would need all of their libraries.
+_INTEGRATIONS = (
+    "aiohttp",
+    "asgi",
+    "celery",
+    "grpc",
+    "gunicorn",
+    "httpx",
+    "httpx2",
+    "mcp",
+    "otel",
+    "requests",
+    "urllib3",
+    "wsgi",
+)
 
-
-_CALLERS = ("aiohttp", "grpc", "httpx", "httpx2", "mcp", "otel", "requests", "urllib3")
-_SERVERS = ("asgi", "celery", "gunicorn", "wsgi")
+__all__ = list(_HOMES)
 
 
 def __getattr__(name: str) -> object:
-    if name in _CALLERS or name in _SERVERS:
+    if name in _INTEGRATIONS:
         try:
             return import_module(f"waypost.integrations.{name}")
         except ModuleNotFoundError as error:

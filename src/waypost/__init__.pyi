@@ -1,32 +1,52 @@
-from waypost._client.blocking import BlockingRegistration as BlockingRegistration
-from waypost._client.blocking import BlockingRegistry as BlockingRegistry
-from waypost._client.blocking import BlockingService as BlockingService
-from waypost._client.blocking import BlockingWatch as BlockingWatch
-from waypost._client.check import Check as Check
-from waypost._client.connect import connect as connect
-from waypost._client.live_views import Watch as Watch
-from waypost._client.registration import Registration as Registration
-from waypost._client.registry import Registry as Registry
-from waypost._client.registry import ResolveResult as ResolveResult
-from waypost._client.registry import ServiceList as ServiceList
-from waypost._client.service import Service as Service
-from waypost._protocol.agents.descriptions import description_of as description_of
-from waypost.errors import CorruptData as CorruptData
-from waypost.errors import Invalid as Invalid
-from waypost.errors import NoInstance as NoInstance
-from waypost.errors import Overloaded as Overloaded
-from waypost.errors import ProtocolViolation as ProtocolViolation
-from waypost.errors import ReadOnly as ReadOnly
-from waypost.errors import Rejected as Rejected
-from waypost.errors import Superseded as Superseded
-from waypost.errors import TimedOut as TimedOut
-from waypost.errors import TooOld as TooOld
-from waypost.errors import TooStale as TooStale
-from waypost.errors import Unavailable as Unavailable
-from waypost.errors import UnknownInstance as UnknownInstance
-from waypost.errors import UnknownService as UnknownService
-from waypost.errors import UnknownSession as UnknownSession
-from waypost.errors import WaypostError as WaypostError
+from waypost._client.blocking import (
+    BlockingCall,
+    BlockingRegistration,
+    BlockingRegistry,
+    BlockingService,
+    BlockingWatch,
+)
+from waypost._client.check import Check, CheckDefinition
+from waypost._client.connect import Connector, connect
+from waypost._client.desired_state import RegistrationState
+from waypost._client.live_views import Watch
+from waypost._client.registration import PendingRegistration, Registration
+from waypost._client.registry import Registry, ResolveResult, ServiceList
+from waypost._client.service import Service, ServiceCall
+from waypost._protocol.agents.descriptions import AgentProtocol, Description, description_of
+from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
+from waypost._protocol.identities import Mode
+from waypost._protocol.wire import (
+    Checked,
+    Consistency,
+    Drained,
+    NodeStatus,
+    ServiceSummary,
+    SiteStatus,
+)
+from waypost.balance import Candidate, Choice, PolicyName
+from waypost.errors import (
+    CorruptData,
+    Denied,
+    Invalid,
+    NoInstance,
+    Overloaded,
+    ProtocolViolation,
+    ReadOnly,
+    Rejected,
+    Superseded,
+    TimedOut,
+    TooOld,
+    TooStale,
+    Unauthenticated,
+    Unavailable,
+    UnknownCheck,
+    UnknownInstance,
+    UnknownLockSession,
+    UnknownNode,
+    UnknownService,
+    UnknownSession,
+    WaypostError,
+)
 from waypost.integrations import aiohttp as aiohttp
 from waypost.integrations import asgi as asgi
 from waypost.integrations import celery as celery
@@ -39,15 +59,91 @@ from waypost.integrations import otel as otel
 from waypost.integrations import requests as requests
 from waypost.integrations import urllib3 as urllib3
 from waypost.integrations import wsgi as wsgi
-from waypost.integrations._outbound.balancer import Balancer as Balancer
-from waypost.integrations._outbound.call_report import explain as explain
-from waypost.model import Change as Change
-from waypost.model import Health as Health
-from waypost.model import Instance as Instance
-from waypost.model import LoadReport as LoadReport
-from waypost.model import Record as Record
-from waypost.simple import ServiceConsumer as ServiceConsumer
-from waypost.simple import ServiceProvider as ServiceProvider
-from waypost.simple import ServiceRegistry as ServiceRegistry
+from waypost.integrations._outbound.balancer import Balancer
+from waypost.integrations._outbound.call_report import AttemptReport, CallReport, explain
+from waypost.model import (
+    Change,
+    ChangeKind,
+    Health,
+    HealthFilter,
+    Instance,
+    LoadReport,
+    Record,
+    Source,
+)
+from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry
+
+__all__ = [
+    "AgentProtocol",
+    "AttemptReport",
+    "Balancer",
+    "BlockingCall",
+    "BlockingRegistration",
+    "BlockingRegistry",
+    "BlockingService",
+    "BlockingWatch",
+    "CallReport",
+    "Candidate",
+    "Change",
+    "ChangeKind",
+    "Check",
+    "CheckDefinition",
+    "CheckKind",
+    "CheckState",
+    "CheckStatus",
+    "Checked",
+    "Choice",
+    "Connector",
+    "Consistency",
+    "CorruptData",
+    "Denied",
+    "Description",
+    "Drained",
+    "Health",
+    "HealthFilter",
+    "Instance",
+    "Invalid",
+    "LoadReport",
+    "Mode",
+    "NoInstance",
+    "NodeStatus",
+    "Overloaded",
+    "PendingRegistration",
+    "PolicyName",
+    "ProtocolViolation",
+    "ReadOnly",
+    "Record",
+    "Registration",
+    "RegistrationState",
+    "Registry",
+    "Rejected",
+    "ResolveResult",
+    "Service",
+    "ServiceCall",
+    "ServiceConsumer",
+    "ServiceList",
+    "ServiceProvider",
+    "ServiceRegistry",
+    "ServiceSummary",
+    "SiteStatus",
+    "Source",
+    "Superseded",
+    "TimedOut",
+    "TooOld",
+    "TooStale",
+    "Unauthenticated",
+    "Unavailable",
+    "UnknownCheck",
+    "UnknownInstance",
+    "UnknownLockSession",
+    "UnknownNode",
+    "UnknownService",
+    "UnknownSession",
+    "Watch",
+    "WaypostError",
+    "connect",
+    "description_of",
+    "explain",
+]
 
 __version__: str

@@ -31,6 +31,32 @@ again (``retryable``).  Our own mistakes are caught by ``assert``, which stays o
 from collections.abc import Iterable
 from typing import ClassVar
 
+__all__ = [
+    "CorruptData",
+    "CutOff",
+    "Denied",
+    "Invalid",
+    "NoInstance",
+    "Overloaded",
+    "ProtocolViolation",
+    "ReadOnly",
+    "Rejected",
+    "StorageFailed",
+    "Superseded",
+    "TimedOut",
+    "TooOld",
+    "TooStale",
+    "Unauthenticated",
+    "Unavailable",
+    "UnknownCheck",
+    "UnknownInstance",
+    "UnknownLockSession",
+    "UnknownNode",
+    "UnknownService",
+    "UnknownSession",
+    "WaypostError",
+]
+
 
 class WaypostError(Exception):
     """The base of all errors; catch it to catch everything that Waypost raises."""

@@ -22,6 +22,22 @@ import msgspec
 
 from waypost.errors import Invalid
 
+__all__ = [
+    "Change",
+    "ChangeKind",
+    "Health",
+    "HealthFilter",
+    "Instance",
+    "InstanceId",
+    "LoadReport",
+    "Query",
+    "Record",
+    "Revision",
+    "ServiceName",
+    "SessionId",
+    "Source",
+]
+
 ServiceName = str
 """A service name as ``validate_service`` returns it: the same for every way to write the name."""
 InstanceId = str

@@ -49,6 +49,8 @@ if TYPE_CHECKING:
 
     from waypost._server.app import StandaloneThread
 
+__all__ = ["ServiceConsumer", "ServiceProvider", "ServiceRegistry"]
+
 log = logging.getLogger("waypost.client")
 
 PORTS: Final = {"http": 80, "https": 443}

@@ -14,6 +14,9 @@ from waypost._protocol.host_port import join_host_port, url_host
 from waypost.errors import Invalid
 from waypost.model import Instance
 
+CheckDefinition = health_checks.Check
+"""A check as the registry stores it, with a complete target and times in milliseconds."""
+
 
 class Check(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, gc=False):
     """What the registry shall look at, how often, and how long it waits; times are in seconds.

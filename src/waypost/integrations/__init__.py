@@ -1,1 +1,6 @@
-"""Integrations with HTTP clients, web servers and other libraries, one module for each."""
+"""Integrations with HTTP clients, web servers and other libraries, one module for each.
+
+Nothing is imported here, because each module needs its own library.
+"""
+
+__all__: list[str] = []
