@@ -4,16 +4,18 @@ What runs in this process needs no marker: ``make test`` runs it, on any machine
 The other lanes have markers, which whole folders get here and single tests by hand.
 """
 
+import asyncio
 import gc
 import os
 import signal
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
-pytest_plugins = ["tests.network_guard.plugin"]
+pytest_plugins = ["tests.async_runner", "tests.network_guard.plugin"]
 
 LANES = {
     "cli": "processes",
@@ -35,6 +37,17 @@ LANES = {
 """Folders and files of tests, and the lane that all tests in them belong to."""
 LONGEST = "system/real_clients/dns/test_outage.py"
 """It waits for two minutes, so it starts first: others run meanwhile."""
+ON_SERVER_LOOP = (
+    "docs/test_protocol.py",
+    "server/api",
+    "server/probes",
+    "server/registry/sites",
+    "server/registry/test_check_verbs.py",
+    "system/processes/test_fanout.py",
+    "system/security/test_limits.py",
+    "system/security/test_ways_in.py",
+)
+"""Tests that run on the server's event loop (uvloop). All others run on asyncio's."""
 _TESTS = Path(__file__).parent
 
 # A deadline for each example would fail at random on a busy machine.  The lanes try the same
@@ -50,6 +63,16 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 # Programs write into pipes as they do for users: buffered.
 os.environ.pop("PYTHONUNBUFFERED", None)
+
+
+@pytest.fixture(autouse=True)  # Any test can then parametrize it without requesting it.
+def loop_factory(request: pytest.FixtureRequest) -> Callable[[], asyncio.AbstractEventLoop]:
+    """Choose the event loop of an async test."""
+    if any(request.path.is_relative_to(_TESTS / path) for path in ON_SERVER_LOOP):
+        from waypost._server.app import new_event_loop
+
+        return new_event_loop
+    return asyncio.new_event_loop
 
 
 def lane_of(path: Path) -> str:

@@ -1,4 +1,3 @@
-import asyncio
 import json
 import socket
 from pathlib import Path
@@ -176,12 +175,12 @@ def test_a_member_that_does_not_answer_must_be_mended(world: World) -> None:
     assert "start it" in finding["remedy"]
 
 
-def test_something_else_on_the_port_is_not_taken_for_a_member() -> None:
+async def test_something_else_on_the_port_is_not_taken_for_a_member() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(5)
         address = Address("127.0.0.1", server.getsockname()[1])
         # Nobody accepts: the connection waits in the backlog, and no answer comes.
-        seen = asyncio.run(doctor.look("a", address, None))
+        seen = await doctor.look("a", address, None)
 
     assert seen.status is None
     assert "not welcomed" in seen.trouble

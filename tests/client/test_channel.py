@@ -2,9 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack
-from typing import Any
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 from tests.client.scripted import Peer, ScriptedNode, attaches, registers_all, scripted
@@ -46,32 +45,29 @@ def opened(ear: Ear, *addresses: Address, timeout_s: float = 0.2) -> Channel:
     return channel
 
 
-def connected_to(
+@asynccontextmanager
+async def scenario(
     count: int,
-    test: Callable[[Channel, Ear, list[ScriptedNode]], Coroutine[Any, Any, None]],
     prepare: Callable[[list[ScriptedNode]], None] = lambda _: None,
     *,
     connect_timeout_s: float = 0.2,
-) -> None:
-    async def run() -> None:
-        async with AsyncExitStack() as stack:
-            nodes = [await stack.enter_async_context(scripted()) for _ in range(count)]
-            prepare(nodes)
-            ear = Ear()
-            channel = opened(ear, *(node.address for node in nodes), timeout_s=connect_timeout_s)
-            try:
-                await test(channel, ear, nodes)
-            finally:
-                await channel.close()
-
-    asyncio.run(run())
+) -> AsyncIterator[tuple[Channel, Ear, list[ScriptedNode]]]:
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(scripted()) for _ in range(count)]
+        prepare(nodes)
+        ear = Ear()
+        channel = opened(ear, *(node.address for node in nodes), timeout_s=connect_timeout_s)
+        try:
+            yield channel, ear, nodes
+        finally:
+            await channel.close()
 
 
-def test_a_node_that_accepts_and_never_answers_is_passed_over_within_the_timeout() -> None:
+async def test_a_node_that_accepts_and_never_answers_is_passed_over_within_the_timeout() -> None:
     def first_is_silent(nodes: list[ScriptedNode]) -> None:
         nodes[0].is_silent = True
 
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+    async with scenario(2, first_is_silent) as (channel, _, nodes):
         began = asyncio.get_running_loop().time()
 
         connection = await channel.connected()
@@ -79,14 +75,14 @@ def test_a_node_that_accepts_and_never_answers_is_passed_over_within_the_timeout
         assert connection.address == nodes[1].address
         assert asyncio.get_running_loop().time() - began < 2
 
-    connected_to(2, test, first_is_silent)
 
-
-def test_a_node_that_falls_silent_is_left_for_one_that_answers_long_before_its_deadline() -> None:
+async def test_a_node_that_falls_silent_is_left_for_one_that_answers_long_before_its_deadline() -> (
+    None
+):
     def patiently(nodes: list[ScriptedNode]) -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 20, 60_000
 
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+    async with scenario(2, patiently) as (_, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
         asked = asyncio.create_task(first.ask(wire.STATUS))
@@ -101,15 +97,13 @@ def test_a_node_that_falls_silent_is_left_for_one_that_answers_long_before_its_d
         with pytest.raises(Unavailable):
             await asked
 
-    connected_to(2, test, patiently)
 
-
-def test_a_node_that_falls_silent_is_kept_if_no_other_one_answers() -> None:
+async def test_a_node_that_falls_silent_is_kept_if_no_other_one_answers() -> None:
     def patiently(nodes: list[ScriptedNode]) -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 20, 60_000
         nodes[1].is_silent = True
 
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+    async with scenario(2, patiently, connect_timeout_s=0.05) as (channel, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
 
@@ -122,14 +116,12 @@ def test_a_node_that_falls_silent_is_kept_if_no_other_one_answers() -> None:
         assert channel.connection is first
         assert ear.heard.empty()
 
-    connected_to(2, test, patiently, connect_timeout_s=0.05)
 
-
-def test_a_node_that_falls_silent_is_left_within_its_deadline() -> None:
+async def test_a_node_that_falls_silent_is_left_within_its_deadline() -> None:
     def quickly(nodes: list[ScriptedNode]) -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 100, 150
 
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+    async with scenario(2, quickly) as (_, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
         assert first.address == nodes[0].address
@@ -141,11 +133,9 @@ def test_a_node_that_falls_silent_is_left_within_its_deadline() -> None:
         assert second is not None
         assert second.address == nodes[1].address
 
-    connected_to(2, test, quickly)
 
-
-def test_a_node_that_is_going_is_left_before_it_goes() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
+    async with scenario(2) as (channel, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
         asked = asyncio.create_task(first.ask(wire.STATUS))
@@ -162,11 +152,9 @@ def test_a_node_that_is_going_is_left_before_it_goes() -> None:
         assert wire.decode_text(await asked) == "the last answer"
         assert await first.closed == "another node took over"
 
-    connected_to(2, test)
 
-
-def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsewhere() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsewhere() -> None:
+    async with scenario(2) as (_, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
         ear.asks = b"the session"
@@ -181,10 +169,8 @@ def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsewhere()
 
         assert await first.closed == "another node took over"
 
-    connected_to(2, test)
 
-
-def test_a_node_that_was_only_slow_is_kept_when_it_speaks_before_another_one_has_answered() -> None:
+async def test_slow_node_is_kept_if_it_responds_before_another_node() -> None:
     def patiently(nodes: list[ScriptedNode]) -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 20, 60_000
 
@@ -195,7 +181,7 @@ def test_a_node_that_was_only_slow_is_kept_when_it_speaks_before_another_one_has
 
         nodes[1].answers[wire.HELLO] = speak_first
 
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+    async with scenario(2, patiently) as (channel, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
 
@@ -207,35 +193,32 @@ def test_a_node_that_was_only_slow_is_kept_when_it_speaks_before_another_one_has
         assert channel.connection is first
         assert ear.heard.empty()
 
-    connected_to(2, test, patiently)
+
+async def test_one_address_is_enough_because_each_node_tells_who_the_others_are() -> None:
+    async with scripted() as given, scripted() as other:
+        given.members = (str(given.address), str(other.address), "what is this?")
+        ear = Ear()
+        channel = opened(ear, given.address)
+        try:
+            await channel.connected()
+            given.is_silent = True
+            given.peer.close()
+            while (connection := await channel.connected()).address == given.address:
+                await asyncio.sleep(0)
+
+            assert connection.address == other.address
+        finally:
+            await channel.close()
 
 
-def test_one_address_is_enough_because_each_node_tells_who_the_others_are() -> None:
-    async def run() -> None:
-        async with scripted() as given, scripted() as other:
-            given.members = (str(given.address), str(other.address), "what is this?")
-            ear = Ear()
-            channel = opened(ear, given.address)
-            try:
-                await channel.connected()
-                given.is_silent = True
-                given.peer.close()
-                while (connection := await channel.connected()).address == given.address:
-                    await asyncio.sleep(0)
-
-                assert connection.address == other.address
-            finally:
-                await channel.close()
-
-    asyncio.run(run())
-
-
-def test_a_node_that_is_going_is_not_left_for_one_that_knows_of_no_leader_until_it_does() -> None:
+async def test_a_node_that_is_going_is_not_left_for_one_that_knows_of_no_leader_until_it_does() -> (
+    None
+):
     def in_a_cluster(nodes: list[ScriptedNode]) -> None:
         for node in nodes:
             node.members = tuple(str(each.address) for each in nodes)
 
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+    async with scenario(2, in_a_cluster) as (channel, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
         nodes[0].peer.send(wire.GOING, 0)
@@ -249,14 +232,12 @@ def test_a_node_that_is_going_is_not_left_for_one_that_knows_of_no_leader_until_
         assert second is not None
         assert second.address == nodes[1].address
 
-    connected_to(2, test, in_a_cluster)
 
-
-def test_a_node_is_not_left_for_itself_under_another_name() -> None:
+async def test_a_node_is_not_left_for_itself_under_another_name() -> None:
     def the_same(nodes: list[ScriptedNode]) -> None:
         nodes[1].name = nodes[0].name
 
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+    async with scenario(3, the_same) as (channel, _, nodes):
         first = await channel.connected()
 
         other = await channel.elsewhere(first)
@@ -265,11 +246,9 @@ def test_a_node_is_not_left_for_itself_under_another_name() -> None:
         other.abort("done")
         await other.closed
 
-    connected_to(3, test, the_same)
 
-
-def test_with_one_address_a_node_that_is_going_is_waited_for() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_with_one_address_a_node_that_is_going_is_waited_for() -> None:
+    async with scenario(1) as (channel, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
         nodes[0].peer.send(wire.GOING, 0)
@@ -281,11 +260,9 @@ def test_with_one_address_a_node_that_is_going_is_waited_for() -> None:
         assert await ear.heard.get() is None
         assert (await ear.heard.get()) is not None
 
-    connected_to(1, test)
 
-
-def test_a_lost_connection_is_replaced_by_one_to_another_node() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_a_lost_connection_is_replaced_by_one_to_another_node() -> None:
+    async with scenario(2) as (channel, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
         nodes[0].peer.close()
@@ -295,26 +272,21 @@ def test_a_lost_connection_is_replaced_by_one_to_another_node() -> None:
 
         assert second.address == nodes[1].address
 
-    connected_to(2, test)
+
+async def test_who_is_not_patient_hears_at_once_that_nobody_answers() -> None:
+    async with scripted() as node:
+        dead = node.address
+    channel = opened(Ear(), dead)
+    try:
+        for patient in (False, True):  # never connected: there is nothing to be patient for
+            with pytest.raises(Unavailable, match=f"{dead}: connection refused"):
+                await channel.connected(patient=patient)
+    finally:
+        await channel.close()
 
 
-def test_who_is_not_patient_hears_at_once_that_nobody_answers() -> None:
-    async def run() -> None:
-        async with scripted() as node:
-            dead = node.address
-        channel = opened(Ear(), dead)
-        try:
-            for patient in (False, True):  # never connected: there is nothing to be patient for
-                with pytest.raises(Unavailable, match=f"{dead}: connection refused"):
-                    await channel.connected(patient=patient)
-        finally:
-            await channel.close()
-
-    asyncio.run(run())
-
-
-def test_who_is_patient_waits_for_a_registry_that_was_there_before() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_who_is_patient_waits_for_a_registry_that_was_there_before() -> None:
+    async with scenario(1) as (channel, _, nodes):
         await channel.connected()
         nodes[0].answers.pop(wire.HELLO)  # from now on nobody is welcomed
         nodes[0].peer.close()
@@ -331,11 +303,9 @@ def test_who_is_patient_waits_for_a_registry_that_was_there_before() -> None:
 
         assert (await waiting).is_open
 
-    connected_to(1, test)
 
-
-def test_a_node_can_be_left_because_it_cannot_do_its_work() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_a_node_can_be_left_because_it_cannot_do_its_work() -> None:
+    async with scenario(2) as (channel, ear, nodes):
         assert (await channel.connected()).address == nodes[0].address
         await ear.heard.get()
 
@@ -345,20 +315,16 @@ def test_a_node_can_be_left_because_it_cannot_do_its_work() -> None:
         assert second is not None
         assert second.address == nodes[1].address
 
-    connected_to(2, test)
 
-
-def test_losing_the_registry_and_finding_it_again_is_logged(
+async def test_losing_the_registry_and_finding_it_again_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
-        await ear.heard.get()
-        nodes[0].peer.close()
-        await ear.heard.get()
-        await ear.heard.get()
-
     with caplog.at_level(logging.INFO, "waypost"):
-        connected_to(1, test)
+        async with scenario(1) as (_, ear, nodes):
+            await ear.heard.get()
+            nodes[0].peer.close()
+            await ear.heard.get()
+            await ear.heard.get()
     said = [record.getMessage() for record in caplog.records]
     assert [line.split(" at ")[0] for line in said] == [
         "connected to the registry",
@@ -367,8 +333,8 @@ def test_losing_the_registry_and_finding_it_again_is_logged(
     ]
 
 
-def test_a_closed_link_connects_no_more() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_a_closed_link_connects_no_more() -> None:
+    async with scenario(1) as (channel, _, _):
         connection = await channel.connected()
         await channel.close()
 
@@ -376,11 +342,9 @@ def test_a_closed_link_connects_no_more() -> None:
         with pytest.raises(Unavailable, match="closed"):
             await channel.connected()
 
-    connected_to(1, test)
 
-
-def test_everything_under_way_at_a_close_is_said_first() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_everything_under_way_at_a_close_is_said_first() -> None:
+    async with scenario(1) as (channel, _, nodes):
         nodes[0].answers[wire.WRITE] = registers_all
         nodes[0].answers[wire.ATTACH] = attaches
         connection = await channel.connected()
@@ -389,11 +353,9 @@ def test_everything_under_way_at_a_close_is_said_first() -> None:
 
         assert (await nodes[0].expect(wire.UNWATCH))[0] == 5
 
-    connected_to(1, test)
 
-
-def test_another_nodes_connection_can_be_had_beside_the_current_one() -> None:
-    async def test(channel: Channel, ear: Ear, nodes: list[ScriptedNode]) -> None:
+async def test_another_nodes_connection_can_be_had_beside_the_current_one() -> None:
+    async with scenario(2) as (channel, _, nodes):
         current = await channel.connected()
         other = await channel.elsewhere(current)
         assert other.address == nodes[1].address
@@ -405,17 +367,12 @@ def test_another_nodes_connection_can_be_had_beside_the_current_one() -> None:
             await channel.elsewhere(current)
         assert channel.connection is current
 
-    connected_to(2, test)
 
-
-def test_a_host_name_is_as_good_as_an_address() -> None:
-    async def run() -> None:
-        async with scripted() as node:
-            address = Address("localhost", node.address.port)
-            channel = opened(Ear(), address, timeout_s=2)
-            try:
-                assert (await channel.connected()).address == address
-            finally:
-                await channel.close()
-
-    asyncio.run(run())
+async def test_a_host_name_is_as_good_as_an_address() -> None:
+    async with scripted() as node:
+        address = Address("localhost", node.address.port)
+        channel = opened(Ear(), address, timeout_s=2)
+        try:
+            assert (await channel.connected()).address == address
+        finally:
+            await channel.close()

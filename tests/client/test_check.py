@@ -86,16 +86,13 @@ def test_seconds_and_all_other_fields_reach_the_registry() -> None:
         ([Check(tcp=True, id="a"), Check(http="/", id="a")], "check.id"),
     ],
 )
-def test_what_is_out_of_bounds_is_refused_before_anything_is_asked(
+async def test_what_is_out_of_bounds_is_refused_before_anything_is_asked(
     checks: list[Check], field: str
 ) -> None:
-    async def run() -> None:
-        async with waypost.connect("127.0.0.1:1", cache_dir=None) as registry:
-            with pytest.raises(Invalid) as refused:
-                registry.register("orders", port=8080, checks=checks)
-            assert refused.value.field == field
-
-    asyncio.run(run())
+    async with waypost.connect("127.0.0.1:1", cache_dir=None) as registry:
+        with pytest.raises(Invalid) as refused:
+            registry.register("orders", port=8080, checks=checks)
+        assert refused.value.field == field
 
 
 @pytest.fixture(scope="module")
@@ -112,25 +109,22 @@ def closed_port() -> int:
     return port
 
 
-def test_an_instance_passes_once_its_check_does_and_not_before(address: str) -> None:
-    async def run() -> None:
-        server = await asyncio.start_server(lambda r, w: w.close(), "127.0.0.1", 0)
-        port = server.sockets[0].getsockname()[1]
-        async with waypost.connect(address, cache_dir=None) as registry, server:
-            watch = registry.watch("c1")
-            async with registry.register("c1", port=port, checks=[Check(tcp=True, interval=1)]):
-                told: list[tuple[str, str]] = []
-                async for change in watch:
-                    told.append((change.kind, change.record.health))
-                    if change.record.health == "passing":
-                        break
-                assert told in (
-                    [("up", "critical"), ("changed", "passing")],
-                    [("up", "passing")],  # found before the watch stood
-                )
-            assert (await registry.resolve("c1", health="any")).instances == ()
-
-    asyncio.run(run())
+async def test_an_instance_passes_once_its_check_does_and_not_before(address: str) -> None:
+    server = await asyncio.start_server(lambda r, w: w.close(), "127.0.0.1", 0)
+    port = server.sockets[0].getsockname()[1]
+    async with waypost.connect(address, cache_dir=None) as registry, server:
+        watch = registry.watch("c1")
+        async with registry.register("c1", port=port, checks=[Check(tcp=True, interval=1)]):
+            told: list[tuple[str, str]] = []
+            async for change in watch:
+                told.append((change.kind, change.record.health))
+                if change.record.health == "passing":
+                    break
+            assert told in (
+                [("up", "critical"), ("changed", "passing")],
+                [("up", "passing")],  # found before the watch stood
+            )
+        assert (await registry.resolve("c1", health="any")).instances == ()
 
 
 def test_another_list_replaces_the_checks_and_an_empty_one_drops_them(address: str) -> None:

@@ -1,6 +1,7 @@
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
 import pytest
 from tests.client.scripted import Peer, ScriptedNode, scripted
@@ -11,25 +12,22 @@ from waypost._protocol.addresses import Address
 from waypost.errors import Invalid, Overloaded, Superseded, Unavailable, WaypostError
 
 
-def talking(
-    test: Callable[[ScriptedNode, Connection], Awaitable[None]],
+@asynccontextmanager
+async def scenario(
     prepare: Callable[[ScriptedNode], None] = lambda _: None,
-) -> None:
-    async def run() -> None:
-        async with scripted() as node:
-            prepare(node)
-            connection = await open_connection(node.address, 1.0, ClientOrigin())
-            try:
-                await test(node, connection)
-            finally:
-                connection.abort("the test is over")
-                await connection.closed
-
-    asyncio.run(run())
+) -> AsyncIterator[tuple[ScriptedNode, Connection]]:
+    async with scripted() as node:
+        prepare(node)
+        connection = await open_connection(node.address, 1.0, ClientOrigin())
+        try:
+            yield node, connection
+        finally:
+            connection.abort("the test is over")
+            await connection.closed
 
 
-def test_it_says_hello_and_is_welcomed() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_it_says_hello_and_is_welcomed() -> None:
+    async with scenario() as (node, connection):
         _, body = await node.expect(wire.HELLO)
 
         assert wire.decode_hello(body).version == wire.PROTOCOL_VERSION
@@ -37,27 +35,24 @@ def test_it_says_hello_and_is_welcomed() -> None:
         assert connection.welcome.cluster == "c1"
         assert connection.local_host == "127.0.0.1"
 
-    talking(test)
+
+async def test_it_says_whose_connection_it_is_and_no_two_frames_of_a_client_have_the_same_id() -> (
+    None
+):
+    async with scripted() as node:
+        identity = ClientOrigin()
+        connections = [await open_connection(node.address, 1.0, identity) for _ in range(2)]
+        said = [await node.expect(wire.HELLO) for _ in connections]
+
+        assert {wire.decode_hello(body).client for _, body in said} == {identity.client}
+        assert len({frame_id for frame_id, _ in said}) == 2
+        for connection in connections:
+            connection.abort("the test is over")
+            await connection.closed
 
 
-def test_it_says_whose_connection_it_is_and_no_two_frames_of_a_client_have_the_same_id() -> None:
-    async def run() -> None:
-        async with scripted() as node:
-            identity = ClientOrigin()
-            connections = [await open_connection(node.address, 1.0, identity) for _ in range(2)]
-            said = [await node.expect(wire.HELLO) for _ in connections]
-
-            assert {wire.decode_hello(body).client for _, body in said} == {identity.client}
-            assert len({frame_id for frame_id, _ in said}) == 2
-            for connection in connections:
-                connection.abort("the test is over")
-                await connection.closed
-
-    asyncio.run(run())
-
-
-def test_answers_find_their_requests_in_whatever_order_they_come() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_answers_find_their_requests_in_whatever_order_they_come() -> None:
+    async with scenario() as (node, connection):
         asked = [asyncio.create_task(connection.ask(wire.STATUS)) for _ in range(3)]
         ids = [(await node.expect(wire.STATUS))[0] for _ in range(3)]
 
@@ -71,8 +66,6 @@ def test_answers_find_their_requests_in_whatever_order_they_come() -> None:
         ]
         assert 0 not in ids
 
-    talking(test)
-
 
 @pytest.mark.parametrize(
     ("code", "kind"),
@@ -84,11 +77,11 @@ def test_answers_find_their_requests_in_whatever_order_they_come() -> None:
         ("from-the-future", WaypostError),
     ],
 )
-def test_a_fault_is_raised_as_the_error_with_its_code(code: str, kind: type) -> None:
+async def test_a_fault_is_raised_as_the_error_with_its_code(code: str, kind: type) -> None:
     def refuse(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.fault(frame_id, code, "because", field="port", retry_after=2.5)
 
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+    async with scenario() as (node, connection):
         node.answers[wire.STATUS] = refuse
         with pytest.raises(WaypostError, match="because") as caught:
             await connection.ask(wire.STATUS)
@@ -97,38 +90,34 @@ def test_a_fault_is_raised_as_the_error_with_its_code(code: str, kind: type) -> 
         assert getattr(caught.value, "field", "port") == "port"
         assert getattr(caught.value, "retry_after", 2.5) == 2.5
 
-    talking(test)
 
-
-def test_a_ping_is_answered_at_once_with_its_id() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_a_ping_is_answered_at_once_with_its_id() -> None:
+    async with scenario() as (node, _):
         node.peer.send(wire.PING, 77)
 
         frame_id, _ = await node.expect(wire.PONG)
 
         assert frame_id == 77
 
-    talking(test)
 
-
-def test_it_pings_when_nothing_else_is_said() -> None:
+async def test_it_pings_when_nothing_else_is_said() -> None:
     def quickly(node: ScriptedNode) -> None:
         node.ping_ms, node.deadline_ms = 20, 10_000
 
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+    async with scenario(quickly) as (node, connection):
         for _ in range(3):
             await node.pings.acquire()
 
         assert connection.is_open
 
-    talking(test, quickly)
 
-
-def test_it_ends_when_nothing_was_heard_for_the_deadline_and_whoever_waits_hears_why() -> None:
+async def test_it_ends_when_nothing_was_heard_for_the_deadline_and_whoever_waits_hears_why() -> (
+    None
+):
     def quickly(node: ScriptedNode) -> None:
         node.ping_ms, node.deadline_ms = 20, 100
 
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+    async with scenario(quickly) as (node, connection):
         node.is_silent = True
 
         with pytest.raises(Unavailable, match="nothing heard"):
@@ -136,11 +125,9 @@ def test_it_ends_when_nothing_was_heard_for_the_deadline_and_whoever_waits_hears
         with pytest.raises(Unavailable, match="nothing heard"):
             await connection.ask(wire.STATUS)
 
-    talking(test, quickly)
 
-
-def test_a_broken_connection_fails_all_that_is_under_way() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_a_broken_connection_fails_all_that_is_under_way() -> None:
+    async with scenario() as (node, connection):
         waiting = [
             asyncio.create_task(connection.ask(wire.STATUS)),
             asyncio.create_task(connection.ask(wire.LIST)),
@@ -153,11 +140,9 @@ def test_a_broken_connection_fails_all_that_is_under_way() -> None:
         assert [type(error) for error in errors] == [Unavailable, Unavailable]
         assert str(node.address) in str(errors[0])
 
-    talking(test)
 
-
-def test_what_is_under_way_is_bounded_and_the_rest_waits() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_what_is_under_way_is_bounded_and_the_rest_waits() -> None:
+    async with scenario() as (node, connection):
         asked = [asyncio.create_task(connection.ask(wire.STATUS)) for _ in range(UNDER_WAY_MAX + 5)]
         for _ in range(UNDER_WAY_MAX):
             frame_id, _ = await node.expect(wire.STATUS)
@@ -171,16 +156,14 @@ def test_what_is_under_way_is_bounded_and_the_rest_waits() -> None:
             task.cancel()
         await asyncio.gather(*asked, return_exceptions=True)
 
-    talking(test)
-
 
 async def connection_is_idle(connection: Connection) -> None:
     """A round trip that does not queue behind the others: all that was sent has been heard."""
     await connection.request(wire.PING)
 
 
-def test_an_answer_that_comes_too_late_is_ignored() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_an_answer_that_comes_too_late_is_ignored() -> None:
+    async with scenario() as (node, connection):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
                 await connection.ask(wire.STATUS)
@@ -191,103 +174,82 @@ def test_an_answer_that_comes_too_late_is_ignored() -> None:
 
         assert connection.is_open
 
-    talking(test)
-
 
 @pytest.mark.parametrize("garbage", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\xff" * 64])
-def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(garbage: bytes) -> None:
-    async def run() -> None:
-        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            writer.write(garbage)
-            await reader.read()
-            writer.close()
+async def test_a_port_that_speaks_something_else_is_unavailable_and_says_so(garbage: bytes) -> None:
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(garbage)
+        await reader.read()
+        writer.close()
 
-        server = await asyncio.start_server(serve, "127.0.0.1", 0)
-        async with server:
-            address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
-            with pytest.raises(Unavailable, match="does not speak the protocol"):
-                await open_connection(address, 1.0, ClientOrigin())
-
-    asyncio.run(run())
+    server = await asyncio.start_server(serve, "127.0.0.1", 0)
+    async with server:
+        address = Address("127.0.0.1", server.sockets[0].getsockname()[1])
+        with pytest.raises(Unavailable, match="does not speak the protocol"):
+            await open_connection(address, 1.0, ClientOrigin())
 
 
-def test_a_connection_that_the_node_ends_says_why_in_its_words() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_a_connection_that_the_node_ends_says_why_in_its_words() -> None:
+    async with scenario() as (node, connection):
         node.peer.send(wire.FAULT, 0, wire.Fault("unknown-session", "its lease is over"))
 
         assert await connection.closed == "closed by the registry: its lease is over"
 
-    talking(test)
+
+async def test_a_node_that_accepts_and_never_answers_is_given_up_in_time() -> None:
+    async with scripted() as node:
+        node.is_silent = True
+        with pytest.raises(Unavailable, match="not welcomed within"):
+            await open_connection(node.address, 0.1, ClientOrigin())
 
 
-def test_a_node_that_accepts_and_never_answers_is_given_up_in_time() -> None:
-    async def run() -> None:
-        async with scripted() as node:
-            node.is_silent = True
-            with pytest.raises(Unavailable, match="not welcomed within"):
-                await open_connection(node.address, 0.1, ClientOrigin())
+async def test_a_node_is_not_given_up_for_what_this_process_was_too_busy_to_hear() -> None:
+    async with scripted() as node:
+        loop = asyncio.get_running_loop()
 
-    asyncio.run(run())
+        def be_busy(peer: Peer, frame_id: int, body: bytes) -> None:
+            time.sleep(0.25)  # all that runs on this event loop stands still
+            loop.call_soon(ScriptedNode.welcome, peer, frame_id, body)
 
+        node.answers[wire.HELLO] = be_busy
 
-def test_a_node_is_not_given_up_for_what_this_process_was_too_busy_to_hear() -> None:
-    async def run() -> None:
-        async with scripted() as node:
-            loop = asyncio.get_running_loop()
+        connection = await open_connection(node.address, 0.2, ClientOrigin())
 
-            def be_busy(peer: Peer, frame_id: int, body: bytes) -> None:
-                time.sleep(0.25)  # all that runs on this event loop stands still
-                loop.call_soon(ScriptedNode.welcome, peer, frame_id, body)
-
-            node.answers[wire.HELLO] = be_busy
-
-            connection = await open_connection(node.address, 0.2, ClientOrigin())
-
-            connection.abort("the test is over")
-            await connection.closed
-
-    asyncio.run(run())
+        connection.abort("the test is over")
+        await connection.closed
 
 
-def test_a_connection_is_not_ended_for_what_this_process_was_too_busy_to_hear() -> None:
+async def test_a_connection_is_not_ended_for_what_this_process_was_too_busy_to_hear() -> None:
     def quickly(node: ScriptedNode) -> None:
         node.ping_ms, node.deadline_ms = 20, 100
 
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+    async with scenario(quickly) as (_, connection):
         for _ in range(3):
             time.sleep(0.15)
             await connection.fence()
 
         assert connection.is_open
 
-    talking(test, quickly)
+
+async def test_a_port_where_nobody_listens_is_refused_in_plain_words() -> None:
+    async with scripted() as node:
+        address = node.address
+    with pytest.raises(Unavailable, match=r"^connection refused$"):
+        await open_connection(address, 1.0, ClientOrigin())
 
 
-def test_a_port_where_nobody_listens_is_refused_in_plain_words() -> None:
-    async def run() -> None:
-        async with scripted() as node:
-            address = node.address
-        with pytest.raises(Unavailable, match=r"^connection refused$"):
-            await open_connection(address, 1.0, ClientOrigin())
-
-    asyncio.run(run())
+async def test_a_host_that_does_not_exist_is_unavailable() -> None:
+    for host in ("does-not-exist.invalid", "x" * 100 + ".invalid"):
+        with pytest.raises(Unavailable):
+            await open_connection(Address(host, 1), 5.0, ClientOrigin())
 
 
-def test_a_host_that_does_not_exist_is_unavailable() -> None:
-    async def run() -> None:
-        for host in ("does-not-exist.invalid", "x" * 100 + ".invalid"):
-            with pytest.raises(Unavailable):
-                await open_connection(Address(host, 1), 5.0, ClientOrigin())
-
-    asyncio.run(run())
-
-
-def test_a_write_is_answered_to_whoever_takes_the_answers_and_once() -> None:
+async def test_a_write_is_answered_to_whoever_takes_the_answers_and_once() -> None:
     def answers_twice(peer: Peer, frame_id: int, body: bytes) -> None:
         for _ in range(2):
             peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, [1]))
 
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+    async with scenario() as (node, connection):
         node.answers[wire.WRITE] = answers_twice
         told: list[tuple[int, int]] = []
         connection.on_written = lambda _, kind, write_id, body: told.append((kind, write_id))
@@ -298,11 +260,9 @@ def test_a_write_is_answered_to_whoever_takes_the_answers_and_once() -> None:
 
         assert told == [(wire.OUTCOMES, write_id)]
 
-    talking(test)
 
-
-def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> None:
+    async with scenario() as (node, connection):
         connection.say_write(connection.next_id(), b"")
         frame_id, _ = await node.expect(wire.WRITE)
         connection.retire(10)
@@ -312,11 +272,9 @@ def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> None:
 
         assert await connection.closed == "another node took over"
 
-    talking(test)
 
-
-def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
-    async def test(node: ScriptedNode, connection: Connection) -> None:
+async def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
+    async with scenario() as (node, connection):
         asked = asyncio.create_task(connection.ask(wire.STATUS))
         frame_id, _ = await node.expect(wire.STATUS)
 
@@ -326,5 +284,3 @@ def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
 
         assert wire.decode_text(await asked) == "last"
         assert await connection.closed == "another node took over"
-
-    talking(test)

@@ -3,8 +3,8 @@
 import asyncio
 import gc
 import time
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 from tests.client.records import change, record
@@ -24,18 +24,14 @@ from waypost._protocol import wire
 from waypost.errors import Invalid, NoInstance
 from waypost.model import Change
 
-Test = Callable[[Registry, ScriptedNode], Coroutine[Any, Any, None]]
 
-
-def watching_at(test: Test) -> None:
-    async def run() -> None:
-        async with (
-            scripted() as node,
-            connect_here(str(node.address), cache_dir=None) as registry,
-        ):
-            await test(registry, node)
-
-    asyncio.run(run())
+@asynccontextmanager
+async def scenario() -> AsyncIterator[tuple[Registry, ScriptedNode]]:
+    async with (
+        scripted() as node,
+        connect_here(str(node.address), cache_dir=None) as registry,
+    ):
+        yield registry, node
 
 
 async def begun(node: ScriptedNode) -> tuple[int, wire.Watch]:
@@ -47,8 +43,8 @@ def kind_and_id(told: Change) -> tuple[str, str]:
     return told.kind, told.record.instance.id
 
 
-def test_what_was_applied_is_confirmed_once_per_turn() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_what_was_applied_is_confirmed_once_per_turn() -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, asked = await begun(node)
         assert asked == wire.Watch("orders", 0, weights=True, consumer=own_name())
@@ -61,11 +57,9 @@ def test_what_was_applied_is_confirmed_once_per_turn() -> None:
         assert await node.expect(wire.SEEN) == (watch_id, wire.encode(7))
         assert [kind_and_id(await anext(watch))[1] for _ in range(3)] == ["o5", "o6", "o7"]
 
-    watching_at(test)
 
-
-def test_a_pick_no_longer_chooses_what_has_been_confirmed_as_gone() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_pick_no_longer_chooses_what_has_been_confirmed_as_gone() -> None:
+    async with scenario() as (registry, node):
         orders = registry.service("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
@@ -79,11 +73,9 @@ def test_a_pick_no_longer_chooses_what_has_been_confirmed_as_gone() -> None:
         with pytest.raises(NoInstance, match="drain"):
             orders.pick()
 
-    watching_at(test)
 
-
-def test_a_reconnect_goes_on_where_the_last_connection_stopped() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_reconnect_goes_on_where_the_last_connection_stopped() -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
@@ -99,11 +91,9 @@ def test_a_reconnect_goes_on_where_the_last_connection_stopped() -> None:
         assert kind_and_id(await anext(watch)) == ("up", "o2")
         assert watch.revision == 6
 
-    watching_at(test)
 
-
-def test_a_bookmark_moves_the_place_where_a_watch_goes_on() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_bookmark_moves_the_place_where_a_watch_goes_on() -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
@@ -114,11 +104,9 @@ def test_a_bookmark_moves_the_place_where_a_watch_goes_on() -> None:
         assert (await begun(node))[1].since == 90
         assert watch.revision == 90
 
-    watching_at(test)
 
-
-def test_a_resync_after_compaction_is_told_as_its_difference() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_resync_after_compaction_is_told_as_its_difference() -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1"), record("o2")]))
@@ -133,11 +121,9 @@ def test_a_resync_after_compaction_is_told_as_its_difference() -> None:
         assert [kind_and_id(one) for one in told] == [("up", "o3"), ("down", "o1")]
         assert told[1].at_ms == 0
 
-    watching_at(test)
 
-
-def test_a_view_says_that_it_is_cached_while_the_registry_is_away_and_its_age_grows() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_view_says_that_it_is_cached_while_the_registry_is_away_and_its_age_grows() -> None:
+    async with scenario() as (registry, node):
         orders = registry.service("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1")]))
@@ -158,15 +144,13 @@ def test_a_view_says_that_it_is_cached_while_the_registry_is_away_and_its_age_gr
         answer = await registry.resolve("orders")
         assert (answer.source, answer.revision, len(answer.instances)) == ("cache", 4, 1)
 
-    watching_at(test)
 
-
-def test_a_registry_that_lost_its_data_gives_providers_time_to_return(
+async def test_a_registry_that_lost_its_data_gives_providers_time_to_return(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_views, "HOLD_S", 0.1)
 
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         orders = registry.service("orders")
         watch_id, _ = await begun(node)
@@ -186,15 +170,13 @@ def test_a_registry_that_lost_its_data_gives_providers_time_to_return(
         assert kind_and_id(await anext(watch)) == ("down", "o1")
         assert {instance.id for instance in orders.instances} == {"o2"}
 
-    watching_at(test)
 
-
-def test_a_slow_reader_is_given_the_latest_state_of_what_it_missed(
+async def test_a_slow_reader_is_given_the_latest_state_of_what_it_missed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_views, "PENDING_MAX", 10)
 
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, [record("o1"), record("o2")]))
@@ -217,15 +199,13 @@ def test_a_slow_reader_is_given_the_latest_state_of_what_it_missed(
         ]
         assert told[1].record.instance.port == 29
 
-    watching_at(test)
 
-
-def test_a_watch_that_cannot_be_had_now_is_asked_for_again(
+async def test_a_watch_that_cannot_be_had_now_is_asked_for_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_views, "REWATCH_S", 0.01)
 
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, _ = await begun(node)
         node.peer.fault(watch_id, "overloaded", "too many watches")
@@ -235,11 +215,9 @@ def test_a_watch_that_cannot_be_had_now_is_asked_for_again(
 
         assert kind_and_id(await anext(watch)) == ("up", "o1")
 
-    watching_at(test)
 
-
-def test_a_watch_that_will_never_be_had_raises_why() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_watch_that_will_never_be_had_raises_why() -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, _ = await begun(node)
         node.peer.fault(watch_id, "invalid", "not a service", field="service")
@@ -249,11 +227,9 @@ def test_a_watch_that_will_never_be_had_raises_why() -> None:
         with pytest.raises(Invalid, match="not a service"):
             await registry.service("orders").ready()
 
-    watching_at(test)
 
-
-def test_a_watch_that_is_forgotten_is_ended_at_the_next_change() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_watch_that_is_forgotten_is_ended_at_the_next_change() -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
@@ -265,11 +241,10 @@ def test_a_watch_that_is_forgotten_is_ended_at_the_next_change() -> None:
 
         assert (await node.expect(wire.UNWATCH))[0] == watch_id
 
-    watching_at(test)
 
+async def test_closing_the_client_ends_an_iteration() -> None:
+    async with scenario() as (registry, node):
 
-def test_closing_the_client_ends_an_iteration() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
         async def read() -> list[Change]:
             return [one async for one in registry.watch("orders")]
 
@@ -282,11 +257,9 @@ def test_closing_the_client_ends_an_iteration() -> None:
 
         assert [kind_and_id(one) for one in await reading] == [("up", "o1")]
 
-    watching_at(test)
 
-
-def test_a_view_shows_what_this_client_did_though_it_is_told_after_the_outcome() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_view_shows_what_this_client_did_though_it_is_told_after_the_outcome() -> None:
+    async with scenario() as (registry, node):
         orders = registry.service("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
@@ -304,11 +277,9 @@ def test_a_view_shows_what_this_client_did_though_it_is_told_after_the_outcome()
 
         assert [instance.id for instance in orders.instances] == ["o1"]
 
-    watching_at(test)
 
-
-def test_who_reads_a_change_finds_it_in_every_view() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_who_reads_a_change_finds_it_in_every_view() -> None:
+    async with scenario() as (registry, node):
         watch = registry.watch("orders")
         orders = registry.service("orders")
         watch_id, _ = await begun(node)
@@ -323,11 +294,11 @@ def test_who_reads_a_change_finds_it_in_every_view() -> None:
         assert told == up
         assert [instance.id for instance in orders.instances] == ["o1"]
 
-    watching_at(test)
 
-
-def test_a_view_that_is_slow_to_refresh_is_refreshed_seldom_and_confirmed_when_it_was() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_view_that_is_slow_to_refresh_is_refreshed_seldom_and_confirmed_when_it_was() -> (
+    None
+):
+    async with scenario() as (registry, node):
         orders = registry.service("orders")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
@@ -356,11 +327,9 @@ def test_a_view_that_is_slow_to_refresh_is_refreshed_seldom_and_confirmed_when_i
         assert refreshed[-1] == 201
         assert orders.pick().port == 201
 
-    watching_at(test)
 
-
-def test_a_view_is_not_ready_before_it_can_be_picked_from() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_view_is_not_ready_before_it_can_be_picked_from() -> None:
+    async with scenario() as (registry, node):
         orders = registry.service("orders")
         watch_id, _ = await begun(node)
         body = wire.encode(wire.Snapshot(1, [record("o1")]))
@@ -369,11 +338,9 @@ def test_a_view_is_not_ready_before_it_can_be_picked_from() -> None:
         async with orders.call() as instance:
             assert instance.id == "o1"
 
-    watching_at(test)
 
-
-def test_a_snapshot_in_parts_is_taken_when_it_is_whole() -> None:
-    async def test(registry: Registry, node: ScriptedNode) -> None:
+async def test_a_snapshot_in_parts_is_taken_when_it_is_whole() -> None:
+    async with scenario() as (registry, node):
         orders = registry.service("orders", "round_robin")
         watch_id, _ = await begun(node)
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, [record("o1"), record("o2")]))
@@ -388,5 +355,3 @@ def test_a_snapshot_in_parts_is_taken_when_it_is_whole() -> None:
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(9, [record("o3")]))
         assert await node.expect(wire.SEEN) == (watch_id, wire.encode(9))
         assert {orders.pick().id for _ in range(4)} == {"o2", "o3"}
-
-    watching_at(test)

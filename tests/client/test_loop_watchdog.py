@@ -33,36 +33,30 @@ def test_a_loop_that_does_not_answer_stands_still_until_it_turns_again() -> None
     program.close()
 
 
-def test_a_loop_that_turns_is_never_said_to_stand_still() -> None:
-    async def watch() -> None:
-        told: list[bool] = []
-        standstill = LoopWatchdog(
-            asyncio.get_running_loop(),
-            on_change=told.append,
-            on_closed=lambda: None,
-            ask_every_s=ASK_EVERY_S,
-        )
-        for _ in range(200):
-            await asyncio.sleep(ASK_EVERY_S)
-        standstill.stop()
-        assert told == []
-
-    asyncio.run(watch())
+async def test_a_loop_that_turns_is_never_said_to_stand_still() -> None:
+    told: list[bool] = []
+    standstill = LoopWatchdog(
+        asyncio.get_running_loop(),
+        on_change=told.append,
+        on_closed=lambda: None,
+        ask_every_s=ASK_EVERY_S,
+    )
+    for _ in range(200):
+        await asyncio.sleep(ASK_EVERY_S)
+    standstill.stop()
+    assert told == []
 
 
-def test_a_loop_that_was_closed_is_told_once() -> None:
-    async def watch() -> None:
-        program = asyncio.new_event_loop()
-        closed: asyncio.Queue[str] = asyncio.Queue()
-        LoopWatchdog(
-            program,
-            on_change=lambda _: None,
-            on_closed=lambda: closed.put_nowait("closed"),
-            ask_every_s=ASK_EVERY_S,
-        )
-        program.close()
-        assert await closed.get() == "closed"
-        await asyncio.sleep(10 * ASK_EVERY_S)
-        assert closed.empty()
-
-    asyncio.run(watch())
+async def test_a_loop_that_was_closed_is_told_once() -> None:
+    program = asyncio.new_event_loop()
+    closed: asyncio.Queue[str] = asyncio.Queue()
+    LoopWatchdog(
+        program,
+        on_change=lambda _: None,
+        on_closed=lambda: closed.put_nowait("closed"),
+        ask_every_s=ASK_EVERY_S,
+    )
+    program.close()
+    assert await closed.get() == "closed"
+    await asyncio.sleep(10 * ASK_EVERY_S)
+    assert closed.empty()

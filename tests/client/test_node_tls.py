@@ -128,18 +128,15 @@ def that_the_registry_signed_for_another_purpose() -> x509.Certificate:
         (that_the_registry_signed_for_another_purpose, "no certificate of a node"),
     ],
 )
-def test_nobody_takes_a_nodes_place_with_a_certificate(
+async def test_nobody_takes_a_nodes_place_with_a_certificate(
     tmp_path: Path, certificate: Callable[[], x509.Certificate], why: str
 ) -> None:
-    async def run() -> None:
-        async with attacking(shows(tmp_path, certificate())) as attacker:
-            await attacker.is_told_nothing(why)
-            assert not attacker.heard
-
-    asyncio.run(run())
+    async with attacking(shows(tmp_path, certificate())) as attacker:
+        await attacker.is_told_nothing(why)
+        assert not attacker.heard
 
 
-def test_nobody_takes_a_nodes_place_with_its_own_certificate_and_without_its_key(
+async def test_nobody_takes_a_nodes_place_with_its_own_certificate_and_without_its_key(
     tmp_path: Path,
 ) -> None:
     node = ec.generate_private_key(ec.SECP256R1())
@@ -158,72 +155,63 @@ def test_nobody_takes_a_nodes_place_with_its_own_certificate_and_without_its_key
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(mixed)
 
-    async def run() -> None:
-        async with attacking(context) as attacker:
-            await attacker.is_told_nothing("BAD_SIGNATURE")
-            assert not attacker.heard
-
-    asyncio.run(run())
+    async with attacking(context) as attacker:
+        await attacker.is_told_nothing("BAD_SIGNATURE")
+        assert not attacker.heard
 
 
-def test_a_client_does_not_speak_in_clear_to_who_has_no_tls(tmp_path: Path) -> None:
-    async def run() -> None:
-        async with attacking(None, answers=b"speak plain, please\n") as attacker:
-            await attacker.is_told_nothing("no TLS began")
-            assert TOKEN.encode() not in attacker.heard
-        old = shows(tmp_path, node_certificate("a", KEY, REGISTRY))
-        old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
-        async with attacking(old) as attacker:
-            await attacker.is_told_nothing("no TLS began")
-            assert not attacker.heard
-
-    asyncio.run(run())
+async def test_a_client_does_not_speak_in_clear_to_who_has_no_tls(tmp_path: Path) -> None:
+    async with attacking(None, answers=b"speak plain, please\n") as attacker:
+        await attacker.is_told_nothing("no TLS began")
+        assert TOKEN.encode() not in attacker.heard
+    old = shows(tmp_path, node_certificate("a", KEY, REGISTRY))
+    old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
+    async with attacking(old) as attacker:
+        await attacker.is_told_nothing("no TLS began")
+        assert not attacker.heard
 
 
-def test_who_passes_everything_on_to_the_registry_learns_nothing_and_cannot_repeat_it(
+async def test_who_passes_everything_on_to_the_registry_learns_nothing_and_cannot_repeat_it(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "secret").write_text(SECRET)
     config = NodeConfig(data_dir=str(tmp_path / "a"), secret_file=str(tmp_path / "secret"))
     heard, sent = bytearray(), bytearray()
 
-    async def run() -> None:
-        node = Standalone(config, native_port=0, http_port=None)
-        await node.start()
-        token = operator_token(node.node.operator_keys[0])
+    node = Standalone(config, native_port=0, http_port=None)
+    await node.start()
+    token = operator_token(node.node.operator_keys[0])
 
-        async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            host, port = node.native_address.split(":")
-            from_node, to_node = await asyncio.open_connection(host, int(port))
+    async def pass_on(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        host, port = node.native_address.split(":")
+        from_node, to_node = await asyncio.open_connection(host, int(port))
 
-            async def back() -> None:
-                while data := await from_node.read(1 << 16):
-                    sent.extend(data)
-                    writer.write(data)
-                writer.close()
-
-            answering = asyncio.create_task(back())
-            while data := await reader.read(1 << 16):
-                heard.extend(data)
-                to_node.write(data)
-            to_node.close()
-            await answering
-
-        async def repeat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await reader.read(1 << 16)
-            writer.write(sent)
-            heard.extend(await reader.read(1 << 16))
+        async def back() -> None:
+            while data := await from_node.read(1 << 16):
+                sent.extend(data)
+                writer.write(data)
             writer.close()
 
-        try:
-            async with await asyncio.start_server(pass_on, "127.0.0.1", 0) as server:
-                await connect(server.sockets[0].getsockname()[1], token)
-            assert heard
-            async with await asyncio.start_server(repeat, "127.0.0.1", 0) as server:
-                with pytest.raises(Unavailable):
-                    await connect(server.sockets[0].getsockname()[1], token)
-            assert token.encode() not in heard
-        finally:
-            await node.stop()
+        answering = asyncio.create_task(back())
+        while data := await reader.read(1 << 16):
+            heard.extend(data)
+            to_node.write(data)
+        to_node.close()
+        await answering
 
-    asyncio.run(run())
+    async def repeat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1 << 16)
+        writer.write(sent)
+        heard.extend(await reader.read(1 << 16))
+        writer.close()
+
+    try:
+        async with await asyncio.start_server(pass_on, "127.0.0.1", 0) as server:
+            await connect(server.sockets[0].getsockname()[1], token)
+        assert heard
+        async with await asyncio.start_server(repeat, "127.0.0.1", 0) as server:
+            with pytest.raises(Unavailable):
+                await connect(server.sockets[0].getsockname()[1], token)
+        assert token.encode() not in heard
+    finally:
+        await node.stop()

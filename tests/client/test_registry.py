@@ -3,7 +3,8 @@
 import asyncio
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -28,16 +29,14 @@ def address() -> Iterator[str]:
     thread.stop()
 
 
-def using(address: str, test: Callable[[Registry], Awaitable[None]], *, timeout: float = 5) -> None:
-    async def run() -> None:
-        async with waypost.connect(address, cache_dir=None, timeout=timeout) as registry:
-            await test(registry)
-
-    asyncio.run(run())
+@asynccontextmanager
+async def scenario(address: str, *, timeout: float = 5) -> AsyncIterator[Registry]:
+    async with waypost.connect(address, cache_dir=None, timeout=timeout) as registry:
+        yield registry
 
 
-def test_a_registration_is_found_for_as_long_as_its_block_lasts(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_registration_is_found_for_as_long_as_its_block_lasts(address: str) -> None:
+    async with scenario(address) as registry:
         async with registry.register(
             "r1", port=8080, weight=2, zone="a", tags=["x"], meta={"k": "v"}, ports={"metrics": 9}
         ) as registration:
@@ -55,13 +54,11 @@ def test_a_registration_is_found_for_as_long_as_its_block_lasts(address: str) ->
         assert registration.state == "left"
         assert await registration.ended() is None
 
-    using(address, test)
 
-
-def test_an_awaited_registration_lasts_until_it_is_deregistered_or_the_client_closes(
+async def test_an_awaited_registration_lasts_until_it_is_deregistered_or_the_client_closes(
     address: str,
 ) -> None:
-    async def test(registry: Registry) -> None:
+    async with scenario(address) as registry:
         async with waypost.connect(address, cache_dir=None) as other:
             first = await other.register("r2", port=1)
             await other.register("r2", port=2)
@@ -71,11 +68,9 @@ def test_an_awaited_registration_lasts_until_it_is_deregistered_or_the_client_cl
 
         assert (await registry.resolve("r2")).instances == ()
 
-    using(address, test)
 
-
-def test_a_permanent_instance_stays_until_somebody_deregisters_it(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_permanent_instance_stays_until_somebody_deregisters_it(address: str) -> None:
+    async with scenario(address) as registry:
         async with waypost.connect(address, cache_dir=None) as other:
             await other.register("r3", port=1, id="fixed", ttl=0)
 
@@ -83,28 +78,23 @@ def test_a_permanent_instance_stays_until_somebody_deregisters_it(address: str) 
         await registry.deregister("r3", "fixed")
         assert len((await registry.resolve("r3")).instances) == 0
 
-    using(address, test)
+
+async def test_health_and_details_can_be_changed(address: str) -> None:
+    async with scenario(address) as registry, registry.register("r4", port=1) as registration:
+        await registration.set_health("critical", "disk is full")
+        assert (await registry.resolve("r4")).records == ()
+        (record,) = (await registry.resolve("r4", health="any")).records
+        assert (record.health, record.why) == ("critical", "disk is full")
+
+        await registration.set_health("passing")
+        await registration.update(weight=7, tags=["new"])
+        (record,) = (await registry.resolve("r4", tags=["new"])).records
+        assert (record.instance.weight, record.instance.tags) == (7.0, ("new",))
+        assert record.instance.incarnation == registration.instance.incarnation
 
 
-def test_health_and_details_can_be_changed(address: str) -> None:
-    async def test(registry: Registry) -> None:
-        async with registry.register("r4", port=1) as registration:
-            await registration.set_health("critical", "disk is full")
-            assert (await registry.resolve("r4")).records == ()
-            (record,) = (await registry.resolve("r4", health="any")).records
-            assert (record.health, record.why) == ("critical", "disk is full")
-
-            await registration.set_health("passing")
-            await registration.update(weight=7, tags=["new"])
-            (record,) = (await registry.resolve("r4", tags=["new"])).records
-            assert (record.instance.weight, record.instance.tags) == (7.0, ("new",))
-            assert record.instance.incarnation == registration.instance.incarnation
-
-    using(address, test)
-
-
-def test_a_drain_returns_once_every_watcher_has_seen_it(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_drain_returns_once_every_watcher_has_seen_it(address: str) -> None:
+    async with scenario(address) as registry:
         orders = registry.service("r5")
         async with (
             registry.register("r5", port=1) as registration,
@@ -123,33 +113,20 @@ def test_a_drain_returns_once_every_watcher_has_seen_it(address: str) -> None:
             (record,) = (await registry.resolve("r5", health="any")).records
             assert record.health == "draining"
 
-    using(address, test)
+
+async def test_draining_what_drains_already_returns_at_once(address: str) -> None:
+    async with scenario(address) as registry, registry.register("r5b", port=1) as registration:
+        view = registry.service("r5b")
+        await view.ready()
+        await registration.drain(deadline=20)
+
+        async with asyncio.timeout(5):
+            drained = await registration.drain(deadline=20)
+
+        assert (drained.watchers, drained.unseen) == (1, 0)
 
 
-def test_draining_what_drains_already_returns_at_once(address: str) -> None:
-    async def test(registry: Registry) -> None:
-        async with registry.register("r5b", port=1) as registration:
-            view = registry.service("r5b")
-            await view.ready()
-            await registration.drain(deadline=20)
-
-            async with asyncio.timeout(5):
-                drained = await registration.drain(deadline=20)
-
-            assert (drained.watchers, drained.unseen) == (1, 0)
-
-    using(address, test)
-
-
-def test_closing_with_a_drain_drains_first(address: str) -> None:
-    async def test(registry: Registry) -> None:
-        watch = registry.watch("r6")
-        other = await waypost.connect(address, cache_dir=None).__aenter__()
-        await other.register("r6", port=1)
-        assert (await anext(watch)).kind == "up"
-
-        await asyncio.gather(other.close(drain=10), *([kinds(watch, 2)]))
-
+async def test_closing_with_a_drain_drains_first(address: str) -> None:
     async def kinds(watch: waypost.Watch, count: int) -> None:
         changes = [await anext(watch) for _ in range(count)]
         assert [(c.kind, c.record.health) for c in changes] == [
@@ -157,11 +134,17 @@ def test_closing_with_a_drain_drains_first(address: str) -> None:
             ("down", "draining"),
         ]
 
-    using(address, test)
+    async with scenario(address) as registry:
+        watch = registry.watch("r6")
+        other = await waypost.connect(address, cache_dir=None).__aenter__()
+        await other.register("r6", port=1)
+        assert (await anext(watch)).kind == "up"
+
+        await asyncio.gather(other.close(drain=10), *([kinds(watch, 2)]))
 
 
-def test_a_view_shows_what_this_client_has_just_done(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_view_shows_what_this_client_has_just_done(address: str) -> None:
+    async with scenario(address) as registry:
         view = registry.service("r7", policy="round_robin")
         await view.ready()
         for port in range(1, 40):
@@ -171,11 +154,9 @@ def test_a_view_shows_what_this_client_has_just_done(address: str) -> None:
                 await registration.deregister()
                 assert port not in {instance.port for instance in view.instances}
 
-    using(address, test)
 
-
-def test_a_view_filters_picks_and_says_how_fresh_it_is(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_view_filters_picks_and_says_how_fresh_it_is(address: str) -> None:
+    async with scenario(address) as registry:
         await registry.register("r8", port=1, zone="a", version="1", tags=["gpu"])
         await registry.register("r8", port=2, zone="b", version="2")
         assert registry.service("r8") is registry.service("r8")
@@ -195,11 +176,9 @@ def test_a_view_filters_picks_and_says_how_fresh_it_is(address: str) -> None:
         assert 0 <= every.age < 5
         assert every.revision > 0
 
-    using(address, test)
 
-
-def test_calls_are_counted_and_released_whatever_becomes_of_them(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_calls_are_counted_and_released_whatever_becomes_of_them(address: str) -> None:
+    async with scenario(address) as registry:
         await registry.register("r9", port=1)
         view = registry.service("r9")
 
@@ -220,11 +199,9 @@ def test_calls_are_counted_and_released_whatever_becomes_of_them(address: str) -
         # asyncio.timeout cancels the body; for the instance that is the second failure in a row.
         assert (endpoint.in_flight, endpoint.is_out) == (0, True)
 
-    using(address, test)
 
-
-def test_a_pick_from_nothing_says_why(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_pick_from_nothing_says_why(address: str) -> None:
+    async with scenario(address) as registry:
         view = registry.service("r10")
         await view.ready()
         with pytest.raises(NoInstance, match="r10"):
@@ -233,11 +210,9 @@ def test_a_pick_from_nothing_says_why(address: str) -> None:
             async with view.call():
                 pass
 
-    using(address, test)
 
-
-def test_a_watch_is_what_is_there_and_then_every_change_once(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_watch_is_what_is_there_and_then_every_change_once(address: str) -> None:
+    async with scenario(address) as registry:
         first = await registry.register("r11", port=1)
         told = []
         watch = registry.watch("r11")
@@ -258,11 +233,9 @@ def test_a_watch_is_what_is_there_and_then_every_change_once(address: str) -> No
             ("down", 2, "passing"),
         ]
 
-    using(address, test)
 
-
-def test_many_watches_of_a_service_share_one_at_the_registry(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_many_watches_of_a_service_share_one_at_the_registry(address: str) -> None:
+    async with scenario(address) as registry:
         before = (await registry.status()).watchers
         views = [registry.service("r12"), registry.service("r12", policy="random")]
         watches = [registry.watch("r12") for _ in range(5)]
@@ -272,11 +245,9 @@ def test_many_watches_of_a_service_share_one_at_the_registry(address: str) -> No
         assert all(len(view.instances) == 1 for view in views)
         assert (await registry.status()).watchers == before + 1
 
-    using(address, test)
 
-
-def test_a_watch_that_nobody_follows_any_more_ends_at_the_registry(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_watch_that_nobody_follows_any_more_ends_at_the_registry(address: str) -> None:
+    async with scenario(address) as registry:
         before = (await registry.status()).watchers
         async with registry.watch("r13") as watch:
             await watch.ready()
@@ -288,11 +259,9 @@ def test_a_watch_that_nobody_follows_any_more_ends_at_the_registry(address: str)
         with pytest.raises(StopAsyncIteration):
             await anext(watch)
 
-    using(address, test)
 
-
-def test_all_services_can_be_watched_at_once(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_all_services_can_be_watched_at_once(address: str) -> None:
+    async with scenario(address) as registry:
         watch = registry.watch()
         await watch.ready()
         async with registry.register("r14-a", port=1), registry.register("r14-b", port=1):
@@ -302,11 +271,9 @@ def test_all_services_can_be_watched_at_once(address: str) -> None:
                 if not wanted:
                     break
 
-    using(address, test)
 
-
-def test_services_are_listed_in_numbers(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_services_are_listed_in_numbers(address: str) -> None:
+    async with scenario(address) as registry:
         await registry.register("r15", port=1)
         await registry.register("r15", port=2, health="critical")
 
@@ -316,32 +283,25 @@ def test_services_are_listed_in_numbers(address: str) -> None:
         assert (mine.instances, mine.pickable) == (2, 1)
         assert listed.source == "leader"
 
-    using(address, test)
+
+async def test_a_linearizable_resolve_and_a_bound_on_staleness_are_passed_on(address: str) -> None:
+    async with scenario(address) as registry, registry.register("r16", port=1):
+        exact = await registry.resolve("r16", consistency="linearizable")
+        bounded = await registry.resolve("r16", max_stale=0)
+        assert len(exact.instances) == len(bounded.instances) == 1
 
 
-def test_a_linearizable_resolve_and_a_bound_on_staleness_are_passed_on(address: str) -> None:
-    async def test(registry: Registry) -> None:
-        async with registry.register("r16", port=1):
-            exact = await registry.resolve("r16", consistency="linearizable")
-            bounded = await registry.resolve("r16", max_stale=0)
-            assert len(exact.instances) == len(bounded.instances) == 1
-
-    using(address, test)
-
-
-def test_an_answer_is_never_older_than_what_this_client_has_seen(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_an_answer_is_never_older_than_what_this_client_has_seen(address: str) -> None:
+    async with scenario(address, timeout=0.3) as registry:
         await registry.status()
         registry._channel.seen = 10**9
 
         with pytest.raises(TooStale, match="tried"):
             await registry.resolve("r17", max_stale=60)
 
-    using(address, test, timeout=0.3)
 
-
-def test_deregistering_what_is_not_there_is_refused(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_deregistering_what_is_not_there_is_refused(address: str) -> None:
+    async with scenario(address) as registry:
         with pytest.raises(UnknownService):
             await registry.deregister("r18", "x")
         await registry.register("r18", port=1)
@@ -349,8 +309,6 @@ def test_deregistering_what_is_not_there_is_refused(address: str) -> None:
             await registry.deregister("r18", "x")
         with pytest.raises(UnknownInstance):
             await registry.drain("r18", "x", 1)
-
-    using(address, test)
 
 
 @pytest.mark.parametrize(
@@ -365,20 +323,18 @@ def test_deregistering_what_is_not_there_is_refused(address: str) -> None:
         ({"port": 1, "id": "-x"}, "id"),
     ],
 )
-def test_what_is_out_of_bounds_is_refused_before_anything_is_sent(
+async def test_what_is_out_of_bounds_is_refused_before_anything_is_sent(
     address: str, given: dict[str, object], field: str
 ) -> None:
-    async def test(registry: Registry) -> None:
+    async with scenario(address) as registry:
         with pytest.raises(Invalid) as caught:
             registry.register("r19", **given)  # type: ignore[arg-type]
 
         assert caught.value.field == field
 
-    using(address, test)
 
-
-def test_a_name_that_is_none_is_refused_by_every_verb(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_a_name_that_is_none_is_refused_by_every_verb(address: str) -> None:
+    async with scenario(address) as registry:
         for verb in (registry.service, registry.watch, lambda n: registry.register(n, port=1)):
             with pytest.raises(Invalid):
                 verb("not\na name")
@@ -387,36 +343,32 @@ def test_a_name_that_is_none_is_refused_by_every_verb(address: str) -> None:
         with pytest.raises(Invalid, match="policy"):
             registry.service("r20", policy="best")
 
-    using(address, test)
 
-
-def test_the_same_id_is_taken_over_by_who_registers_it_last_and_the_other_stands_down(
+async def test_the_same_id_is_taken_over_by_who_registers_it_last_and_the_other_stands_down(
     address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def test(registry: Registry) -> None:
-        older = await registry.register("r21", port=1, id="one")
-        async with waypost.connect(address, cache_dir=None) as other:
-            newer = await other.register("r21", port=2, id="one")
-            assert newer.instance.incarnation > older.instance.incarnation
-
-            with pytest.raises(waypost.Superseded):
-                await older.set_health("warning")
-            assert older.state == "superseded"
-            assert isinstance(await older.ended(), waypost.Superseded)
-            with pytest.raises(waypost.Superseded):
-                await older.update(weight=1)
-            await older.deregister()
-
-            (record,) = (await registry.resolve("r21")).records
-            assert (record.instance.port, record.health) == (2, "passing")
-
     with caplog.at_level(logging.ERROR, "waypost"):
-        using(address, test)
+        async with scenario(address) as registry:
+            older = await registry.register("r21", port=1, id="one")
+            async with waypost.connect(address, cache_dir=None) as other:
+                newer = await other.register("r21", port=2, id="one")
+                assert newer.instance.incarnation > older.instance.incarnation
+
+                with pytest.raises(waypost.Superseded):
+                    await older.set_health("warning")
+                assert older.state == "superseded"
+                assert isinstance(await older.ended(), waypost.Superseded)
+                with pytest.raises(waypost.Superseded):
+                    await older.update(weight=1)
+                await older.deregister()
+
+                (record,) = (await registry.resolve("r21")).records
+                assert (record.instance.port, record.health) == (2, "passing")
     assert "stands down" in caplog.text
 
 
-def test_who_is_superseded_hears_of_it_unasked_and_drains_nobody(address: str) -> None:
-    async def test(registry: Registry) -> None:
+async def test_who_is_superseded_hears_of_it_unasked_and_drains_nobody(address: str) -> None:
+    async with scenario(address) as registry:
         older = await registry.register("r30", port=1, id="one")
         async with waypost.connect(address, cache_dir=None) as other:
             await other.register("r30", port=2, id="one")
@@ -429,23 +381,18 @@ def test_who_is_superseded_hears_of_it_unasked_and_drains_nobody(address: str) -
             (record,) = (await registry.resolve("r30")).records
             assert (record.instance.port, record.health) == (2, "passing")
 
-    using(address, test)
 
-
-def test_leaving_the_block_of_a_superseded_registration_leaves_the_newer_one_alone(
+async def test_leaving_the_block_of_a_superseded_registration_leaves_the_newer_one_alone(
     address: str,
 ) -> None:
-    async def test(registry: Registry) -> None:
-        async with waypost.connect(address, cache_dir=None) as other:
-            async with registry.register("r22", port=1, id="one"):
-                await other.register("r22", port=2, id="one")
+    async with scenario(address) as registry, waypost.connect(address, cache_dir=None) as other:
+        async with registry.register("r22", port=1, id="one"):
+            await other.register("r22", port=2, id="one")
 
-            assert [i.port for i in (await other.resolve("r22")).instances] == [2]
-
-    using(address, test)
+        assert [i.port for i in (await other.resolve("r22")).instances] == [2]
 
 
-def test_an_address_that_the_registry_cannot_reach_is_warned_about(
+async def test_an_address_that_the_registry_cannot_reach_is_warned_about(
     address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -453,14 +400,12 @@ def test_an_address_that_the_registry_cannot_reach_is_warned_about(
         with socket.create_server(("127.0.0.1", 0)) as gone:
             dead = gone.getsockname()[1]
 
-        async def test(registry: Registry) -> None:
-            await registry.register("r23", port=port, id="reachable")
-            await registry.register("r23", port=dead, id="unreachable", host="127.0.0.1")
-            while "unreachable" not in caplog.text:
-                await asyncio.sleep(0.02)
-
         with caplog.at_level(logging.WARNING, "waypost"):
-            using(address, test)
+            async with scenario(address) as registry:
+                await registry.register("r23", port=port, id="reachable")
+                await registry.register("r23", port=dead, id="unreachable", host="127.0.0.1")
+                while "unreachable" not in caplog.text:
+                    await asyncio.sleep(0.02)
 
     (warning,) = [r.getMessage() for r in caplog.records if "cannot reach" in r.getMessage()]
     assert f"unreachable is registered as 127.0.0.1:{dead}" in warning
@@ -469,10 +414,10 @@ def test_an_address_that_the_registry_cannot_reach_is_warned_about(
     assert "host=" in warning
 
 
-def test_all_registrations_of_a_client_share_one_session_with_its_shortest_lease(
+async def test_all_registrations_of_a_client_share_one_session_with_its_shortest_lease(
     address: str,
 ) -> None:
-    async def test(registry: Registry) -> None:
+    async with scenario(address) as registry:
         before = (await registry.status()).sessions
         await asyncio.gather(
             *(registry.register("r24", port=p, ttl=t) for p, t in ((1, 10), (2, 0.5), (3, 60)))
@@ -482,27 +427,22 @@ def test_all_registrations_of_a_client_share_one_session_with_its_shortest_lease
         assert len(sessions) == 1
         assert (await registry.status()).sessions == before + 1
 
-    using(address, test)
+
+async def test_a_closed_client_says_so(address: str) -> None:
+    async with waypost.connect(address, cache_dir=None) as registry:
+        await registry.status()
+    await registry.close()
+    with pytest.raises(Unavailable, match="closed"):
+        await registry.status()
+    with pytest.raises(Unavailable, match="closed"):
+        await registry.register("r25", port=1)
 
 
-def test_a_closed_client_says_so(address: str) -> None:
-    async def run() -> None:
-        async with waypost.connect(address, cache_dir=None) as registry:
-            await registry.status()
-        await registry.close()
-        with pytest.raises(Unavailable, match="closed"):
-            await registry.status()
-        with pytest.raises(Unavailable, match="closed"):
-            await registry.register("r25", port=1)
-
-    asyncio.run(run())
-
-
-def test_without_a_registry_the_error_names_the_address_and_the_remedy() -> None:
+async def test_without_a_registry_the_error_names_the_address_and_the_remedy() -> None:
     with socket.create_server(("127.0.0.1", 0)) as gone:
         dead = gone.getsockname()[1]
 
-    async def test(registry: Registry) -> None:
+    async with scenario(f"127.0.0.1:{dead}") as registry:
         for verb in (
             registry.status(),
             registry.resolve("r26"),
@@ -518,5 +458,3 @@ def test_without_a_registry_the_error_names_the_address_and_the_remedy() -> None
         with pytest.raises(Unavailable, match="connection refused"):
             async with registry.register("r26", port=1, host="10.0.0.1", wait=0):
                 pass
-
-    using(f"127.0.0.1:{dead}", test)

@@ -62,70 +62,63 @@ async def back(registry: Registry) -> None:
         await asyncio.sleep(0.01)
 
 
-def test_checks_come_again_with_their_instance(server: RegistryProcess) -> None:
-    async def run() -> None:
-        async with waypost.connect(server.native, cache_dir=None) as provider:
-            dead = waypost.Check(tcp="127.0.0.1:1")
-            await provider.register("orders", port=1, checks=[dead])
+async def test_checks_come_again_with_their_instance(server: RegistryProcess) -> None:
+    async with waypost.connect(server.native, cache_dir=None) as provider:
+        dead = waypost.Check(tcp="127.0.0.1:1")
+        await provider.register("orders", port=1, checks=[dead])
 
-            await asyncio.to_thread(server.kill)
-            await asyncio.to_thread(server.start)
-            await back(provider)
+        await asyncio.to_thread(server.kill)
+        await asyncio.to_thread(server.start)
+        await back(provider)
 
-            (record,) = (await provider.resolve("orders", health="any")).records
-            assert (record.health, record.why) == ("critical", "check 'tcp' is critical")
-
-    asyncio.run(run())
+        (record,) = (await provider.resolve("orders", health="any")).records
+        assert (record.health, record.why) == ("critical", "check 'tcp' is critical")
 
 
 @pytest.mark.parametrize("ending", ["kill", "stop"])
-def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
+async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
     server: RegistryProcess, ending: str
 ) -> None:
-    async def run() -> None:
-        async with (
-            waypost.connect(server.native, cache_dir=None) as provider,
-            waypost.connect(server.native, cache_dir=None) as consumer,
-        ):
-            held = [await provider.register("orders", port=p, id=f"o{p}") for p in (1, 2, 3)]
-            orders = consumer.service("orders")
-            story = Story()
-            reading = asyncio.create_task(story.read(consumer.watch("orders")))
-            assert {await story.next() for _ in held} == {("up", f"o{p}") for p in (1, 2, 3)}
+    async with (
+        waypost.connect(server.native, cache_dir=None) as provider,
+        waypost.connect(server.native, cache_dir=None) as consumer,
+    ):
+        held = [await provider.register("orders", port=p, id=f"o{p}") for p in (1, 2, 3)]
+        orders = consumer.service("orders")
+        story = Story()
+        reading = asyncio.create_task(story.read(consumer.watch("orders")))
+        assert {await story.next() for _ in held} == {("up", f"o{p}") for p in (1, 2, 3)}
 
-            await asyncio.to_thread(getattr(server, ending))
-            assert {orders.pick().port for _ in range(50)} <= {1, 2, 3}
-            assert len((await consumer.resolve("orders")).instances) == 3
-            await asyncio.to_thread(server.start)
-            await back(provider)
-            await back(consumer)
+        await asyncio.to_thread(getattr(server, ending))
+        assert {orders.pick().port for _ in range(50)} <= {1, 2, 3}
+        assert len((await consumer.resolve("orders")).instances) == 3
+        await asyncio.to_thread(server.start)
+        await back(provider)
+        await back(consumer)
 
-            answer = await consumer.resolve("orders")
-            assert [i.id for i in answer.instances] == ["o1", "o2", "o3"]
-            assert [i.incarnation for i in answer.instances] == [
-                r.instance.incarnation for r in held
-            ]
-            assert [r.state for r in held] == ["registered"] * 3
+        answer = await consumer.resolve("orders")
+        assert [i.id for i in answer.instances] == ["o1", "o2", "o3"]
+        assert [i.incarnation for i in answer.instances] == [r.instance.incarnation for r in held]
+        assert [r.state for r in held] == ["registered"] * 3
 
-            await provider.register("orders", port=4, id="o4")
-            assert await story.next() == ("up", "o4")
-            await held[0].deregister()
-            assert await story.next() == ("down", "o1")
-            assert {i.port for i in orders.instances} == {2, 3, 4}
-            assert story.up == {"o2", "o3", "o4"}
-            reading.cancel()
-
-    asyncio.run(run())
+        await provider.register("orders", port=4, id="o4")
+        assert await story.next() == ("up", "o4")
+        await held[0].deregister()
+        assert await story.next() == ("down", "o1")
+        assert {i.port for i in orders.instances} == {2, 3, 4}
+        assert story.up == {"o2", "o3", "o4"}
+        reading.cancel()
 
 
-def test_who_dies_while_the_registry_is_away_is_told_as_gone(
+async def test_who_dies_while_the_registry_is_away_is_told_as_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(live_views, "HOLD_S", 0.5)
     server = RegistryProcess().start()
     provider = ProviderProcess(server.native, "orders", "o1")
 
-    async def run() -> None:
+    try:
+        provider.wait_registered()
         async with waypost.connect(server.native, cache_dir=None) as consumer:
             watch = consumer.watch("orders")
             assert (await anext(watch)).kind == "up"
@@ -140,21 +133,18 @@ def test_who_dies_while_the_registry_is_away_is_told_as_gone(
                 assert change.record.suspect
             assert orders.instances == ()
             assert (await consumer.resolve("orders")).instances == ()
-
-    try:
-        provider.wait_registered()
-        asyncio.run(run())
     finally:
         provider.end()
         if server.process.poll() is None:
             server.kill()
 
 
-def test_a_provider_that_is_killed_leaves_every_view_at_once() -> None:
+async def test_a_provider_that_is_killed_leaves_every_view_at_once() -> None:
     server = RegistryProcess().start()
     provider = ProviderProcess(server.native, "orders", "o1", grace=30)
 
-    async def run() -> None:
+    try:
+        provider.wait_registered()
         async with waypost.connect(server.native, cache_dir=None) as consumer:
             stays = await consumer.register("orders", port=1, id="stays")
             orders = consumer.service("orders")
@@ -168,10 +158,6 @@ def test_a_provider_that_is_killed_leaves_every_view_at_once() -> None:
 
             assert (change.kind, change.record.suspect) == ("changed", True)
             assert orders.instances == (stays.instance,)
-
-    try:
-        provider.wait_registered()
-        asyncio.run(run())
     finally:
         provider.end()
         server.kill()

@@ -1,8 +1,8 @@
 """DesiredState stay registered whatever a node does; here it does it on demand."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import pytest
@@ -22,22 +22,20 @@ from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Refused, Register
 from waypost.errors import Invalid, Overloaded, TimedOut
 
-Test = Callable[[Registry, list[ScriptedNode]], Coroutine[Any, Any, None]]
 
-
-def providing(test: Test, *, nodes: int = 1, timeout: float = 5.0) -> None:
-    async def run() -> None:
-        async with AsyncExitStack() as stack:
-            started = [await stack.enter_async_context(scripted()) for _ in range(nodes)]
-            for node in started:
-                node.answers[wire.ATTACH] = attaches
-                node.answers[wire.DETACH] = attaches
-                node.answers[wire.WRITE] = registers_all
-            addresses = ",".join(str(node.address) for node in started)
-            async with connect_here(addresses, cache_dir=None, timeout=timeout) as registry:
-                await test(registry, started)
-
-    asyncio.run(run())
+@asynccontextmanager
+async def scenario(
+    *, nodes: int = 1, timeout: float = 5.0
+) -> AsyncIterator[tuple[Registry, list[ScriptedNode]]]:
+    async with AsyncExitStack() as stack:
+        started = [await stack.enter_async_context(scripted()) for _ in range(nodes)]
+        for node in started:
+            node.answers[wire.ATTACH] = attaches
+            node.answers[wire.DETACH] = attaches
+            node.answers[wire.WRITE] = registers_all
+        addresses = ",".join(str(node.address) for node in started)
+        async with connect_here(addresses, cache_dir=None, timeout=timeout) as registry:
+            yield registry, started
 
 
 async def next_write(node: ScriptedNode) -> list[Any]:
@@ -52,8 +50,8 @@ def refuse(*outcomes: Refused) -> Callable[[Peer, int, bytes], None]:
     return answer
 
 
-def test_the_session_is_attached_before_anything_is_registered_under_it() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_the_session_is_attached_before_anything_is_registered_under_it() -> None:
+    async with scenario() as (registry, nodes):
         await registry.register("orders", port=1, ttl=4, grace=1)
 
         await nodes[0].expect(wire.HELLO)
@@ -65,31 +63,25 @@ def test_the_session_is_attached_before_anything_is_registered_under_it() -> Non
         (register,) = await next_write(nodes[0])
         assert register.session == attach.session
 
-    providing(test)
 
-
-def test_who_only_watches_attaches_no_session() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_who_only_watches_attaches_no_session() -> None:
+    async with scenario() as (registry, nodes):
         registry.watch("orders")
         await registry._channel.connected()
         await nodes[0].expect(wire.HELLO)
 
         assert (await nodes[0].heard.get())[0] == wire.WATCH
 
-    providing(test)
 
-
-def test_registrations_of_one_turn_travel_in_one_write() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_registrations_of_one_turn_travel_in_one_write() -> None:
+    async with scenario() as (registry, nodes):
         await asyncio.gather(*(registry.register("orders", port=p) for p in range(1, 51)))
 
         assert len(await next_write(nodes[0])) == 50
 
-    providing(test)
 
-
-def test_a_reconnect_registers_everything_again_in_one_write_under_the_same_session() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_reconnect_registers_everything_again_in_one_write_under_the_same_session() -> None:
+    async with scenario() as (registry, nodes):
         held = [await registry.register("orders", port=p) for p in (1, 2, 3)]
         session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
         for _ in held:
@@ -102,11 +94,9 @@ def test_a_reconnect_registers_everything_again_in_one_write_under_the_same_sess
         assert [command.instance for command in again] == [one.instance for one in held]
         assert {command.instance.incarnation for command in again} == {7}
 
-    providing(test)
 
-
-def test_a_registry_that_still_has_what_was_registered_is_told_nothing_again() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_registry_that_still_has_what_was_registered_is_told_nothing_again() -> None:
+    async with scenario() as (registry, nodes):
         held = [await registry.register("orders", port=p, id=f"o{p}") for p in (1, 2)]
         for _ in held:
             await next_write(nodes[0])
@@ -120,14 +110,12 @@ def test_a_registry_that_still_has_what_was_registered_is_told_nothing_again() -
         assert (register.instance.id, register.health) == ("o1", "warning")
         assert [one.state for one in held] == ["registered", "registered"]
 
-    providing(test)
-
 
 @pytest.mark.parametrize("lost", [[], [("orders", "o2", 6)]], ids=["gone", "another life of it"])
-def test_what_the_registry_lost_meanwhile_is_registered_again_and_nothing_else(
+async def test_what_the_registry_lost_meanwhile_is_registered_again_and_nothing_else(
     lost: list[tuple[str, str, int]],
 ) -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario() as (registry, nodes):
         for port in (1, 2):
             await registry.register("orders", port=port, id=f"o{port}")
             await next_write(nodes[0])
@@ -138,11 +126,9 @@ def test_what_the_registry_lost_meanwhile_is_registered_again_and_nothing_else(
         (register,) = await next_write(nodes[0])
         assert (register.instance.id, register.instance.incarnation) == ("o2", 7)
 
-    providing(test)
 
-
-def test_another_registry_is_told_everything_whatever_it_holds() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_another_registry_is_told_everything_whatever_it_holds() -> None:
+    async with scenario() as (registry, nodes):
         await registry.register("orders", port=1, id="kept")
         await registry.register("orders", port=2, id="permanent", ttl=0)
         for _ in range(2):
@@ -154,14 +140,12 @@ def test_another_registry_is_told_everything_whatever_it_holds() -> None:
 
         assert [c.instance.id for c in await next_write(nodes[0])] == ["kept", "permanent"]
 
-    providing(test)
 
-
-def test_a_write_whose_answer_was_lost_is_said_again_elsewhere_as_the_same_write() -> None:
+async def test_a_write_whose_answer_was_lost_is_said_again_elsewhere_as_the_same_write() -> None:
     def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.close()
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario(nodes=2) as (registry, nodes):
         connection = await registry._channel.connected()
         here = next(node for node in nodes if node.address == connection.address)
         there = next(node for node in nodes if node is not here)
@@ -172,25 +156,21 @@ def test_a_write_whose_answer_was_lost_is_said_again_elsewhere_as_the_same_write
         assert registration.state == "registered"
         assert await here.expect(wire.WRITE) == await there.expect(wire.WRITE)
 
-    providing(test, nodes=2)
 
-
-def test_a_write_whose_fate_the_node_does_not_know_is_said_again_as_the_same_write() -> None:
+async def test_a_write_whose_fate_the_node_does_not_know_is_said_again_as_the_same_write() -> None:
     def timed_out(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.answers[wire.WRITE] = registers_all
         peer.fault(frame_id, "timed-out", "the leader was lost")
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario() as (registry, nodes):
         nodes[0].answers[wire.WRITE] = timed_out
 
         await registry.register("orders", port=1)
 
         assert await nodes[0].expect(wire.WRITE) == await nodes[0].expect(wire.WRITE)
 
-    providing(test)
 
-
-def test_an_answer_from_before_the_session_ended_does_not_count_as_registered() -> None:
+async def test_an_answer_from_before_the_session_ended_does_not_count_as_registered() -> None:
     """The registration was carried out, its answer was lost, and then the lease was over."""
 
     def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
@@ -201,7 +181,7 @@ def test_an_answer_from_before_the_session_ended_does_not_count_as_registered() 
         peer.node.answers[wire.WRITE] = registers_all
         peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(3, [7]))
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario() as (registry, nodes):
         nodes[0].answers[wire.WRITE] = break_off
         nodes[0].answers[wire.ATTACH] = attaches_holding()
         nodes[0].revision = 9
@@ -215,11 +195,9 @@ def test_an_answer_from_before_the_session_ended_does_not_count_as_registered() 
         assert isinstance(register, Register)
         assert register.instance.incarnation == 7
 
-    providing(test)
 
-
-def test_a_session_that_was_attached_elsewhere_without_need_is_attached_here_again() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_session_that_was_attached_elsewhere_without_need_is_attached_here_again() -> None:
+    async with scenario() as (registry, nodes):
         await registry.register("orders", port=1)
         session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
 
@@ -227,15 +205,13 @@ def test_a_session_that_was_attached_elsewhere_without_need_is_attached_here_aga
 
         assert wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session == session
 
-    providing(test)
 
-
-def test_a_write_that_was_under_way_when_the_connection_broke_is_said_again() -> None:
+async def test_a_write_that_was_under_way_when_the_connection_broke_is_said_again() -> None:
     def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.answers[wire.WRITE] = registers_all
         peer.close()
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario() as (registry, nodes):
         nodes[0].answers[wire.WRITE] = break_off
 
         registration = await registry.register("orders", port=1)
@@ -243,11 +219,9 @@ def test_a_write_that_was_under_way_when_the_connection_broke_is_said_again() ->
         assert registration.state == "registered"
         assert len(nodes[0].peers) == 2
 
-    providing(test)
 
-
-def test_a_session_that_the_registry_forgot_is_attached_again() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_session_that_the_registry_forgot_is_attached_again() -> None:
+    async with scenario() as (registry, nodes):
         registration = await registry.register("orders", port=1)
         await nodes[0].expect(wire.WRITE)
         nodes[0].answers[wire.WRITE] = refuse(Refused("unknown-session", "it ended"))
@@ -259,11 +233,11 @@ def test_a_session_that_the_registry_forgot_is_attached_again() -> None:
         (register,) = await next_write(nodes[0])
         assert register.health == "warning"
 
-    providing(test)
 
-
-def test_a_registration_that_is_superseded_while_away_stands_down_and_the_others_stay() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_registration_that_is_superseded_while_away_stands_down_and_the_others_stay() -> (
+    None
+):
+    async with scenario() as (registry, nodes):
         first = await registry.register("orders", port=1)
         second = await registry.register("orders", port=2)
 
@@ -284,39 +258,33 @@ def test_a_registration_that_is_superseded_while_away_stands_down_and_the_others
         nodes[0].peer.close()
         assert [command.instance.port for command in await next_write(nodes[0])] == [2]
 
-    providing(test)
 
-
-def test_a_registry_that_cannot_write_now_is_asked_again_until_it_can() -> None:
+async def test_a_registry_that_cannot_write_now_is_asked_again_until_it_can() -> None:
     def fail_once(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.answers[wire.WRITE] = registers_all
         peer.fault(frame_id, "unavailable", "no leader")
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario() as (registry, nodes):
         nodes[0].answers[wire.WRITE] = fail_once
 
         registration = await registry.register("orders", port=1)
 
         assert registration.state == "registered"
 
-    providing(test)
 
-
-def test_a_refusal_that_lasts_is_raised_with_the_number_of_attempts() -> None:
+async def test_a_refusal_that_lasts_is_raised_with_the_number_of_attempts() -> None:
     def overloaded(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.fault(frame_id, "overloaded", "too many", retry_after=0.05)
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario(timeout=0.3) as (registry, nodes):
         nodes[0].answers[wire.WRITE] = overloaded
 
         with pytest.raises(Overloaded, match=r"too many \(tried \d+ times"):
             await registry.register("orders", port=1, wait=0)
 
-    providing(test, timeout=0.3)
 
-
-def test_a_registration_that_was_given_up_does_not_appear_afterwards() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_registration_that_was_given_up_does_not_appear_afterwards() -> None:
+    async with scenario(timeout=0.2) as (registry, nodes):
         del nodes[0].answers[wire.WRITE]  # taken, and never answered
 
         with pytest.raises(TimedOut):
@@ -327,14 +295,12 @@ def test_a_registration_that_was_given_up_does_not_appear_afterwards() -> None:
         assert await nodes[0].expect(wire.WRITE) == await nodes[0].expect(wire.WRITE)
         assert await next_write(nodes[0]) == [Deregister("orders", "one", 7)]
 
-    providing(test, timeout=0.2)
 
-
-def test_a_node_that_cannot_write_is_left_for_one_that_can() -> None:
+async def test_a_node_that_cannot_write_is_left_for_one_that_can() -> None:
     def no_leader(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.fault(frame_id, "unavailable", "cut off from the majority")
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario(nodes=2) as (registry, nodes):
         connection = await registry._channel.connected()
         here = next(node for node in nodes if node.address == connection.address)
         there = next(node for node in nodes if node is not here)
@@ -345,11 +311,9 @@ def test_a_node_that_cannot_write_is_left_for_one_that_can() -> None:
         assert registration.state == "registered"
         assert len(await next_write(there)) == 1
 
-    providing(test, nodes=2)
 
-
-def test_a_node_that_is_going_hands_the_session_over_before_its_connection_ends() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_node_that_is_going_hands_the_session_over_before_its_connection_ends() -> None:
+    async with scenario(nodes=2) as (registry, nodes):
         await registry.register("orders", port=1)
         here, there = sorted(nodes, key=lambda node: not node.peers)
         session = wire.decode_attach((await here.expect(wire.ATTACH))[1]).session
@@ -361,11 +325,9 @@ def test_a_node_that_is_going_hands_the_session_over_before_its_connection_ends(
         assert isinstance(register, Register)
         assert register.instance.incarnation == 7
 
-    providing(test, nodes=2)
 
-
-def test_closing_ends_the_session_before_the_connection() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_closing_ends_the_session_before_the_connection() -> None:
+    async with scenario() as (registry, nodes):
         await registry.register("orders", port=1)
         session = wire.decode_attach((await nodes[0].expect(wire.ATTACH))[1]).session
 
@@ -373,11 +335,9 @@ def test_closing_ends_the_session_before_the_connection() -> None:
 
         assert wire.decode_text((await nodes[0].expect(wire.DETACH))[1]) == session
 
-    providing(test)
 
-
-def test_leaving_while_no_registry_answers_is_caught_up_with_on_the_next_connection() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_leaving_while_no_registry_answers_is_caught_up_with_on_the_next_connection() -> None:
+    async with scenario() as (registry, nodes):
         await registry.register("orders", port=2, id="stays")
         async with registry.register("orders", port=1, id="goes"):
             nodes[0].answers.pop(wire.HELLO)
@@ -392,11 +352,9 @@ def test_leaving_while_no_registry_answers_is_caught_up_with_on_the_next_connect
         assert commands[0] == Deregister("orders", "goes", 7)
         assert [command.instance.id for command in commands[1:]] == ["stays"]
 
-    providing(test)
 
-
-def test_a_shorter_lease_is_told_at_once_to_the_session_that_is_open() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_shorter_lease_is_told_at_once_to_the_session_that_is_open() -> None:
+    async with scenario() as (registry, nodes):
         leases = []
         for ttl, grace in ((10, 2), (20, 3), (5, 2), (0, 0), (7, 0)):
             await registry.register("orders", port=1, ttl=ttl, grace=grace)
@@ -408,11 +366,9 @@ def test_a_shorter_lease_is_told_at_once_to_the_session_that_is_open() -> None:
 
         assert leases == [(10_000, 2000), (5000, 2000), (5000, 0)]
 
-    providing(test)
 
-
-def test_a_permanent_instance_needs_no_session() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_a_permanent_instance_needs_no_session() -> None:
+    async with scenario() as (registry, nodes):
         await registry.register("orders", port=1, ttl=0)
 
         await nodes[0].expect(wire.HELLO)
@@ -420,10 +376,10 @@ def test_a_permanent_instance_needs_no_session() -> None:
         assert kind == wire.WRITE
         assert wire.decode_write(body)[0].session == ""  # type: ignore[union-attr]
 
-    providing(test)
 
-
-def test_one_that_the_node_cannot_take_does_not_keep_the_others_from_being_registered() -> None:
+async def test_one_that_the_node_cannot_take_does_not_keep_the_others_from_being_registered() -> (
+    None
+):
     def refuses_port_2(peer: Peer, frame_id: int, body: bytes) -> None:
         commands = wire.decode_write(body)
         if any(isinstance(c, Register) and c.instance.port == 2 for c in commands):
@@ -431,7 +387,7 @@ def test_one_that_the_node_cannot_take_does_not_keep_the_others_from_being_regis
         else:
             registers_all(peer, frame_id, body)
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario() as (registry, nodes):
         nodes[0].answers[wire.WRITE] = refuses_port_2
 
         registered = await asyncio.gather(
@@ -446,15 +402,13 @@ def test_one_that_the_node_cannot_take_does_not_keep_the_others_from_being_regis
         ]
         assert not registry._session._is_careful, "and then it is back to one write for all"
 
-    providing(test)
 
-
-def test_a_node_that_does_not_know_the_session_here_is_told_of_it_again() -> None:
+async def test_a_node_that_does_not_know_the_session_here_is_told_of_it_again() -> None:
     def wrong_session(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.node.answers[wire.WRITE] = registers_all
         peer.fault(frame_id, "invalid", "not attached to this connection", field="session")
 
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+    async with scenario() as (registry, nodes):
         nodes[0].answers[wire.WRITE] = wrong_session
 
         registration = await registry.register("orders", port=1)
@@ -463,11 +417,11 @@ def test_a_node_that_does_not_know_the_session_here_is_told_of_it_again() -> Non
         for _ in range(2):
             await nodes[0].expect(wire.ATTACH)
 
-    providing(test)
 
-
-def test_what_an_event_loop_that_stands_still_serves_is_critical_until_it_turns_again() -> None:
-    async def test(registry: Registry, nodes: list[ScriptedNode]) -> None:
+async def test_what_an_event_loop_that_stands_still_serves_is_critical_until_it_turns_again() -> (
+    None
+):
+    async with scenario() as (registry, nodes):
         await registry.register("orders", port=1, id="served")
         await registry.register("orders", port=2, id="permanent", ttl=0)
         for _ in range(2):
@@ -481,5 +435,3 @@ def test_what_an_event_loop_that_stands_still_serves_is_critical_until_it_turns_
         registry._session.stand_still(False)
         (register,) = await next_write(nodes[0])
         assert (register.health, register.why) == ("passing", "")
-
-    providing(test)

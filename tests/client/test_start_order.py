@@ -36,10 +36,10 @@ def first_told(port: int, service: str) -> Change:
         return next(observer.watch(service))
 
 
-def test_an_asyncio_provider_starts_without_a_registry_and_is_registered_when_there_is_one(
+async def test_an_asyncio_provider_starts_without_a_registry_and_is_registered_when_there_is_one(
     port: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def run() -> None:
+    with caplog.at_level(logging.WARNING, "waypost"):
         async with (
             waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry,
             registry.register("orders", port=8080) as registration,
@@ -54,9 +54,6 @@ def test_an_asyncio_provider_starts_without_a_registry_and_is_registered_when_th
                 assert [s.check.target for s in (await registry.checks("orders")).checks] == [
                     "127.1.0.1:9"
                 ]
-
-    with caplog.at_level(logging.WARNING, "waypost"):
-        asyncio.run(run())
 
     assert "connection refused" in caplog.messages[0]
 
@@ -84,17 +81,16 @@ def test_a_plain_provider_starts_without_a_registry_and_is_registered_when_there
         assert first_told(port, "orders").record.instance.host == "127.1.0.1"
 
 
-def test_who_waits_for_a_registry_that_starts_late_is_registered_when_it_returns(port: int) -> None:
-    async def run() -> None:
-        async with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry:
-            registering = asyncio.ensure_future(registry.register("orders", port=1, wait=60))
-            with pytest.raises(Unavailable):
-                await registry.status()  # by then its first attempts have failed
-            assert not registering.done()
-            with started(port):
-                assert (await registering).state == "registered"
-
-    asyncio.run(run())
+async def test_who_waits_for_a_registry_that_starts_late_is_registered_when_it_returns(
+    port: int,
+) -> None:
+    async with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry:
+        registering = asyncio.ensure_future(registry.register("orders", port=1, wait=60))
+        with pytest.raises(Unavailable):
+            await registry.status()  # by then its first attempts have failed
+        assert not registering.done()
+        with started(port):
+            assert (await registering).state == "registered"
 
 
 def test_who_waits_in_vain_is_told_and_nothing_is_registered_later(port: int) -> None:

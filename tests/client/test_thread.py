@@ -30,36 +30,30 @@ def client_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "waypost client"]
 
 
-def test_a_provider_whose_event_loop_is_busy_for_longer_than_its_lease_stays_registered(
+async def test_a_provider_whose_event_loop_is_busy_for_longer_than_its_lease_stays_registered(
     address: str, observer: waypost.BlockingRegistry
 ) -> None:
-    async def run() -> None:
-        async with (
-            waypost.connect(address, cache_dir=None) as registry,
-            registry.register("h1", port=1, ttl=0.5, grace=0),
-        ):
-            before = observer.resolve("h1").records
-            time.sleep(2)
-            assert observer.resolve("h1").records == before
-
-    asyncio.run(run())
+    async with (
+        waypost.connect(address, cache_dir=None) as registry,
+        registry.register("h1", port=1, ttl=0.5, grace=0),
+    ):
+        before = observer.resolve("h1").records
+        time.sleep(2)
+        assert observer.resolve("h1").records == before
 
 
-def test_a_view_is_current_though_the_event_loop_was_busy_while_it_changed(
+async def test_a_view_is_current_though_the_event_loop_was_busy_while_it_changed(
     address: str, observer: waypost.BlockingRegistry
 ) -> None:
     """Else a provider that was told that nobody picks it any more would be picked all the same."""
 
-    async def run() -> None:
-        async with waypost.connect(address, cache_dir=None) as registry:
-            first = observer.register("h2", port=1)
-            view = registry.service("h2")
-            await view.ready()
-            observer.register("h2", port=2)
-            assert first.drain(30).unseen == 0  # blocks this loop, and needs its client's word
-            assert [instance.port for instance in view.instances] == [2]
-
-    asyncio.run(run())
+    async with waypost.connect(address, cache_dir=None) as registry:
+        first = observer.register("h2", port=1)
+        view = registry.service("h2")
+        await view.ready()
+        observer.register("h2", port=2)
+        assert first.drain(30).unseen == 0  # blocks this loop, and needs its client's word
+        assert [instance.port for instance in view.instances] == [2]
 
 
 def test_all_clients_of_a_process_share_one_thread_that_ends_with_the_last(address: str) -> None:
@@ -113,27 +107,24 @@ def test_a_task_that_is_cancelled_while_it_closes_its_client_leaves_nothing_regi
     assert [next(watch).kind, next(watch).kind] == ["up", "down"]
 
 
-def test_a_change_that_a_reader_was_cancelled_too_soon_to_take_is_still_there(
+async def test_a_change_that_a_reader_was_cancelled_too_soon_to_take_is_still_there(
     address: str, observer: waypost.BlockingRegistry
 ) -> None:
-    async def run() -> None:
-        async with waypost.connect(address, cache_dir=None) as registry:
-            watch = registry.watch("h6")
-            await watch.ready()
-            told: list[int] = []
-            for port in range(1, 30):
-                reading = asyncio.ensure_future(anext(watch))
-                await asyncio.sleep(0)
-                observer.register("h6", port=port)
-                reading.cancel()
-                await asyncio.wait([reading])
-                if not reading.cancelled():
-                    told.append(reading.result().record.instance.port)
-            while len(told) < 29:
-                told.append((await anext(watch)).record.instance.port)
-            assert told == list(range(1, 30))
-
-    asyncio.run(run())
+    async with waypost.connect(address, cache_dir=None) as registry:
+        watch = registry.watch("h6")
+        await watch.ready()
+        told: list[int] = []
+        for port in range(1, 30):
+            reading = asyncio.ensure_future(anext(watch))
+            await asyncio.sleep(0)
+            observer.register("h6", port=port)
+            reading.cancel()
+            await asyncio.wait([reading])
+            if not reading.cancelled():
+                told.append(reading.result().record.instance.port)
+        while len(told) < 29:
+            told.append((await anext(watch)).record.instance.port)
+        assert told == list(range(1, 30))
 
 
 FORK = """

@@ -2,7 +2,8 @@
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from waypost._server.app import Standalone
@@ -72,19 +73,17 @@ class Three:
         return Standalone(config, native_port=int(address.rpartition(":")[2]), http_port=None)
 
 
-def with_three(directory: Path, test: Callable[[Three], Awaitable[None]]) -> None:
-    """Run a test with three nodes that are up."""
+@asynccontextmanager
+async def three_nodes(directory: Path) -> AsyncIterator[Three]:
+    """Start a cluster of three nodes, and kill them on exit."""
 
-    async def run() -> None:
-        three = Three(directory)
-        await three.start()
-        try:
-            async with asyncio.timeout(60):
-                await test(three)
-        finally:
-            await three.kill(*three.up)
-
-    asyncio.run(run())
+    three = Three(directory)
+    await three.start()
+    try:
+        async with asyncio.timeout(60):
+            yield three
+    finally:
+        await three.kill(*three.up)
 
 
 def _free_addresses(count: int) -> list[str]:

@@ -11,7 +11,6 @@ from typing import Any, get_args
 
 import msgspec
 import pytest
-import uvloop
 from msgspec import inspect
 from tests.docs.runner import blocks_of
 from tests.server.api.native.test_fuzz import ANSWERS, UNANSWERED
@@ -213,11 +212,11 @@ async def example() -> str:
     return "\n".join(written) + "\n"
 
 
-def test_the_conversation_is_what_a_node_says_to_the_byte() -> None:
+async def test_the_conversation_is_what_a_node_says_to_the_byte() -> None:
     found = re.search(r"<!-- conversation -->\n```text\n(.*?)```", PAGE, re.DOTALL)
     assert found
 
-    assert uvloop.run(example()) == found[1]
+    assert await example() == found[1]
 
 
 # The client

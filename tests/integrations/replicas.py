@@ -2,11 +2,10 @@
 
 import asyncio
 import datetime
-import functools
 import re
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -15,14 +14,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 import waypost
 from waypost._protocol import certificates
-
-
-def asynchronous(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    @functools.wraps(test)
-    def run(**arguments: Any) -> None:
-        asyncio.run(test(**arguments))
-
-    return run
 
 
 async def until(condition: Callable[[], object], seconds: float = 40) -> None:

@@ -10,14 +10,13 @@ import pytest
 
 import waypost
 from tests.integrations.callers import caller
-from tests.integrations.replicas import asynchronous, replicas, until
+from tests.integrations.replicas import replicas, until
 from waypost.integrations._inbound.model_servers import open_requests
 from waypost.testing._registry import TemporaryRegistry
 
 URL = "http://orders/"
 
 
-@asynchronous
 async def test_retries_add_a_fifth_to_a_service_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("waypost.integrations._outbound.route._KEPT_EACH_S", 1)
     async with replicas(*["503"] * 600) as there, caller("aiohttp", there.balancer()) as call:
@@ -29,7 +28,6 @@ async def test_retries_add_a_fifth_to_a_service_that_fails(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("name", ["aiohttp", "httpx async"])
-@asynchronous
 async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
     async with replicas("hangs", "hangs") as there:
         balancer = there.balancer(hedge=0.01)
@@ -45,7 +43,6 @@ async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
             )
 
 
-@asynchronous
 async def test_a_hedge_that_fails_leaves_the_first_attempt_alone() -> None:
     async with (
         replicas("slow", "503", "closes") as there,
@@ -54,7 +51,6 @@ async def test_a_hedge_that_fails_leaves_the_first_attempt_alone() -> None:
         assert (await call("GET", URL)).status == 200
 
 
-@asynchronous
 async def test_a_stream_is_neither_held_back_nor_cut_off() -> None:
     import httpx
 
@@ -70,7 +66,6 @@ async def test_a_stream_is_neither_held_back_nor_cut_off() -> None:
             assert [chunk async for chunk in chunks] == [b"b"]
 
 
-@asynchronous
 async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
     waypost_registry: TemporaryRegistry, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -145,7 +140,6 @@ def test_the_requests_of_all_engines_of_a_model_server_are_added_up() -> None:
     assert open_requests("up 1") is None
 
 
-@asynchronous
 async def test_a_burst_leaves_an_instance_that_hangs_whatever_the_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -157,7 +151,6 @@ async def test_a_burst_leaves_an_instance_that_hangs_whatever_the_budget(
                 await asyncio.gather(*(call("GET", URL) for _ in range(80)))
 
 
-@asynchronous
 async def test_a_read_of_mcp_leaves_a_replica_that_hangs() -> None:
     import httpx2
 
@@ -170,7 +163,6 @@ async def test_a_read_of_mcp_leaves_a_replica_that_hangs() -> None:
             assert (await client.post(URL, json={"method": "tools/list"})).status_code == 200
 
 
-@asynchronous
 async def test_a_copy_of_a_session_uploads_to_an_instance_that_reads_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

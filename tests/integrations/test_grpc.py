@@ -11,7 +11,7 @@ import pytest
 from grpc import StatusCode
 
 import waypost
-from tests.integrations.replicas import Replicas, asynchronous, certified, replicas, until
+from tests.integrations.replicas import Replicas, certified, replicas, until
 
 KINDS = pytest.mark.parametrize("kind", ["blocking", "aio"])
 
@@ -79,7 +79,6 @@ class PassOn(grpc.UnaryUnaryClientInterceptor):
         ("Post", "UNAVAILABLE", 1),
     ],
 )
-@asynchronous
 async def test_only_an_idempotent_call_that_failed_is_sent_again(
     kind: str, path: str, fault: str, sent: int
 ) -> None:
@@ -91,7 +90,6 @@ async def test_only_an_idempotent_call_that_failed_is_sent_again(
 
 
 @KINDS
-@asynchronous
 async def test_a_call_that_found_no_connection_goes_elsewhere(kind: str) -> None:
     async with servers(dead=2) as there:
         balancer = there.balancer(policy="round_robin")
@@ -101,7 +99,6 @@ async def test_a_call_that_found_no_connection_goes_elsewhere(kind: str) -> None
 
 
 @KINDS
-@asynchronous
 async def test_a_certificate_is_verified_for_the_name(kind: str, tmp_path: Path) -> None:
     ca, own = map(Path.read_bytes, certified("orders", tmp_path))
     async with servers(tls=grpc.ssl_server_credentials([(own, own)])) as there:
@@ -133,7 +130,6 @@ def test_a_method_is_idempotent_if_its_proto_says_so() -> None:
         ]
 
 
-@asynchronous
 async def test_calls_of_aio_have_streams_trailers_and_a_status() -> None:
     async with (
         servers("NOT_FOUND") as there,
@@ -155,7 +151,6 @@ async def test_calls_of_aio_have_streams_trailers_and_a_status() -> None:
         assert await stream.code() == StatusCode.CANCELLED
 
 
-@asynchronous
 async def test_blocking_calls_have_streams_and_futures() -> None:
     def use(balancer: waypost.Balancer) -> None:
         with waypost.grpc.channel("orders", balancer) as channel:
@@ -181,7 +176,6 @@ def test_the_binary_trailer_is_an_orca_load_report() -> None:
     assert report.eps > 0
 
 
-@asynchronous
 async def test_a_blocking_call_leaves_a_hung_or_dead_host_and_a_dropped_stream_ends() -> None:
     async with servers("hangs", dead=1) as there:
         hosts = ",".join(f"localhost:{port}" for port in there.ports)

@@ -8,7 +8,7 @@ import pytest
 
 import waypost
 from tests.integrations.callers import CALLERS, caller
-from tests.integrations.replicas import asynchronous, certified, replicas, until
+from tests.integrations.replicas import certified, replicas, until
 from waypost.integrations._outbound import instance_pools
 from waypost.testing._registry import TemporaryRegistry
 
@@ -16,7 +16,6 @@ pytestmark = pytest.mark.parametrize("name", CALLERS)
 URL = "http://orders/items/a%2Fb?x=1"
 
 
-@asynchronous
 async def test_calls_reach_all_instances_by_name_over_one_connection_each(name: str) -> None:
     async with replicas() as there, caller(name, there.balancer(policy="round_robin")) as call:
         for _ in range(6):
@@ -28,7 +27,6 @@ async def test_calls_reach_all_instances_by_name_over_one_connection_each(name: 
 
 
 @pytest.mark.parametrize("fault", ["503", "closes", "breaks off", "hangs"])
-@asynchronous
 async def test_an_idempotent_call_is_answered_by_another_instance(name: str, fault: str) -> None:
     async with replicas(fault) as there:
         balancer = there.balancer(hedge=0.3 if fault == "hangs" else 60)
@@ -45,7 +43,6 @@ async def test_an_idempotent_call_is_answered_by_another_instance(name: str, fau
 
 @pytest.mark.parametrize("fault", ["503", "closes", "hangs"])
 @pytest.mark.parametrize("method", ["POST", "PUT"])
-@asynchronous
 async def test_a_post_or_a_generator_is_sent_once(name: str, method: str, fault: str) -> None:
     async with (
         replicas(fault) as there,
@@ -62,7 +59,6 @@ async def test_a_post_or_a_generator_is_sent_once(name: str, method: str, fault:
         assert len(there.asked) == 1
 
 
-@asynchronous
 async def test_a_post_is_repeated_where_its_user_allows_it(name: str) -> None:
     async with (
         replicas("503", "", "503", "", "503") as there,
@@ -73,7 +69,6 @@ async def test_a_post_is_repeated_where_its_user_allows_it(name: str) -> None:
         assert (await call("POST", "http://orders/search/save", b"body")).status == 503
 
 
-@asynchronous
 async def test_what_was_never_sent_goes_to_another_instance_with_its_whole_body(name: str) -> None:
     async with (
         replicas(count=1, dead=4) as there,
@@ -85,7 +80,6 @@ async def test_what_was_never_sent_goes_to_another_instance_with_its_whole_body(
         assert there.bodies == [b"4\r\nbody\r\n0\r\n\r\n"] * 5
 
 
-@asynchronous
 async def test_a_call_has_three_tries_and_the_library_adds_none(name: str) -> None:
     async with replicas(*["closes"] * 20, count=5) as there, caller(name, there.balancer()) as call:
         with pytest.raises(Exception, match=r"isconnected|reset|ReadError"):
@@ -94,7 +88,6 @@ async def test_a_call_has_three_tries_and_the_library_adds_none(name: str) -> No
         assert len(there.asked) == 3
 
 
-@asynchronous
 async def test_a_call_that_only_needs_more_time_gets_it(name: str) -> None:
     async with replicas(*["slow"] * 3) as there, caller(name, there.balancer(hedge=0.1)) as call:
         assert (await call("GET", URL)).status == 200
@@ -102,7 +95,6 @@ async def test_a_call_that_only_needs_more_time_gets_it(name: str) -> None:
 
 
 @pytest.mark.parametrize(("timeout", "deadline"), [(0.2, None), (60, 0.3)])
-@asynchronous
 async def test_a_call_ends_with_its_time(name: str, timeout: float, deadline: float | None) -> None:
     async with (
         replicas(*["hangs"] * 3) as there,
@@ -115,7 +107,6 @@ async def test_a_call_ends_with_its_time(name: str, timeout: float, deadline: fl
         assert len(there.asked) <= 2
 
 
-@asynchronous
 async def test_redirects_and_cookies_follow_the_name(name: str) -> None:
     async with replicas("/next") as there, caller(name, there.balancer()) as call:
         text = (await call("GET", URL)).text
@@ -130,7 +121,6 @@ async def test_redirects_and_cookies_follow_the_name(name: str) -> None:
             assert "secret" not in text
 
 
-@asynchronous
 async def test_the_proxy_of_the_environment_is_for_other_hosts(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,7 +136,6 @@ async def test_the_proxy_of_the_environment_is_for_other_hosts(
                     assert (await call("GET", url)).text.startswith(f"get {url}")
 
 
-@asynchronous
 async def test_a_certificate_is_verified_for_the_name(name: str, tmp_path: Path) -> None:
     ca, server = certified("orders", tmp_path)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -160,7 +149,6 @@ async def test_a_certificate_is_verified_for_the_name(name: str, tmp_path: Path)
             await call("GET", "https://billing/")
 
 
-@asynchronous
 async def test_a_service_without_an_instance_is_an_error_of_the_library_that_says_so(
     name: str, waypost_registry: TemporaryRegistry
 ) -> None:
@@ -171,7 +159,6 @@ async def test_a_service_without_an_instance_is_an_error_of_the_library_that_say
     assert raised.type.__module__.startswith(name.split(maxsplit=1)[0])
 
 
-@asynchronous
 async def test_connections_to_an_instance_that_left_end_after_its_last_answer(
     name: str, waypost_registry: TemporaryRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -195,7 +182,6 @@ async def test_connections_to_an_instance_that_left_end_after_its_last_answer(
             await until(lambda: there.ports[0] not in there.connections.values(), 5)
 
 
-@asynchronous
 async def test_a_slow_write_is_not_hedged_as_soon_as_a_read(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -206,7 +192,6 @@ async def test_a_slow_write_is_not_hedged_as_soon_as_a_read(
         assert len(there.asked) == 1
 
 
-@asynchronous
 async def test_a_slow_instance_answers_if_the_others_fail(name: str) -> None:
     async with (
         replicas("slow", "503", count=2) as there,

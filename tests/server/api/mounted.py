@@ -1,14 +1,12 @@
 """A registry in memory with all its doors, asked at one that shares the HTTP port."""
 
-import asyncio
-import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 import httpx2
 
-from waypost._server.app import Standalone, new_event_loop
+from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Health, Instance
@@ -52,21 +50,3 @@ async def mounted(config: NodeConfig | None = None, **options: Any) -> AsyncIter
         await there.client.aclose()
         await standalone.stop()
     assert not failures
-
-
-def served(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Run a test against a registry of its own, which it gets as its first argument."""
-    parameters = list(inspect.signature(test).parameters.values())[1:]
-
-    def run(**arguments: Any) -> None:
-        async def main() -> None:
-            async with mounted() as there:
-                await test(there, **arguments)
-
-        with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(main())
-
-    run.__name__ = test.__name__
-    run.__doc__ = test.__doc__
-    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-    return run

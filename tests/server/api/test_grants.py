@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import msgspec
 import pytest
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._protocol.commands import OpenLockSession, PutKey
 from waypost._protocol.health_checks import Check, NodeEntry
@@ -248,7 +248,7 @@ DOORS = {"http": HTTP, "consul": CONSUL, "eureka": EUREKA, "prometheus": PROMETH
 BELOW = {"http": "", "consul": "/v1/", "eureka": "/eureka/", "prometheus": ""}
 
 
-def operations(door: str, there: Mounted) -> Iterator[str]:
+def operations(door: str, server: Mounted) -> Iterator[str]:
     """All that a door serves."""
     if door == "http":
         one = "/api/v1/services/{service}/instances/{id}"
@@ -259,18 +259,16 @@ def operations(door: str, there: Mounted) -> Iterator[str]:
             if route.handler.__module__ != "waypost._server.api.consul.unsupported":
                 yield f"{route.method} {route.path}"
     else:
-        router = (EurekaDoor if door == "eureka" else PrometheusDoor)(there.registry).router
+        router = (EurekaDoor if door == "eureka" else PrometheusDoor)(server.registry).router
         for path, routes in router.resources.items():
             yield from (f"{method} {path}" for method in routes.methods if method != "HEAD")
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_every_operation_of_a_door_is_tried_with_the_token_of_another_service(door: str) -> None:
-    @served
-    async def test(there: Mounted) -> None:
-        assert sorted(operations(door, there)) == sorted(DOORS[door])
-
-    test()
+async def test_every_operation_of_a_door_is_tried_with_the_token_of_another_service(
+    server: Mounted, door: str
+) -> None:
+    assert sorted(operations(door, server)) == sorted(DOORS[door])
 
 
 TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in ("ann", "orders", "pay", "bob")}
@@ -366,22 +364,20 @@ def is_refused(status: int, text: str) -> bool:
 
 
 @pytest.mark.parametrize("door", DOORS)
-def test_the_token_of_one_service_neither_changes_another_nor_shows_its_secrets(door: str) -> None:
-    @served
-    async def test(there: Mounted) -> None:
-        stage = Stage(there)
-        await stage.enforce()
-        await stage.set()
-        wrong: list[str] = []
-        for operation, attempts in DOORS[door].items():
-            for attempt in attempts:
-                wrong += [
-                    f"{operation} {attempt.path} {attempt.body}: {each}"
-                    for each in await faults(stage, operation.split()[0], BELOW[door], attempt)
-                ]
-        assert not wrong, "\n".join(wrong)
-
-    test()
+async def test_the_token_of_one_service_neither_changes_another_nor_shows_its_secrets(
+    server: Mounted, door: str
+) -> None:
+    stage = Stage(server)
+    await stage.enforce()
+    await stage.set()
+    wrong: list[str] = []
+    for operation, attempts in DOORS[door].items():
+        for attempt in attempts:
+            wrong += [
+                f"{operation} {attempt.path} {attempt.body}: {each}"
+                for each in await faults(stage, operation.split()[0], BELOW[door], attempt)
+            ]
+    assert not wrong, "\n".join(wrong)
 
 
 async def faults(stage: Stage, method: str, below: str, attempt: Attempt) -> list[str]:

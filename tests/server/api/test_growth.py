@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from benchmarks.operations import LONG_OVER_HTTP, OVER_HTTP, Doors, Operations, contents
-from tests.server.api.mounted import Mounted, mounted, served
+from tests.server.api.mounted import Mounted, mounted
 
 from waypost._server.api.consul import unsupported
 from waypost._server.api.consul.app import ConsulDoor
@@ -19,6 +19,12 @@ from waypost._server.api.rest.app import JsonDoor
 from waypost._server.registry import chunking
 
 FEW, MANY = 100, 6_400
+
+
+@pytest.fixture
+def loop_factory() -> Callable[[], asyncio.AbstractEventLoop]:
+    """Use asyncio's loop, because the profiler cannot see the iterations of uvloop."""
+    return asyncio.new_event_loop
 
 
 async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
@@ -42,9 +48,9 @@ async def costs(
     count: int, operations: Callable[[Doors], Operations], rounds: int
 ) -> dict[str, tuple[int, int]]:
     """The least that each request costs: the first builds indexes, and timers fall into some."""
-    async with mounted(dns_port=0) as there:
-        await there.registry.write(list(contents(count)))
-        node = there.standalone
+    async with mounted(dns_port=0) as server:
+        await server.registry.write(list(contents(count)))
+        node = server.standalone
         doors = Doors(node.native_address, node.http_address, node.dns_address)
         await asyncio.to_thread(doors.__enter__)
         found: dict[str, list[tuple[int, int]]] = {}
@@ -55,29 +61,28 @@ async def costs(
         return {name: min(each) for name, each in found.items()}
 
 
-def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
-    few, many = (asyncio.run(costs(count, Doors.short, 4)) for count in (FEW, MANY))
+async def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
+    few, many = [await costs(count, Doors.short, 4) for count in (FEW, MANY)]
 
     assert {
         name: (few[name], many[name]) for name in few if many[name][0] > few[name][0] + 600
     } == {}
 
 
-def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
+async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(chunking, "PIECE_S", 0.0005)
 
-    found = asyncio.run(costs(2_500, Doors.long, 1))
+    found = await costs(2_500, Doors.long, 1)
 
     assert {name: calls for name, calls in found.items() if calls[1] > calls[0] / 4 + 2_000} == {}
 
 
-@served
-async def test_no_route_is_left_out_of_this(there: Mounted) -> None:
+async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
     lines = [*OVER_HTTP, *(f"GET {path}" for path in LONG_OVER_HTTP)]
     asked = [line.partition("?")[0].split() for line in lines]
-    registry = there.registry
+    registry = server.registry
     doors = {
         "": JsonDoor(registry),
         "/v1/": ConsulDoor(registry, ""),

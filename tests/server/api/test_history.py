@@ -1,18 +1,19 @@
 """The history says by which door a change came, and why it was made."""
 
 from benchmarks.operations import INFO, INFO_REST
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._server.catalog.rows import unpack
 
 
-@served
-async def test_the_doors_that_share_a_port_are_told_apart(there: Mounted) -> None:
-    await there.ask("/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 1})
-    await there.ask("/eureka/apps/S0", 204, method="POST", json={"instance": INFO | INFO_REST})
-    await there.ask("/api/v1/services/s0/instances/one", method="DELETE")
+async def test_the_doors_that_share_a_port_are_told_apart(server: Mounted) -> None:
+    await server.ask("/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 1})
+    await server.ask("/eureka/apps/S0", 204, method="POST", json={"instance": INFO | INFO_REST})
+    await server.ask("/api/v1/services/s0/instances/one", method="DELETE")
 
-    changes = [each for entry in there.registry.catalog.history.entries() for each in entry.changes]
+    changes = [
+        each for entry in server.registry.catalog.history.entries() for each in entry.changes
+    ]
 
     assert [(name, kind, by.door, unpack(row).why) for name, kind, by, row in changes] == [
         ("web", "up", "consul", ""),

@@ -10,7 +10,6 @@ import socket
 from collections.abc import Awaitable, Callable
 
 import pytest
-import uvloop
 from tests.server.api.mounted import Mounted, mounted
 from tests.server.api.native.peer import PATIENCE_S, Peer
 from tests.server.probes.servers import hangs, says, target
@@ -29,58 +28,58 @@ Attack = Callable[[Mounted, str], Awaitable[object]]
 """Registers a check called ``c`` of the instance ``web/web``, which connects to ``host:port``."""
 
 
-async def native(there: Mounted) -> Peer:
-    _, _, port = there.standalone.native_address.rpartition(":")
+async def native(server: Mounted) -> Peer:
+    _, _, port = server.standalone.native_address.rpartition(":")
     peer = await Peer.connect(("127.0.0.1", int(port)), 0)
     peer.is_polite = True
     await peer.hello()
     return peer
 
 
-async def put_by_the_native_door(there: Mounted, address: str) -> None:
-    peer = await native(there)
+async def put_by_the_native_door(server: Mounted, address: str) -> None:
+    peer = await native(server)
     await peer.register("web", "web")
     forged = Check("c", kind="tcp", target=address, interval_ms=1_000, registered_from=THIRD_PARTY)
     await peer.write(PutCheck("web", "web", "", forged))
     peer.close()
 
 
-async def registered_by_the_native_door(there: Mounted, address: str) -> None:
-    peer = await native(there)
+async def registered_by_the_native_door(server: Mounted, address: str) -> None:
+    peer = await native(server)
     forged = Check("c", kind="tcp", target=address, interval_ms=1_000, registered_from=THIRD_PARTY)
     await peer.write(RegisterChecked(Register(Instance("web", "web", "127.1.0.1", 80)), (forged,)))
     peer.close()
 
 
-async def put_over_http(there: Mounted, address: str) -> None:
-    await there.register("web", "web")
+async def put_over_http(server: Mounted, address: str) -> None:
+    await server.register("web", "web")
     check = {"kind": "http", "target": f"http://{address}/", "interval": 1}
-    await there.ask(f"{PATH}/checks/c", method="PUT", json=check)
+    await server.ask(f"{PATH}/checks/c", method="PUT", json=check)
 
 
-async def registered_over_http(there: Mounted, address: str) -> None:
+async def registered_over_http(server: Mounted, address: str) -> None:
     check = {"id": "c", "kind": "grpc", "target": address, "interval": 1}
     body = {"host": "127.1.0.1", "port": 80, "ttl": 0, "checks": [check]}
-    await there.ask(PATH, 201, method="PUT", json=body)
+    await server.ask(PATH, 201, method="PUT", json=body)
 
 
-async def registered_in_a_batch(there: Mounted, address: str) -> None:
+async def registered_in_a_batch(server: Mounted, address: str) -> None:
     check = {"id": "c", "kind": "tcp", "target": address, "interval": 1}
     item = {"op": "register", "service": "web", "id": "web", "host": "127.1.0.1", "port": 80}
     body = {"items": [{**item, "ttl": 0, "checks": [check]}]}
-    await there.ask("/api/v1/batch", method="POST", json=body)
+    await server.ask("/api/v1/batch", method="POST", json=body)
 
 
-async def registered_as_with_consul(there: Mounted, address: str) -> None:
+async def registered_as_with_consul(server: Mounted, address: str) -> None:
     check = {"CheckID": "c", "TCP": address, "Interval": "1s"}
     body = {"Name": "web", "Port": 80, "Check": check}
-    await there.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.ask("/v1/agent/service/register", method="PUT", json=body)
 
 
-async def put_as_with_consul(there: Mounted, address: str) -> None:
-    await there.ask("/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 80})
+async def put_as_with_consul(server: Mounted, address: str) -> None:
+    await server.ask("/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 80})
     body = {"ID": "c", "Name": "c", "ServiceID": "web", "TCP": address, "Interval": "1s"}
-    await there.ask("/v1/agent/check/register", method="PUT", json=body)
+    await server.ask("/v1/agent/check/register", method="PUT", json=body)
 
 
 ATTACKS = (
@@ -94,11 +93,11 @@ ATTACKS = (
 )
 
 
-async def output(there: Mounted) -> str:
+async def output(server: Mounted) -> str:
     """What the check says once there is a first result."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
-            states = there.registry.checks("web", "web")
+            states = server.registry.checks("web", "web")
             if states and states[0].output:
                 return states[0].output
             await asyncio.sleep(0.02)
@@ -118,26 +117,26 @@ async def probes(attack: Attack, at: str, **options: object) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_a_check_leads_to_no_third_party(attack: Attack) -> None:
-    asked, _ = uvloop.run(probes(attack, THIRD_PARTY))
+async def test_a_check_leads_to_no_third_party(attack: Attack) -> None:
+    asked, _ = await probes(attack, THIRD_PARTY)
     assert asked
 
-    asked, said = uvloop.run(probes(attack, THIRD_PARTY, **EXPOSED))
+    asked, said = await probes(attack, THIRD_PARTY, **EXPOSED)
     assert not asked
     assert "start the nodes with --check-allow 127.0.0.2" in said
 
-    asked, _ = uvloop.run(probes(attack, THIRD_PARTY, check_allow=[THIRD_PARTY], **EXPOSED))
+    asked, _ = await probes(attack, THIRD_PARTY, check_allow=[THIRD_PARTY], **EXPOSED)
     assert asked
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-def test_a_check_of_the_machine_that_registered_it_is_made(attack: Attack) -> None:
-    asked, _ = uvloop.run(probes(attack, "127.0.0.1", **EXPOSED))
+async def test_a_check_of_the_machine_that_registered_it_is_made(attack: Attack) -> None:
+    asked, _ = await probes(attack, "127.0.0.1", **EXPOSED)
 
     assert asked
 
 
-def test_a_redirect_leads_to_no_third_party() -> None:
+async def test_a_redirect_leads_to_no_third_party() -> None:
     async def main(**options: object) -> tuple[int, str]:
         async with target(hangs, socket.create_server((THIRD_PARTY, 0))) as third:
             place = f"http://{THIRD_PARTY}:{third.port}/"
@@ -149,19 +148,19 @@ def test_a_redirect_leads_to_no_third_party() -> None:
                 assert there.asked
                 return third.asked, await output(registry)
 
-    asked, _ = uvloop.run(main())
+    asked, _ = await main()
     assert asked
-    asked, said = uvloop.run(main(**EXPOSED))
+    asked, said = await main(**EXPOSED)
     assert not asked
     assert THIRD_PARTY in said
 
 
-def test_a_request_through_a_proxy_does_not_count_as_one_from_this_machine() -> None:
+async def test_a_request_through_a_proxy_does_not_count_as_one_from_this_machine() -> None:
     async def relayed(there: Mounted, address: str) -> None:
         there.client.headers["X-Forwarded-For"] = "10.0.0.7"
         await registered_over_http(there, address)
 
-    asked, said = uvloop.run(probes(relayed, "127.0.0.1", **EXPOSED))
+    asked, said = await probes(relayed, "127.0.0.1", **EXPOSED)
 
     assert not asked
     assert "may not connect" in said
@@ -195,18 +194,18 @@ async def verified(at: str, **options: object) -> tuple[int, str]:
         return there.asked, said
 
 
-def test_a_client_cannot_scan_the_network_with_verify() -> None:
-    asked, said = uvloop.run(verified(THIRD_PARTY))
+async def test_a_client_cannot_scan_the_network_with_verify() -> None:
+    asked, said = await verified(THIRD_PARTY)
     assert (asked, "connection refused" in said) == (2, True)
 
-    asked, said = uvloop.run(verified(THIRD_PARTY, **EXPOSED))
+    asked, said = await verified(THIRD_PARTY, **EXPOSED)
     assert (asked, "may not connect" in said) == (0, True)
 
-    asked, said = uvloop.run(verified("127.0.0.1", **EXPOSED))
+    asked, said = await verified("127.0.0.1", **EXPOSED)
     assert (asked, "connection refused" in said) == (2, True)
 
 
-def test_check_allow_binds_verify_too() -> None:
-    asked, said = uvloop.run(verified(THIRD_PARTY, check_allow=["127.0.0.1"]))
+async def test_check_allow_binds_verify_too() -> None:
+    asked, said = await verified(THIRD_PARTY, check_allow=["127.0.0.1"])
 
     assert (asked, "may not connect" in said) == (0, True)

@@ -1,7 +1,7 @@
 """A service is found by its name in any case, at every door, and shown as it was registered."""
 
 import pytest
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 import waypost
 from waypost._server.api.dns.names import Names, OfService
@@ -23,50 +23,47 @@ NAMES = (
 )
 
 
-@served
-async def test_every_door_shows_a_name_as_it_was_registered(there: Mounted) -> None:
-    await there.ask("/api/v1/services/OrderService/instances/o1", 201, method="PUT", json=BODY)
+async def test_every_door_shows_a_name_as_it_was_registered(server: Mounted) -> None:
+    await server.ask("/api/v1/services/OrderService/instances/o1", 201, method="PUT", json=BODY)
 
-    listed = (await there.ask("/api/v1/services")).json()["services"]
+    listed = (await server.ask("/api/v1/services")).json()["services"]
     assert [each["service"] for each in listed] == ["OrderService"]
     for written in ("OrderService", "orderservice", "ORDERSERVICE"):
-        found = (await there.ask(f"/api/v1/services/{written}")).json()
+        found = (await server.ask(f"/api/v1/services/{written}")).json()
         assert found["service"] == found["instances"][0]["service"] == "OrderService"
-        (entry,) = (await there.ask(f"/v1/health/service/{written}")).json()
+        (entry,) = (await server.ask(f"/v1/health/service/{written}")).json()
         assert entry["Service"]["Service"] == "OrderService"
-        (flat,) = (await there.ask(f"/v1/catalog/service/{written}")).json()
+        (flat,) = (await server.ask(f"/v1/catalog/service/{written}")).json()
         assert flat["ServiceName"] == "OrderService"
-        (target,) = (await there.ask(f"/prometheus/sd?service={written}")).json()
+        (target,) = (await server.ask(f"/prometheus/sd?service={written}")).json()
         assert target["labels"]["__meta_waypost_service"] == "OrderService"
-        await there.ask(f"/eureka/apps/{written}")
-    assert set((await there.ask("/v1/catalog/services")).json()) == {"OrderService", "consul"}
+        await server.ask(f"/eureka/apps/{written}")
+    assert set((await server.ask("/v1/catalog/services")).json()) == {"OrderService", "consul"}
 
 
-@served
-async def test_names_that_differ_only_in_case_are_one_service(there: Mounted) -> None:
+async def test_names_that_differ_only_in_case_are_one_service(server: Mounted) -> None:
     for number, name in enumerate(("Orders", "orders", "ORDERS"), 1):
         service = {"Name": name, "ID": f"o{number}", "Port": number}
-        await there.ask("/v1/agent/service/register", method="PUT", json=service)
+        await server.ask("/v1/agent/service/register", method="PUT", json=service)
 
-    assert set((await there.ask("/v1/catalog/services")).json()) == {"Orders", "consul"}
-    assert len((await there.ask("/v1/health/service/oRDERS")).json()) == 3
-    (listed,) = (await there.ask("/api/v1/services")).json()["services"]
+    assert set((await server.ask("/v1/catalog/services")).json()) == {"Orders", "consul"}
+    assert len((await server.ask("/v1/health/service/oRDERS")).json()) == 3
+    (listed,) = (await server.ask("/api/v1/services")).json()["services"]
     assert (listed["service"], listed["instances"]) == ("Orders", 3)
 
 
 @pytest.mark.parametrize("name", NAMES)
-@served
-async def test_a_name_that_consul_takes_is_taken_and_found(there: Mounted, name: str) -> None:
+async def test_a_name_that_consul_takes_is_taken_and_found(server: Mounted, name: str) -> None:
     service = {"Name": name, "ID": "one", "Port": 80, "Address": "127.1.0.1"}
-    await there.ask("/v1/agent/service/register", method="PUT", json=service)
+    await server.ask("/v1/agent/service/register", method="PUT", json=service)
 
-    (entry,) = (await there.ask(f"/v1/health/service/{name}")).json()
+    (entry,) = (await server.ask(f"/v1/health/service/{name}")).json()
     assert entry["Service"]["Service"] == name
-    assert name in (await there.ask("/v1/catalog/services")).json()
-    assert (await there.ask(f"/api/v1/services/{name}")).json()["service"] == name
-    assert f"<name>{name.upper()}</name>" in (await there.ask("/eureka/apps")).text
-    await there.ask("/v1/agent/service/deregister/one", method="PUT")
-    assert set((await there.ask("/v1/catalog/services")).json()) == {"consul"}
+    assert name in (await server.ask("/v1/catalog/services")).json()
+    assert (await server.ask(f"/api/v1/services/{name}")).json()["service"] == name
+    assert f"<name>{name.upper()}</name>" in (await server.ask("/eureka/apps")).text
+    await server.ask("/v1/agent/service/deregister/one", method="PUT")
+    assert set((await server.ask("/v1/catalog/services")).json()) == {"consul"}
 
 
 @pytest.mark.parametrize("asked", ["my_service", "com.example.Orders", "team-a/orders", "Bücher"])

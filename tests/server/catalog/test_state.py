@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import get_args
 
 import pytest
+from tests.network_guard.plugin import guard_environment
 from tests.server.catalog.feed import Feed, check_invariants, instance
 from tests.server.catalog.workload import batches
 
@@ -852,7 +853,7 @@ def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
     said = {
         subprocess.run(
             [sys.executable, "-c", program],
-            env={"PYTHONHASHSEED": seed, "PYTHONPATH": f"{root}:{root / 'src'}"},
+            env={"PYTHONHASHSEED": seed, **guard_environment(root, root / "src")},
             capture_output=True,
             check=True,
             text=True,

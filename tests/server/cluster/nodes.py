@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 from waypost._cli.demo.ports import free_ports
@@ -76,12 +77,10 @@ class World:
         assert {"before", f"by-{name}"} <= set(self.up[name].node.catalog.service("orders") or ())
 
 
-def tell(story: Callable[[World], Awaitable[None]], directory: Path) -> None:
-    async def run() -> None:
-        world = World(directory)
-        try:
-            await story(world)
-        finally:
-            await world.stop()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def scenario(directory: Path) -> AsyncIterator[World]:
+    world = World(directory)
+    try:
+        yield world
+    finally:
+        await world.stop()

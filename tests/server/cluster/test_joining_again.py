@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from tests.server.cluster.nodes import World, tell
+from tests.server.cluster.nodes import World, scenario
 
 from waypost._protocol.wire import ClusterAsk
 from waypost._server.cluster.disaster_recovery import force, plan
@@ -24,32 +24,30 @@ async def lose_the_majority(world: World, engine: str = "raft") -> None:
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-def test_an_empty_node_joins_a_cluster_that_was_recovered(tmp_path: Path, engine: str) -> None:
-    async def story(world: World) -> None:
+async def test_an_empty_node_joins_a_cluster_that_was_recovered(
+    tmp_path: Path, engine: str
+) -> None:
+    async with scenario(tmp_path) as world:
         await lose_the_majority(world, engine)
         await world.start("d", seeds=(world.line["a"],))
         await world.until_they_vote("ad")
         await world.holds_all("d")
 
-    tell(story, tmp_path)
 
-
-def test_machines_whose_disks_were_lost_come_back_after_a_recovery_as_they_were_started(
+async def test_machines_whose_disks_were_lost_come_back_after_a_recovery_as_they_were_started(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await lose_the_majority(world)
         await world.start("b", "c")
         await world.until_they_vote("abc")
         await world.holds_all("c")
 
-    tell(story, tmp_path)
 
-
-def test_a_learner_follows_a_recovered_cluster_and_may_be_added_or_replace_a_member(
+async def test_a_learner_follows_a_recovered_cluster_and_may_be_added_or_replace_a_member(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await lose_the_majority(world)
         for name in "bcd":
             await world.start(name, seeds=(world.line["a"],), follows_only=True)
@@ -60,11 +58,11 @@ def test_a_learner_follows_a_recovered_cluster_and_may_be_added_or_replace_a_mem
         await world.until_they_vote("ac")
         await world.holds_all("d")
 
-    tell(story, tmp_path)
 
-
-def test_who_has_joined_a_recovered_cluster_is_a_member_after_a_restart_too(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_who_has_joined_a_recovered_cluster_is_a_member_after_a_restart_too(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path) as world:
         await lose_the_majority(world)
         await world.start("d", seeds=(world.line["a"],))
         await world.until_they_vote("ad")
@@ -73,13 +71,11 @@ def test_who_has_joined_a_recovered_cluster_is_a_member_after_a_restart_too(tmp_
         await world.until_they_vote("ad")
         await world.holds_all("d")
 
-    tell(story, tmp_path)
 
-
-def test_a_node_joins_a_cluster_that_was_recovered_after_it_had_switched_its_engine(
+async def test_a_node_joins_a_cluster_that_was_recovered_after_it_had_switched_its_engine(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c")
         await world.register("a", "before")
         await world.up["a"].registry.cluster(ClusterAsk("switch", engine="paxos"))
@@ -90,11 +86,9 @@ def test_a_node_joins_a_cluster_that_was_recovered_after_it_had_switched_its_eng
         await world.until_they_vote("ad")
         await world.holds_all("d")
 
-    tell(story, tmp_path)
 
-
-def test_nodes_join_one_that_was_restored_from_a_snapshot(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_nodes_join_one_that_was_restored_from_a_snapshot(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("b", initial_cluster={})
         await world.register("b", "before")
         _, pieces = await world.up["b"].registry.backup("linearizable")
@@ -107,5 +101,3 @@ def test_nodes_join_one_that_was_restored_from_a_snapshot(tmp_path: Path) -> Non
         await world.start("d", seeds=(world.line["a"],))
         await world.until_they_vote("acd")
         await world.holds_all("d")
-
-    tell(story, tmp_path)

@@ -1,6 +1,5 @@
 """Data directories that commit b9afa33 wrote are still opened, and keep their contents."""
 
-import asyncio
 import shutil
 from pathlib import Path
 
@@ -34,11 +33,11 @@ async def visit(path: Path, revision: int, billing: list[str]) -> None:
     assert failures == []
 
 
-def test_an_old_directory_keeps_its_registrations_and_takes_more(tmp_path: Path) -> None:
+async def test_an_old_directory_keeps_its_registrations_and_takes_more(tmp_path: Path) -> None:
     shutil.copytree(SAMPLES / "alone", tmp_path / "data")
 
-    asyncio.run(visit(tmp_path / "data", 13, ["b-0", "b-2", "b-4"]))
-    asyncio.run(visit(tmp_path / "data", 14, ["b-0", "b-2", "b-4", "b-9"]))
+    await visit(tmp_path / "data", 13, ["b-0", "b-2", "b-4"])
+    await visit(tmp_path / "data", 14, ["b-0", "b-2", "b-4", "b-9"])
 
 
 @pytest.mark.parametrize(
@@ -56,25 +55,25 @@ def test_an_old_directory_can_be_inspected(
     assert holds.nodes == nodes
 
 
-def test_a_lost_identity_can_be_written_anew_as_its_error_says(tmp_path: Path) -> None:
+async def test_a_lost_identity_can_be_written_anew_as_its_error_says(tmp_path: Path) -> None:
     path = tmp_path / "data"
     shutil.copytree(SAMPLES / "alone", path)
     (path / "identity.json").write_text("{")
     with pytest.raises(CorruptData, match=r'"format": 2, .*snapshot inspect'):
-        asyncio.run(visit(path, 13, []))
+        await visit(path, 13, [])
 
     told = inspect_directory(path).directory
     identity = {"format": 2, "cluster": told.cluster, "node": "old", "nid": told.node}
     (path / "identity.json").write_bytes(msgspec.json.encode(identity))
 
-    asyncio.run(visit(path, 13, ["b-0", "b-2", "b-4"]))
+    await visit(path, 13, ["b-0", "b-2", "b-4"])
 
 
-def test_the_identity_of_a_newer_format_is_refused_with_the_way_out(tmp_path: Path) -> None:
+async def test_the_identity_of_a_newer_format_is_refused_with_the_way_out(tmp_path: Path) -> None:
     path = tmp_path / "data"
     shutil.copytree(SAMPLES / "alone", path)
     written = (path / "identity.json").read_text()
     (path / "identity.json").write_text(written.replace('"format":2', '"format":3'))
 
     with pytest.raises(CorruptData, match=r"written in format 3, .* upgrade Waypost"):
-        asyncio.run(visit(path, 13, []))
+        await visit(path, 13, [])

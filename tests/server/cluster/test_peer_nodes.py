@@ -1,7 +1,8 @@
 """Whole nodes in one process, on real disks and loopback: what they do apart from the log."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -79,21 +80,16 @@ class World:
                 await asyncio.sleep(0.01)
 
 
-def tell(
-    story: Callable[[World], Awaitable[None]],
-    directory: Path,
-    engine: str = "raft",
-    probing: str = "abc",
-) -> None:
-    async def run() -> None:
-        world = World(directory, engine, probing)
-        await world.start()
-        try:
-            await story(world)
-        finally:
-            await world.stop()
-
-    asyncio.run(run())
+@asynccontextmanager
+async def scenario(
+    directory: Path, engine: str = "raft", probing: str = "abc"
+) -> AsyncIterator[World]:
+    world = World(directory, engine, probing)
+    await world.start()
+    try:
+        yield world
+    finally:
+        await world.stop()
 
 
 def has(node: Standalone, instance: str) -> bool:
@@ -107,10 +103,10 @@ async def register(node: Standalone, name: str, ttl_ms: int = 0) -> int:
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-def test_a_write_at_a_follower_is_read_there_at_once_and_everywhere_by_a_barrier(
+async def test_a_write_at_a_follower_is_read_there_at_once_and_everywhere_by_a_barrier(
     tmp_path: Path, engine: str
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path, engine) as world:
         follower = await world.follower()
         for n in range(20):
             await register(follower, f"o-{n}")
@@ -120,13 +116,11 @@ def test_a_write_at_a_follower_is_read_there_at_once_and_everywhere_by_a_barrier
             assert len(answer.records) == 20
             assert answer.source == node.node.source
 
-    tell(story, tmp_path, engine)
 
-
-def test_a_follower_says_how_old_its_answers_are_and_refuses_what_is_too_old(
+async def test_a_follower_says_how_old_its_answers_are_and_refuses_what_is_too_old(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         leader, follower = await world.leader(), await world.follower()
         await register(leader, "o-1")
         await world.until(lambda: has(follower, "o-1"))
@@ -140,13 +134,11 @@ def test_a_follower_says_how_old_its_answers_are_and_refuses_what_is_too_old(
         with pytest.raises(TooStale, match="at most 100 ms"):
             follower.node.require_fresh(100, 0)
 
-    tell(story, tmp_path)
 
-
-def test_the_leases_of_a_lost_node_end_after_a_lease_and_those_of_others_go_on(
+async def test_the_leases_of_a_lost_node_end_after_a_lease_and_those_of_others_go_on(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         leader, follower = await world.leader(), await world.follower()
         await register(follower, "lost", ttl_ms=1_000)
         await register(leader, "kept", ttl_ms=1_000)
@@ -164,11 +156,9 @@ def test_the_leases_of_a_lost_node_end_after_a_lease_and_those_of_others_go_on(
         assert changes is not None
         assert "was not heard" in changes[-1].record.why
 
-    tell(story, tmp_path)
 
-
-def test_a_renewal_at_another_node_is_heard_by_the_owner_of_the_lease(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_renewal_at_another_node_is_heard_by_the_owner_of_the_lease(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         leader, follower = await world.leader(), await world.follower()
         await register(follower, "o-1", ttl_ms=1_000)
         await world.until(lambda: has(leader, "o-1"))
@@ -181,11 +171,9 @@ def test_a_renewal_at_another_node_is_heard_by_the_owner_of_the_lease(tmp_path: 
         assert leader.node.revision == revision  # no renewal enters the log
         await world.until(lambda: not has(leader, "o-1"))
 
-    tell(story, tmp_path)
 
-
-def test_a_renewal_moves_a_lease_here_when_its_owner_is_lost(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_renewal_moves_a_lease_here_when_its_owner_is_lost(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         leader, follower = await world.leader(), await world.follower()
         await register(follower, "o-1", ttl_ms=2_000)
         await world.until(lambda: has(leader, "o-1"))
@@ -199,20 +187,16 @@ def test_a_renewal_moves_a_lease_here_when_its_owner_is_lost(tmp_path: Path) -> 
         (session,) = leader.node.catalog.sessions
         assert session.node == leader.node.name
 
-    tell(story, tmp_path)
 
-
-def test_a_name_that_is_no_member_cannot_be_removed(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_name_that_is_no_member_cannot_be_removed(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         follower = await world.follower()
         with pytest.raises(Invalid, match="'z' is not a member: those are a, b, c"):
             await follower.registry.cluster(ClusterAsk("remove", "z"))
 
-    tell(story, tmp_path)
 
-
-def test_the_members_are_shown_while_a_change_of_them_is_under_way(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_the_members_are_shown_while_a_change_of_them_is_under_way(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         leader = await world.leader()
         others = leader.node.peers
         assert isinstance(others, Cluster)
@@ -222,11 +206,9 @@ def test_the_members_are_shown_while_a_change_of_them_is_under_way(tmp_path: Pat
 
         assert [member.name for member in state.members] == ["a", "b", "c"]
 
-    tell(story, tmp_path)
 
-
-def test_leadership_goes_to_the_member_that_is_named(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_leadership_goes_to_the_member_that_is_named(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         follower = await world.follower()
         name = follower.node.name
         state = await follower.registry.cluster(ClusterAsk("transfer", name))
@@ -234,19 +216,15 @@ def test_leadership_goes_to_the_member_that_is_named(tmp_path: Path) -> None:
         assert state.leader == name
         assert follower.registry.status().leader == name
 
-    tell(story, tmp_path)
 
-
-def test_a_transfer_to_a_member_that_is_gone_says_so(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_transfer_to_a_member_that_is_gone_says_so(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         leader, gone = await world.leader(), await world.follower()
         name = gone.node.name
         await world.crash(gone)
         with pytest.raises(Unavailable, match=f"transfer: {name} did not take over"):
             await leader.registry.cluster(ClusterAsk("transfer", name))
         await register(leader, "after")
-
-    tell(story, tmp_path)
 
 
 def test_a_node_that_never_heard_a_leader_says_that_the_age_of_its_data_is_unknown() -> None:

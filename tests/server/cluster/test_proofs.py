@@ -5,7 +5,7 @@ import ssl
 from pathlib import Path
 
 import pytest
-from tests.server.cluster.nodes import World, tell
+from tests.server.cluster.nodes import World, scenario
 
 import waypost
 from waypost._protocol import wire
@@ -52,10 +52,10 @@ async def answer(
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
-def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_secret(
+async def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_secret(
     tmp_path: Path, is_secured: bool
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **(secret(world) if is_secured else {}))
         await world.register("a", "before")
         node = world.up["a"].node
@@ -73,11 +73,9 @@ def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_secret(
             assert (found[0], welcome[0]) == (GENESIS_TOLD, PEER_WELCOME)
         await world.register("b", "after")
 
-    tell(story, tmp_path)
 
-
-def test_a_machine_that_lost_its_disk_comes_back_by_the_secret_alone(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_machine_that_lost_its_disk_comes_back_by_the_secret_alone(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world))
         await world.register("a", "before")
         await world.up.pop("c").stop()
@@ -88,11 +86,9 @@ def test_a_machine_that_lost_its_disk_comes_back_by_the_secret_alone(tmp_path: P
         await world.until_they_vote("abc")
         await world.holds_all("c")
 
-    tell(story, tmp_path)
 
-
-def test_who_has_the_secret_still_speaks_for_no_member_but_itself(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_who_has_the_secret_still_speaks_for_no_member_but_itself(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         started = secret(world)
         await world.start("a", "b", "c", **started)
         keys = NodeKeys("", "c")
@@ -111,13 +107,11 @@ def test_who_has_the_secret_still_speaks_for_no_member_but_itself(tmp_path: Path
         assert "has not the key of node" in wire.decode_fault(body).message
         await world.register("b", "after")
 
-    tell(story, tmp_path)
 
-
-def test_a_client_that_knows_the_fingerprint_goes_on_with_another_node_that_proves_itself(
+async def test_a_client_that_knows_the_fingerprint_goes_on_with_another_node_that_proves_itself(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world))
         fingerprint = world.up["a"].node.fingerprint
         address = f"{world.line['a']}#{fingerprint}"
@@ -131,11 +125,11 @@ def test_a_client_that_knows_the_fingerprint_goes_on_with_another_node_that_prov
 
             assert [each.port for each in found.instances] == [8000]
 
-    tell(story, tmp_path)
 
-
-def test_blocking_code_speaks_tls_to_a_registry_whose_fingerprint_it_knows(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_blocking_code_speaks_tls_to_a_registry_whose_fingerprint_it_knows(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world))
 
         def use() -> int:
@@ -144,5 +138,3 @@ def test_blocking_code_speaks_tls_to_a_registry_whose_fingerprint_it_knows(tmp_p
                 return len(registry.services().services)
 
         assert await asyncio.to_thread(use) == 0
-
-    tell(story, tmp_path)

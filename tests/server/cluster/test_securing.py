@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.server.cluster.nodes import World, tell
+from tests.server.cluster.nodes import scenario
 
 from waypost._client.admin import ask_access
 from waypost._protocol.identities import Grants, sha256_of, token_of
@@ -31,10 +31,10 @@ async def let_a_stranger_try(address: str) -> None:
 
 
 @pytest.mark.parametrize("names", ["a", "abc"])
-def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
+async def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
     tmp_path: Path, names: str
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         file = tmp_path / "secret"
         file.write_text(draw_cluster_secret())
         strangers = [asyncio.create_task(let_a_stranger_try(world.line[n])) for n in names]
@@ -51,11 +51,9 @@ def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
         assert state.is_enforced
         assert [each.name for each in state.identities] == ["dns"]  # which has no token
 
-    tell(story, tmp_path)
 
-
-def test_a_node_that_must_be_secured_does_not_serve_an_open_registry(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_node_that_must_be_secured_does_not_serve_an_open_registry(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", initial_cluster={})
         await world.register("a", "before")
         await world.stop()
@@ -66,11 +64,9 @@ def test_a_node_that_must_be_secured_does_not_serve_an_open_registry(tmp_path: P
         await world.start("a", initial_cluster={})
         await world.holds_all("a")
 
-    tell(story, tmp_path)
 
-
-def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", initial_cluster={})
         node = world.up["a"].node
         node.startup = node.startup._replace(waits_until_secured=True)
@@ -82,13 +78,11 @@ def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path: Path
         state = await ask_access(world.line["a"], STRANGER)
         assert state.identities, "until then the registry was there for the taking"
 
-    tell(story, tmp_path)
 
-
-def test_a_secured_registry_is_secured_after_a_restore_too_and_keeps_its_secret_if_it_is_given(
+async def test_restored_registry_stays_secured_and_keeps_given_secret(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", initial_cluster={}, must_be_secured=True)
         _, pieces = await world.up["a"].registry.backup("linearizable")
         (tmp_path / "backup").write_bytes(b"".join(pieces))
@@ -100,5 +94,3 @@ def test_a_secured_registry_is_secured_after_a_restore_too_and_keeps_its_secret_
         secrets = [(tmp_path / name / "keys" / "cluster-secret").read_text() for name in "abc"]
         assert secrets[0] == secrets[1] != secrets[2]
         await world.start("b", initial_cluster={}, must_be_secured=True)
-
-    tell(story, tmp_path)

@@ -66,79 +66,67 @@ def chunks_of(count: int, size: int) -> list[bytes]:
     return [chance.randbytes(size) for _ in range(count)]
 
 
-def test_a_snapshot_arrives_whole_with_what_it_stands_for() -> None:
-    async def run() -> None:
-        world = World(chunks_of(7, CHUNK_BYTES + 1000))
+async def test_a_snapshot_arrives_whole_with_what_it_stands_for() -> None:
+    world = World(chunks_of(7, CHUNK_BYTES + 1000))
 
-        assert await world.send()
+    assert await world.send()
 
-        kept = world.ours.newest()
-        assert kept is not None
-        assert kept.snap == SNAP
-        assert kept.epoch == EPOCH
-        assert b"".join(kept.chunks) == world.content
-        assert world.staged == [(1, SNAP, EPOCH)]
-        await world.close()
-
-    asyncio.run(run())
+    kept = world.ours.newest()
+    assert kept is not None
+    assert kept.snap == SNAP
+    assert kept.epoch == EPOCH
+    assert b"".join(kept.chunks) == world.content
+    assert world.staged == [(1, SNAP, EPOCH)]
+    await world.close()
 
 
-def test_a_transfer_that_breaks_goes_on_where_it_was() -> None:
-    async def run() -> None:
-        world = World(chunks_of(20, CHUNK_BYTES))
-        left = 12
+async def test_a_transfer_that_breaks_goes_on_where_it_was() -> None:
+    world = World(chunks_of(20, CHUNK_BYTES))
+    left = 12
 
-        def breaks(kind: int, body: bytes) -> bool:
-            nonlocal left
-            left -= kind == STREAM_CHUNK
-            if left == 0:
-                asyncio.get_running_loop().call_soon(world.sending.lost, 2)
-            return left <= 0
+    def breaks(kind: int, body: bytes) -> bool:
+        nonlocal left
+        left -= kind == STREAM_CHUNK
+        if left == 0:
+            asyncio.get_running_loop().call_soon(world.sending.lost, 2)
+        return left <= 0
 
-        world.is_lost = breaks
-        assert not await world.send()
-        assert world.ours.newest() is None
-        world.is_lost = lambda kind, body: False
-        before = world.chunks_sent
+    world.is_lost = breaks
+    assert not await world.send()
+    assert world.ours.newest() is None
+    world.is_lost = lambda kind, body: False
+    before = world.chunks_sent
 
-        assert await world.send()
+    assert await world.send()
 
-        kept = world.ours.newest()
-        assert kept is not None
-        assert b"".join(kept.chunks) == world.content
-        assert world.chunks_sent - before < 20
-        await world.close()
-
-    asyncio.run(run())
+    kept = world.ours.newest()
+    assert kept is not None
+    assert b"".join(kept.chunks) == world.content
+    assert world.chunks_sent - before < 20
+    await world.close()
 
 
-def test_a_damaged_chunk_makes_no_snapshot_and_leaves_no_file() -> None:
-    async def run() -> None:
-        world = World(chunks_of(3, 1000))
-        take = world.taking.take
+async def test_a_damaged_chunk_makes_no_snapshot_and_leaves_no_file() -> None:
+    world = World(chunks_of(3, 1000))
+    take = world.taking.take
 
-        def damage(src: int, kind: int, body: bytes) -> None:
-            if kind == STREAM_CHUNK:
-                body = body[:-1] + bytes([body[-1] ^ 1])
-            take(src, kind, body)
+    def damage(src: int, kind: int, body: bytes) -> None:
+        if kind == STREAM_CHUNK:
+            body = body[:-1] + bytes([body[-1] ^ 1])
+        take(src, kind, body)
 
-        world.taking.take = damage  # type: ignore[method-assign]
+    world.taking.take = damage  # type: ignore[method-assign]
 
-        assert not await world.send()
+    assert not await world.send()
 
-        assert world.staged == []
-        assert world.ours.newest() is None
-        await world.close()
-
-    asyncio.run(run())
+    assert world.staged == []
+    assert world.ours.newest() is None
+    await world.close()
 
 
-def test_a_node_that_writes_a_snapshot_of_its_own_takes_none() -> None:
-    async def run() -> None:
-        world = World(chunks_of(1, 1000))
-        world.taking.is_allowed = lambda: False
+async def test_a_node_that_writes_a_snapshot_of_its_own_takes_none() -> None:
+    world = World(chunks_of(1, 1000))
+    world.taking.is_allowed = lambda: False
 
-        assert not await world.send()
-        await world.close()
-
-    asyncio.run(run())
+    assert not await world.send()
+    await world.close()

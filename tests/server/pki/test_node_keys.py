@@ -16,15 +16,15 @@ from waypost.errors import Invalid
 WORDS = "correct horse battery staple correct horse battery staple"
 
 
-def keys_of(directory: Path, name: str, secret: str) -> NodeKeys:
+async def keys_of(directory: Path, name: str, secret: str) -> NodeKeys:
     """The keys of a node that was given this secret."""
     file = directory / "secret"
     file.write_text(secret + "\n")
     config = NodeConfig(name=name, data_dir=str(directory / name), secret_file=str(file))
-    return asyncio.run(open_keys(config))
+    return await open_keys(config)
 
 
-def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
+async def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
     """The keys that the client and the server have seen of each other."""
 
     async def meet() -> tuple[bytes, bytes]:
@@ -47,40 +47,42 @@ def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
             finally:
                 writer.close()
 
-    return asyncio.run(asyncio.wait_for(meet(), 10))
+    return await meet()
 
 
-def test_nodes_that_share_nothing_but_a_secret_prove_their_keys_to_each_other(
+async def test_nodes_that_share_nothing_but_a_secret_prove_their_keys_to_each_other(
     tmp_path: Path,
 ) -> None:
     secret = draw_cluster_secret()
-    a, b = (keys_of(tmp_path, name, secret) for name in "ab")
+    a, b = [await keys_of(tmp_path, name, secret) for name in "ab"]
 
     assert a.fingerprint == b.fingerprint
-    assert met(a, b.dials["ssl"]) == (a.key_hash, b.key_hash)
+    assert await met(a, b.dials["ssl"]) == (a.key_hash, b.key_hash)
     assert a.key_hash != b.key_hash
 
 
-def test_a_node_with_another_secret_is_refused_and_refuses(tmp_path: Path) -> None:
-    a, stranger = (keys_of(tmp_path, name, draw_cluster_secret()) for name in "ab")
+async def test_a_node_with_another_secret_is_refused_and_refuses(tmp_path: Path) -> None:
+    a, stranger = [await keys_of(tmp_path, name, draw_cluster_secret()) for name in "ab"]
 
     with pytest.raises(ssl.SSLCertVerificationError):
-        met(a, stranger.dials["ssl"])
+        await met(a, stranger.dials["ssl"])
     stranger.dials["ssl"].verify_mode = ssl.CERT_NONE  # it may believe anybody
     with pytest.raises((ssl.SSLError, ConnectionError)):
-        met(a, stranger.dials["ssl"])
+        await met(a, stranger.dials["ssl"])
 
 
-def test_a_client_without_a_certificate_is_served_and_has_proved_nothing(tmp_path: Path) -> None:
-    a = keys_of(tmp_path, "a", draw_cluster_secret())
+async def test_a_client_without_a_certificate_is_served_and_has_proved_nothing(
+    tmp_path: Path,
+) -> None:
+    a = await keys_of(tmp_path, "a", draw_cluster_secret())
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
 
-    assert met(a, client)[1] == b""
+    assert (await met(a, client))[1] == b""
 
 
-def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Path) -> None:
-    before = keys_of(tmp_path, "a", draw_cluster_secret())
+async def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Path) -> None:
+    before = await keys_of(tmp_path, "a", draw_cluster_secret())
 
     again = NodeKeys(str(tmp_path / "a"), "a")
 
@@ -90,11 +92,11 @@ def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Path) ->
     assert {stat.S_IMODE(file.stat().st_mode) for file in files} == {0o600}
 
 
-def test_a_directory_has_one_secret(tmp_path: Path) -> None:
-    keys_of(tmp_path, "a", draw_cluster_secret())
+async def test_a_directory_has_one_secret(tmp_path: Path) -> None:
+    await keys_of(tmp_path, "a", draw_cluster_secret())
 
     with pytest.raises(Invalid, match="another secret"):
-        keys_of(tmp_path, "a", draw_cluster_secret())
+        await keys_of(tmp_path, "a", draw_cluster_secret())
     assert NodeKeys(str(tmp_path / "b"), "b").present is None
 
 
@@ -105,22 +107,24 @@ def test_a_directory_has_one_secret(tmp_path: Path) -> None:
         "8b7d1c52-3f0e-4a6b-9c2d-e1f4a5b6c7d8",
     ],
 )
-def test_a_random_secret_of_the_users_own_is_taken(tmp_path: Path, secret: str) -> None:
-    assert keys_of(tmp_path, "a", secret).fingerprint == keys_of(tmp_path, "b", secret).fingerprint
+async def test_a_random_secret_of_the_users_own_is_taken(tmp_path: Path, secret: str) -> None:
+    assert (await keys_of(tmp_path, "a", secret)).fingerprint == (
+        await keys_of(tmp_path, "b", secret)
+    ).fingerprint
 
 
 @pytest.mark.parametrize("secret", ["", "password", WORDS, "0" * 64, "ab12"])
-def test_a_secret_that_could_be_guessed_is_refused_and_not_repeated(
+async def test_a_secret_that_could_be_guessed_is_refused_and_not_repeated(
     tmp_path: Path, secret: str
 ) -> None:
     with pytest.raises(Invalid, match="cluster secret") as refused:
-        keys_of(tmp_path, "a", secret)
+        await keys_of(tmp_path, "a", secret)
     assert not secret or secret not in str(refused.value)
 
 
-def test_a_secret_that_was_not_copied_whole_is_told_from_a_wrong_one(tmp_path: Path) -> None:
+async def test_a_secret_that_was_not_copied_whole_is_told_from_a_wrong_one(tmp_path: Path) -> None:
     text = draw_cluster_secret()
 
     for cut in (text[:-1], text[:-8], text[:20] + "a" + text[20:], text[:-1] + "_"):
         with pytest.raises(Invalid, match="not complete"):
-            keys_of(tmp_path, "a", cut)
+            await keys_of(tmp_path, "a", cut)

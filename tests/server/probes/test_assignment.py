@@ -5,7 +5,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from tests.server.cluster.test_peer_nodes import World, tell
+from tests.server.cluster.test_peer_nodes import scenario
 from tests.server.probes.servers import ok, target
 
 from waypost._protocol.commands import LogBatch, Register
@@ -16,8 +16,10 @@ from waypost._server.probes.assignment import from_outside, owner_of, required_n
 from waypost.model import Instance
 
 
-def test_localhost_is_looked_at_by_the_node_on_the_machine_of_the_instance(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_localhost_is_looked_at_by_the_node_on_the_machine_of_the_instance(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path, probing="a") as world:
         registry = world.nodes["b"].registry
         async with target(ok()) as there:
             for number in range(8):  # without the rule, other nodes would get two in three
@@ -34,13 +36,11 @@ def test_localhost_is_looked_at_by_the_node_on_the_machine_of_the_instance(tmp_p
                 within_s=60,
             )
 
-    tell(story, tmp_path, probing="a")
 
-
-def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lost(
+async def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lost(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         registry = world.nodes["b"].registry
         # The port is chosen at the address that other tests use, too.
         with socket.create_server(("127.0.0.1", 0)) as inside, socket.socket() as outside:
@@ -58,8 +58,6 @@ def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lost(
                 await world.until(
                     lambda: registry.record("orders", "o-1").health == "critical", within_s=60
                 )
-
-    tell(story, tmp_path)
 
 
 @pytest.mark.parametrize(

@@ -3,11 +3,9 @@
 import asyncio
 import time
 from base64 import b64encode
-from collections.abc import Awaitable
 from typing import Any
 
 import pytest
-import uvloop
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.probes.servers import Conduct, Target, floods, hangs, ok, says, target
@@ -18,13 +16,6 @@ from waypost._server.probes.probe import Probes
 from waypost._server.probes.probe_result import ProbeResult
 from waypost._server.transport.allowed_addresses import AllowedAddresses
 from waypost._server.transport.dialer import Dialer
-
-
-def run(work: Awaitable[Any]) -> Any:
-    async def main() -> Any:
-        return await work
-
-    return uvloop.run(main())
 
 
 async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) -> ProbeResult:
@@ -53,8 +44,8 @@ async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) ->
         ("503", "critical"),
     ],
 )
-def test_the_status_of_an_answer_decides(status: str, found: str) -> None:
-    said = run(probed(ok(b"words", status)))
+async def test_the_status_of_an_answer_decides(status: str, found: str) -> None:
+    said = await probed(ok(b"words", status))
 
     assert said.status == found
     assert f": {status[:3]}" in said.output
@@ -85,28 +76,28 @@ async def redirected(
 
 
 @pytest.mark.parametrize("place", ["/well/", "well/", "http://127.0.0.1:{}/well/#part"])
-def test_a_redirect_is_followed_unless_the_check_says_not_to(place: str) -> None:
+async def test_a_redirect_is_followed_unless_the_check_says_not_to(place: str) -> None:
     answers = {"health": f"301 {place}", "well": "200"}
 
-    found, requests = run(redirected(answers))
+    found, requests = await redirected(answers)
     assert (found.status, len(requests)) == ("passing", 2)
     assert "/well/: 200" in found.output
 
-    found, requests = run(redirected(answers, follow_redirects=False))
+    found, requests = await redirected(answers, follow_redirects=False)
     assert (found.status, len(requests)) == ("critical", 1)
     assert "301 X Location: " in found.output
 
 
-def test_a_redirect_leads_to_no_address_that_may_not_be_probed() -> None:
+async def test_a_redirect_leads_to_no_address_that_may_not_be_probed() -> None:
     for place in ("http://169.254.169.254/latest/", "//127.0.0.2:{}/well"):
         dialer = Dialer(AllowedAddresses(["127.0.0.1"]))
-        found, requests = run(redirected({"health": f"307 {place}", "well": "200"}, dialer=dialer))
+        found, requests = await redirected({"health": f"307 {place}", "well": "200"}, dialer=dialer)
         assert (found.status, len(requests)) == ("critical", 1)
         assert "this node may not connect" in found.output
 
 
-def test_redirects_in_a_circle_end() -> None:
-    found, requests = run(redirected({"health": "302 /health"}))
+async def test_redirects_in_a_circle_end() -> None:
+    found, requests = await redirected({"health": "302 /health"})
 
     assert (found.status, len(requests)) == ("critical", 11)
     assert "redirected more than 10 times" in found.output
@@ -116,39 +107,39 @@ def test_redirects_in_a_circle_end() -> None:
     ("code", "method", "then"),
     [(302, "POST", "GET"), (303, "PUT", "GET"), (307, "POST", "POST"), (301, "HEAD", "HEAD")],
 )
-def test_what_is_asked_after_a_redirect_has_the_method_that_rfc_9110_says(
+async def test_what_is_asked_after_a_redirect_has_the_method_that_rfc_9110_says(
     code: int, method: str, then: str
 ) -> None:
-    _, requests = run(redirected({"health": f"{code} /well", "well": "200"}, method=method))
+    _, requests = await redirected({"health": f"{code} /well", "well": "200"}, method=method)
 
     assert [each.split()[0].decode() for each in requests] == [method, then]
 
 
-def test_another_host_gets_no_credentials_of_the_first() -> None:
+async def test_another_host_gets_no_credentials_of_the_first() -> None:
     headers = {"Authorization": "Bearer t", "Host": "shop.example", "X-Kind": "probe"}
     for place, has_them in (("/well", True), ("http://localhost:{}/well", False)):
-        _, requests = run(redirected({"health": f"302 {place}", "well": "200"}, headers=headers))
+        _, requests = await redirected({"health": f"302 {place}", "well": "200"}, headers=headers)
         assert b"x-kind: probe" in requests[1]
         assert (b"Bearer t" in requests[1]) is has_them
         assert (b"shop.example" in requests[1]) is has_them
 
 
-def test_the_body_is_shown_up_to_four_kib() -> None:
-    said = run(probed(ok(b"x" * 100_000)))
+async def test_the_body_is_shown_up_to_four_kib() -> None:
+    said = await probed(ok(b"x" * 100_000))
 
     assert said.status == "passing"
     assert said.output.endswith("Output: " + "x" * OUTPUT_BYTES_MAX)
 
 
-def test_a_body_in_chunks_is_shown_without_their_sizes() -> None:
+async def test_a_body_in_chunks_is_shown_without_their_sizes() -> None:
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-    said = run(probed(says(head + b"3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\n\r\n", then_waits=True)))
+    said = await probed(says(head + b"3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\n\r\n", then_waits=True))
 
     assert said.output.endswith("200 OK Output: abcdefg")
 
 
-def test_an_answer_without_a_length_ends_with_its_connection() -> None:
-    said = run(probed(says(b"HTTP/1.0 200 OK\n\nfine")))
+async def test_an_answer_without_a_length_ends_with_its_connection() -> None:
+    said = await probed(says(b"HTTP/1.0 200 OK\n\nfine"))
 
     assert (said.status, said.output[-12:]) == ("passing", "Output: fine")
 
@@ -180,8 +171,8 @@ def test_response_to_head_request_has_no_body() -> None:
     assert result.status == "passing"
 
 
-def test_informational_answers_are_not_the_answer() -> None:
-    said = run(probed(says(b"HTTP/1.1 103 Early Hints\r\nA: b\r\n\r\nHTTP/1.1 500 Oh\r\n\r\n")))
+async def test_informational_answers_are_not_the_answer() -> None:
+    said = await probed(says(b"HTTP/1.1 103 Early Hints\r\nA: b\r\n\r\nHTTP/1.1 500 Oh\r\n\r\n"))
 
     assert (said.status, "500 Oh" in said.output) == ("critical", True)
 
@@ -199,10 +190,10 @@ def test_informational_answers_are_not_the_answer() -> None:
         (floods(b"", b"\0" * 1_000), "not HTTP/1"),
     ],
 )
-def test_a_target_that_misbehaves_is_critical_and_costs_its_timeout_at_most(
+async def test_a_target_that_misbehaves_is_critical_and_costs_its_timeout_at_most(
     conduct: Conduct, why: str
 ) -> None:
-    said = run(probed(conduct, timeout_ms=200 if "timed out" in why else 60_000))
+    said = await probed(conduct, timeout_ms=200 if "timed out" in why else 60_000)
 
     assert said.status == "critical"
     assert why in said.output
@@ -210,9 +201,9 @@ def test_a_target_that_misbehaves_is_critical_and_costs_its_timeout_at_most(
     assert said.is_slow == ("timed out" in why)
 
 
-def test_a_flood_after_a_good_status_is_cut_off_at_once() -> None:
+async def test_a_flood_after_a_good_status_is_cut_off_at_once() -> None:
     began = time.monotonic()
-    said = run(probed(floods(b"HTTP/1.1 200 OK\r\n\r\n", b"flood" * 10_000), timeout_ms=10_000))
+    said = await probed(floods(b"HTTP/1.1 200 OK\r\n\r\n", b"flood" * 10_000), timeout_ms=10_000)
 
     assert said.status == "passing"
     assert len(said.output) < 5_000
@@ -280,37 +271,37 @@ def test_a_url_is_understood_as_go_does(url: str, line: bytes, host: bytes) -> N
     assert "ss@" not in http_probe.HttpAnswer(check).end().output
 
 
-def test_without_a_host_it_is_the_machine_itself() -> None:
-    assert run(probed(ok(), target="http://:{}/")).status == "passing"
-    assert run(probed(hangs, kind="tcp", target=":{}")).status == "passing"
+async def test_without_a_host_it_is_the_machine_itself() -> None:
+    assert (await probed(ok(), target="http://:{}/")).status == "passing"
+    assert (await probed(hangs, kind="tcp", target=":{}")).status == "passing"
 
 
-def test_a_port_that_takes_connections_passes_a_tcp_check() -> None:
-    said = run(probed(hangs, kind="tcp", target="127.0.0.1:{}"))
+async def test_a_port_that_takes_connections_passes_a_tcp_check() -> None:
+    said = await probed(hangs, kind="tcp", target="127.0.0.1:{}")
 
     assert (said.status, "Success" in said.output) == ("passing", True)
 
 
-def test_a_port_that_refuses_is_critical_and_says_so() -> None:
+async def test_a_port_that_refuses_is_critical_and_says_so() -> None:
     async def refused() -> ProbeResult:
         async with target(hangs) as there:
             port = there.port
         await asyncio.sleep(0)
         return await Probes(Dialer()).probe(Check("c", kind="tcp", target=f"127.0.0.1:{port}"))
 
-    said = run(refused())
+    said = await refused()
     assert (said.status, "connection refused" in said.output) == ("critical", True)
 
 
 @pytest.mark.parametrize("kind", ["http", "tcp"])
-def test_a_name_that_does_not_exist_is_critical_and_no_accident(kind: Any) -> None:
+async def test_a_name_that_does_not_exist_is_critical_and_no_accident(kind: Any) -> None:
     for name in ("no-such-host.invalid", "-..-", "a" * 70 + ".invalid"):
         at = f"http://{name}:1/" if kind == "http" else f"{name}:1"
-        said = run(Probes(Dialer()).probe(Check("c", kind=kind, target=at)))
+        said = await Probes(Dialer()).probe(Check("c", kind=kind, target=at))
         assert said.status == "critical"
 
 
-def test_a_probe_to_a_forbidden_address_is_never_sent() -> None:
+async def test_a_probe_to_a_forbidden_address_is_never_sent() -> None:
     async def main() -> tuple[list[ProbeResult], int]:
         async with target(ok()) as there:
             probes = Probes(Dialer(AllowedAddresses(["10.0.0.0/8"])))
@@ -320,7 +311,7 @@ def test_a_probe_to_a_forbidden_address_is_never_sent() -> None:
             ]
             return found, there.asked
 
-    found, asked = run(main())
+    found, asked = await main()
     assert [each.status for each in found] == ["critical", "critical"]
     assert all("may not connect" in each.output for each in found)
     assert asked == 0
@@ -381,7 +372,7 @@ def test_no_bytes_break_a_reader(data: bytes, size: int) -> None:
             assert (found or reader.end()).status in ("passing", "warning", "critical")
 
 
-def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
+async def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
     grpcio = pytest.importorskip("grpc")
     answers = {b"": b"\x08\1", b"\x0a\4shop": b"\x08\2", b"\x0a\x81\1" + b"x" * 129: b"\x08\1"}
 
@@ -401,8 +392,8 @@ def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
     server.start()
     try:
         said = {
-            name: run(
-                Probes(Dialer()).probe(
+            name: (
+                await Probes(Dialer()).probe(
                     Check("c", kind="grpc", target=f"127.0.0.1:{port}{name}", timeout_ms=5_000)
                 )
             )

@@ -1,16 +1,13 @@
 """When checks are run and what follows from their results: one node with real targets."""
 
 import asyncio
-import functools
-import inspect
 import socket
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import msgspec
-import uvloop
+import pytest
 from tests.server.api.rest.world import until
 from tests.server.probes.servers import hangs, ok, target
 
@@ -60,8 +57,8 @@ class World:
         return time.monotonic() - began
 
 
-@asynccontextmanager
-async def opened() -> AsyncIterator[World]:
+@pytest.fixture
+async def world() -> AsyncIterator[World]:
     node = await open_node(NodeConfig(), on_fatal=lambda error: None)
     dialer = Dialer()
     runner = CheckRunner(node, Probes(dialer), slots=(20, 4))
@@ -71,19 +68,6 @@ async def opened() -> AsyncIterator[World]:
     finally:
         await runner.stop()
         await node.stop()
-
-
-def checked(test: Callable[..., Awaitable[None]]) -> Callable[[], None]:
-    @functools.wraps(test)
-    def run() -> None:
-        async def main() -> None:
-            async with opened() as world:
-                await test(world)
-
-        uvloop.run(main())
-
-    run.__signature__ = inspect.Signature()  # type: ignore[attr-defined]
-    return run
 
 
 def bound() -> socket.socket:
@@ -97,7 +81,6 @@ def http(port: int, **fields: Any) -> Check:
     return Check("http", kind="http", target=f"http://127.0.0.1:{port}/", **fields)
 
 
-@checked
 async def test_the_first_probe_of_a_new_check_decides_and_then_two_are_needed(
     world: World,
 ) -> None:
@@ -116,7 +99,6 @@ async def test_the_first_probe_of_a_new_check_decides_and_then_two_are_needed(
         await world.until(lambda: world.record().health == "passing")
 
 
-@checked
 async def test_probes_that_find_what_is_known_cost_the_log_nothing(world: World) -> None:
     await world.register()
     words = [b"one", b"two"]
@@ -138,7 +120,6 @@ async def test_probes_that_find_what_is_known_cost_the_log_nothing(world: World)
         assert world.node.revision == revision
 
 
-@checked
 async def test_targets_that_hang_delay_no_other_check(world: World) -> None:
     """There are more of them than slots in either lane: 60 for 20 and 4."""
     async with target(hangs) as bad, target(ok()) as good:
@@ -155,7 +136,6 @@ async def test_targets_that_hang_delay_no_other_check(world: World) -> None:
         assert await world.until(lambda: world.record("good").health == "critical", 30) < 4
 
 
-@checked
 async def test_a_target_that_hangs_is_known_within_the_interval_and_one_timeout(
     world: World,
 ) -> None:
@@ -173,7 +153,6 @@ async def test_a_target_that_hangs_is_known_within_the_interval_and_one_timeout(
         assert "timed out after 1.5 s" in world.state().output
 
 
-@checked
 async def test_a_target_that_needs_most_of_its_time_stays_passing(world: World) -> None:
     """A single probe without an answer changes nothing either."""
     await world.register()
@@ -198,7 +177,6 @@ async def test_a_target_that_needs_most_of_its_time_stays_passing(world: World) 
         assert world.node.revision == revision, "it was passing all the time"
 
 
-@checked
 async def test_a_target_that_hung_for_a_whole_interval_is_looked_at_again(world: World) -> None:
     await world.register()
     async with target(hangs) as there:
@@ -210,7 +188,6 @@ async def test_a_target_that_hung_for_a_whole_interval_is_looked_at_again(world:
         await world.until(lambda: world.record().health == "passing")
 
 
-@checked
 async def test_a_ttl_check_is_critical_once_nothing_was_reported_for_so_long(
     world: World,
 ) -> None:
@@ -233,7 +210,6 @@ async def test_a_ttl_check_is_critical_once_nothing_was_reported_for_so_long(
     await world.until(lambda: world.record().health == "critical")
 
 
-@checked
 async def test_a_report_through_the_log_keeps_a_ttl_check_alive_too(world: World) -> None:
     await world.register()
     await world.put(Check("ttl", ttl_ms=300), status="passing")
@@ -246,7 +222,6 @@ async def test_a_report_through_the_log_keeps_a_ttl_check_alive_too(world: World
     assert world.record().health == "passing"
 
 
-@checked
 async def test_an_alias_is_as_its_target_is(world: World) -> None:
     await world.register("o-1")
     await world.register("o-2")
@@ -261,7 +236,6 @@ async def test_an_alias_is_as_its_target_is(world: World) -> None:
     await world.until(lambda: world.state().output == "orders/o-2 is not registered")
 
 
-@checked
 async def test_an_alias_waits_for_no_interval(world: World) -> None:
     await world.register("o-1")
     await world.put(Check("a", kind="alias", target="orders/o-2", interval_ms=86_400_000))
@@ -275,7 +249,6 @@ async def test_an_alias_waits_for_no_interval(world: World) -> None:
         await world.registry.deregister("orders", "o-2")
 
 
-@checked
 async def test_a_ttl_check_that_is_registered_again_has_its_whole_time(world: World) -> None:
     """Some clients register again instead of sending a heartbeat."""
     await world.register()
@@ -287,7 +260,6 @@ async def test_a_ttl_check_that_is_registered_again_has_its_whole_time(world: Wo
     assert world.record().health == "passing"
 
 
-@checked
 async def test_a_check_that_is_critical_is_looked_at_when_it_is_registered_again(
     world: World,
 ) -> None:
@@ -307,7 +279,6 @@ async def test_a_check_that_is_critical_is_looked_at_when_it_is_registered_again
             assert there.asked == asked + 1
 
 
-@checked
 async def test_a_check_that_does_not_say_where_it_came_from_keeps_its_status(world: World) -> None:
     """An earlier version registered it, and a node beyond loopback may not connect for it."""
     await world.register()
@@ -327,7 +298,6 @@ async def test_a_check_that_does_not_say_where_it_came_from_keeps_its_status(wor
         await world.until(lambda: world.record().health == "passing")
 
 
-@checked
 async def test_an_instance_whose_check_stays_critical_is_deregistered(world: World) -> None:
     await world.register("o-1")
     await world.register("o-2")
@@ -342,7 +312,6 @@ async def test_an_instance_whose_check_stays_critical_is_deregistered(world: Wor
     assert world.record("o-2").health == "passing"
 
 
-@checked
 async def test_a_check_that_is_gone_or_another_is_looked_at_no_more(world: World) -> None:
     await world.register()
     async with target(ok()) as first, target(ok(b"", "500 Oh")) as second:
@@ -357,7 +326,6 @@ async def test_a_check_that_is_gone_or_another_is_looked_at_no_more(world: World
         assert world.record().health == "passing"
 
 
-@checked
 async def test_a_check_of_a_node_is_looked_at_like_any_other(world: World) -> None:
     await world.register(node="m-1")
     async with target(ok(b"full", "503 Oh")) as there:
@@ -367,7 +335,6 @@ async def test_a_check_of_a_node_is_looked_at_like_any_other(world: World) -> No
         assert "full" in world.registry.node_checks("m-1")[0].output
 
 
-@checked
 async def test_an_alias_of_what_cannot_be_a_service_is_critical_and_harms_no_other(
     world: World,
 ) -> None:
@@ -380,7 +347,6 @@ async def test_an_alias_of_what_cannot_be_a_service_is_critical_and_harms_no_oth
     await world.until(lambda: "o-3 is not registered" in world.state("o-2").output)
 
 
-@checked
 async def test_a_target_that_opens_after_its_registration_passes_soon_after(
     world: World,
 ) -> None:
@@ -400,7 +366,6 @@ async def test_a_target_that_opens_after_its_registration_passes_soon_after(
     assert set(shown) == {"passing"}
 
 
-@checked
 async def test_a_target_that_never_opens_is_critical_when_its_interval_is_over(
     world: World,
 ) -> None:
@@ -413,7 +378,6 @@ async def test_a_target_that_never_opens_is_critical_when_its_interval_is_over(
     assert "refused" in world.state().output
 
 
-@checked
 async def test_who_wants_more_than_two_failures_in_a_row_wants_them_at_intervals(
     world: World,
 ) -> None:
@@ -429,7 +393,6 @@ async def test_who_wants_more_than_two_failures_in_a_row_wants_them_at_intervals
         assert took_s > 1.8, "two intervals between the second and the fourth"
 
 
-@checked
 async def test_a_timeout_may_be_longer_than_the_interval(world: World) -> None:
     async def slowly(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await asyncio.sleep(1.2)

@@ -1,9 +1,9 @@
 """The verbs on checks and nodes."""
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 
 import pytest
-from tests.server.api.rest.world import World, served
+from tests.server.api.rest.world import World, opened
 
 from waypost._protocol.health_checks import Check, NodeEntry, validate_check
 from waypost.errors import Invalid, UnknownCheck, UnknownInstance, UnknownNode
@@ -12,7 +12,13 @@ from waypost.model import Instance
 CHECK = Check("http", kind="http", target="http://10.0.0.1:8080/health")
 
 
-@served
+@pytest.fixture
+async def world() -> AsyncIterator[World]:
+    """Start an in-memory node."""
+    async with opened() as world:
+        yield world
+
+
 async def test_a_check_is_put_reported_shown_and_dropped(world: World) -> None:
     registry = world.registry
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080), ttl_ms=0)
@@ -33,7 +39,6 @@ async def test_a_check_is_put_reported_shown_and_dropped(world: World) -> None:
         await registry.put_check("orders", "o-2", CHECK)
 
 
-@served
 async def test_a_node_is_put_checked_and_dropped(world: World) -> None:
     registry = world.registry
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080, node="m-1"), ttl_ms=0)
@@ -56,7 +61,6 @@ async def test_a_node_is_put_checked_and_dropped(world: World) -> None:
         await registry.drop_node("m-1")
 
 
-@served
 async def test_whoever_listens_hears_of_each_change_of_a_check_its_output_alone_too(
     world: World,
 ) -> None:
@@ -129,7 +133,6 @@ def test_a_check_within_the_limits_passes(check: Check) -> None:
     validate_check(check)
 
 
-@served
 async def test_a_check_of_both_or_of_none_is_refused_at_the_door(world: World) -> None:
     for owner, node in ((("orders", "o-1"), "m-1"), (("", ""), "")):
         with pytest.raises(Invalid):

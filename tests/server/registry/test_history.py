@@ -1,6 +1,5 @@
 """The history as people ask for it."""
 
-import asyncio
 from datetime import UTC, datetime
 
 import pytest
@@ -25,14 +24,14 @@ LOGS = st.lists(st.lists(COMMANDS, min_size=1, max_size=4), min_size=8, max_size
 
 
 @given(LOGS, st.sampled_from([6, 2_500]))
-def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(log: list, kept: int) -> None:
+async def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(log: list, kept: int) -> None:
     catalog, states = Catalog(History(changes_max=kept)), {}
     for index, commands in enumerate(log, 1):
         apply_entry(catalog, index, LogBatch(index, [commands], [], index))
         states[index] = {each.instance.id: each for each in catalog.records("a")}
     for index, state in states.items():
         try:
-            past = asyncio.run(service_at(catalog, "a", index))
+            past = await service_at(catalog, "a", index)
         except TooOld:
             assert index < next(catalog.history.entries()).revision
             continue
@@ -43,7 +42,7 @@ def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(log: list, kept: in
 
 
 @given(LOGS, st.sampled_from(["", "a"]), st.integers(1, 5), st.integers(0, 9))
-def test_the_pages_have_each_change_since_then_once(
+async def test_the_pages_have_each_change_since_then_once(
     log: list, name: str, limit: int, since: int
 ) -> None:
     catalog, made, told = Catalog(History(changes_max=2_500)), [], []
@@ -53,10 +52,8 @@ def test_the_pages_have_each_change_since_then_once(
         )
     before = len(log) + 1
     while before:
-        page = asyncio.run(
-            changes_of(
-                catalog.history, Inspect("history", name, "", since, before, limit), bool, bool
-            )
+        page = await changes_of(
+            catalog.history, Inspect("history", name, "", since, before, limit), bool, bool
         )
         told += [(each.revision, each.kind, each.instance.id) for each in page.changes]
         before = page.before

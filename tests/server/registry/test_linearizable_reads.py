@@ -1,7 +1,8 @@
 """The rounds of linearizable reads, with a log that answers when the test wants it to."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -10,13 +11,11 @@ from waypost._server.registry.reads.linearizable import LinearizableReads
 from waypost.errors import ProtocolViolation, Unavailable
 
 
-def with_rounds(test: Callable[[LinearizableReads, list[int]], Awaitable[None]]) -> None:
-    async def run() -> None:
-        asked: list[int] = []
-        async with asyncio.timeout(30):
-            await test(LinearizableReads(asked.append, asyncio.get_running_loop()), asked)
-
-    asyncio.run(run())
+@asynccontextmanager
+async def scenario() -> AsyncIterator[tuple[LinearizableReads, list[int]]]:
+    asked: list[int] = []
+    async with asyncio.timeout(30):
+        yield LinearizableReads(asked.append, asyncio.get_running_loop()), asked
 
 
 async def begun(rounds: LinearizableReads) -> "asyncio.Future[None]":
@@ -27,8 +26,8 @@ async def begun(rounds: LinearizableReads) -> "asyncio.Future[None]":
     return task
 
 
-def test_reads_of_one_turn_of_the_event_loop_share_a_round() -> None:
-    async def test(rounds: LinearizableReads, asked: list[int]) -> None:
+async def test_reads_of_one_turn_of_the_event_loop_share_a_round() -> None:
+    async with scenario() as (rounds, asked):
         reads = [rounds.barrier() for _ in range(9)]
         while not asked:
             await asyncio.sleep(0)
@@ -38,11 +37,9 @@ def test_reads_of_one_turn_of_the_event_loop_share_a_round() -> None:
 
         assert asked == [-1]
 
-    with_rounds(test)
 
-
-def test_who_asks_during_a_round_waits_for_the_next_one() -> None:
-    async def test(rounds: LinearizableReads, asked: list[int]) -> None:
+async def test_who_asks_during_a_round_waits_for_the_next_one() -> None:
+    async with scenario() as (rounds, asked):
         first = await begun(rounds)
         second, third = await begun(rounds), await begun(rounds)
         assert asked == [-1]
@@ -56,11 +53,9 @@ def test_who_asks_during_a_round_waits_for_the_next_one() -> None:
         await asyncio.gather(second, third)
         assert asked == [-1, -2]
 
-    with_rounds(test)
 
-
-def test_a_round_that_nobody_could_confirm_is_asked_again() -> None:
-    async def test(rounds: LinearizableReads, asked: list[int]) -> None:
+async def test_a_round_that_nobody_could_confirm_is_asked_again() -> None:
+    async with scenario() as (rounds, asked):
         first = await begun(rounds)
         rounds.refused(-1, Unavailable("nobody leads"))
         second = await begun(rounds)
@@ -73,11 +68,9 @@ def test_a_round_that_nobody_could_confirm_is_asked_again() -> None:
         rounds.caught_up(-2)
         await asyncio.gather(first, second)
 
-    with_rounds(test)
 
-
-def test_what_cannot_be_tried_again_is_told() -> None:
-    async def test(rounds: LinearizableReads, asked: list[int]) -> None:
+async def test_what_cannot_be_tried_again_is_told() -> None:
+    async with scenario() as (rounds, asked):
         first = await begun(rounds)
         second = await begun(rounds)
         rounds.refused(-1, ProtocolViolation("a log of another kind"))
@@ -88,11 +81,9 @@ def test_what_cannot_be_tried_again_is_told() -> None:
         rounds.caught_up(-2)
         await second
 
-    with_rounds(test)
 
-
-def test_a_reader_who_went_away_takes_nobody_along() -> None:
-    async def test(rounds: LinearizableReads, asked: list[int]) -> None:
+async def test_a_reader_who_went_away_takes_nobody_along() -> None:
+    async with scenario() as (rounds, _):
         first, second = await begun(rounds), await begun(rounds)
         third = await begun(rounds)
         for gone in (first, second):
@@ -104,13 +95,11 @@ def test_a_reader_who_went_away_takes_nobody_along() -> None:
 
         await third
 
-    with_rounds(test)
 
-
-def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads_module, "BARRIER_TIMEOUT_S", 0.05)
 
-    async def test(rounds: LinearizableReads, asked: list[int]) -> None:
+    async with scenario() as (rounds, asked):
         loop = asyncio.get_running_loop()
         first_at = loop.time()
         first = await begun(rounds)
@@ -127,11 +116,10 @@ def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPatch) ->
         assert loop.time() - second_at >= 0.05
         assert asked == [-1]
 
-    with_rounds(test)
 
+async def test_who_reads_in_a_loop_lets_others_have_their_turn() -> None:
+    async with scenario() as (_, _):
 
-def test_who_reads_in_a_loop_lets_others_have_their_turn() -> None:
-    async def test(rounds: LinearizableReads, asked: list[int]) -> None:
         def confirm(token: int) -> None:
             alone.caught_up(token)
 
@@ -146,11 +134,9 @@ def test_who_reads_in_a_loop_lets_others_have_their_turn() -> None:
         while not is_over:
             await alone.barrier()
 
-    with_rounds(test)
 
-
-def test_at_the_end_all_are_told_and_nobody_is_taken_on() -> None:
-    async def test(rounds: LinearizableReads, asked: list[int]) -> None:
+async def test_at_the_end_all_are_told_and_nobody_is_taken_on() -> None:
+    async with scenario() as (rounds, asked):
         first, second = await begun(rounds), await begun(rounds)
         rounds.refuse_all(Unavailable("the node is stopping"))
 
@@ -158,5 +144,3 @@ def test_at_the_end_all_are_told_and_nobody_is_taken_on() -> None:
             with pytest.raises(Unavailable, match="stopping"):
                 await task
         assert asked == [-1]
-
-    with_rounds(test)

@@ -1,12 +1,11 @@
 """Load takes a bounded share of a node."""
 
-from tests.integrations.replicas import asynchronous, until
+from tests.integrations.replicas import until
 
 from waypost._server.registry.load_rounds import FRAMES_PER_S, LoadRounds
 from waypost.model import LoadReport
 
 
-@asynchronous
 async def test_many_providers_report_less_often_and_even_weights_are_not_told() -> None:
     rounds, told, relayed = LoadRounds(), [], []
     rounds.listen("orders", told.append)

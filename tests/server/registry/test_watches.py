@@ -177,81 +177,68 @@ def test_whatever_happens_a_reader_that_keeps_up_holds_the_state(
         assert reader.revisions == sorted(reader.revisions)
 
 
-def test_a_drain_waits_until_every_watcher_has_confirmed() -> None:
-    async def run() -> None:
-        world, reader = World(), Reader()
-        world.apply(register("orders", 1))
-        first = world.watches.begin("orders", reader, 0, confirms=True)
-        second = world.watches.begin(ALL, reader, 0, confirms=True)
-        world.apply(register("orders", 1, "2"))
+async def test_a_drain_waits_until_every_watcher_has_confirmed() -> None:
+    world, reader = World(), Reader()
+    world.apply(register("orders", 1))
+    first = world.watches.begin("orders", reader, 0, confirms=True)
+    second = world.watches.begin(ALL, reader, 0, confirms=True)
+    world.apply(register("orders", 1, "2"))
 
-        drain = asyncio.ensure_future(world.watches.all_seen("orders", 2, 10))
-        await asyncio.sleep(0)
-        world.watches.confirmed(first, 2)
-        await asyncio.sleep(0)
-        assert not drain.done()
-        world.watches.confirmed(second, 2)
+    drain = asyncio.ensure_future(world.watches.all_seen("orders", 2, 10))
+    await asyncio.sleep(0)
+    world.watches.confirmed(first, 2)
+    await asyncio.sleep(0)
+    assert not drain.done()
+    world.watches.confirmed(second, 2)
 
-        assert await drain == (2, 0)
-
-    asyncio.run(run())
+    assert await drain == (2, 0)
 
 
-def test_a_drain_tells_how_many_had_not_confirmed_when_time_was_up() -> None:
-    async def run() -> None:
-        world, reader = World(), Reader()
-        world.watches.begin("orders", reader, 0, confirms=True)
-        world.apply(register("orders", 1))
+async def test_a_drain_tells_how_many_had_not_confirmed_when_time_was_up() -> None:
+    world, reader = World(), Reader()
+    world.watches.begin("orders", reader, 0, confirms=True)
+    world.apply(register("orders", 1))
 
-        assert await world.watches.all_seen("orders", 1, 0.01) == (1, 1)
-
-    asyncio.run(run())
+    assert await world.watches.all_seen("orders", 1, 0.01) == (1, 1)
 
 
-def test_a_watcher_that_leaves_holds_up_no_drain() -> None:
-    async def run() -> None:
-        world, reader = World(), Reader()
-        watcher = world.watches.begin("orders", reader, 0, confirms=True)
-        world.apply(register("orders", 1))
-        drain = asyncio.ensure_future(world.watches.all_seen("orders", 1, 10))
-        await asyncio.sleep(0)
+async def test_a_watcher_that_leaves_holds_up_no_drain() -> None:
+    world, reader = World(), Reader()
+    watcher = world.watches.begin("orders", reader, 0, confirms=True)
+    world.apply(register("orders", 1))
+    drain = asyncio.ensure_future(world.watches.all_seen("orders", 1, 10))
+    await asyncio.sleep(0)
 
-        world.watches.end(watcher)
+    world.watches.end(watcher)
 
-        assert await drain == (1, 0)
-
-    asyncio.run(run())
+    assert await drain == (1, 0)
 
 
-def test_a_watcher_that_names_a_revision_to_come_has_confirmed_nothing() -> None:
-    async def run() -> None:
-        world, reader = World(), Reader()
-        world.apply(register("orders", 1))
+async def test_a_watcher_that_names_a_revision_to_come_has_confirmed_nothing() -> None:
+    world, reader = World(), Reader()
+    world.apply(register("orders", 1))
 
-        world.watches.begin("orders", reader, 1_000, confirms=True)
-        world.apply(register("orders", 1, "2"))
+    world.watches.begin("orders", reader, 1_000, confirms=True)
+    world.apply(register("orders", 1, "2"))
 
-        assert reader.revisions == [1, 2]
-        assert await world.watches.all_seen("orders", 2, 0.01) == (1, 1)
-
-    asyncio.run(run())
+    assert reader.revisions == [1, 2]
+    assert await world.watches.all_seen("orders", 2, 0.01) == (1, 1)
 
 
-def test_a_reader_that_does_not_confirm_has_seen_what_it_was_given_when_it_caught_up() -> None:
-    async def run() -> None:
-        world, reader = World(), Reader()
-        watcher = world.watches.begin("orders", reader, 0, confirms=False)
-        reader.is_slow = True
-        world.apply(register("orders", 1))
-        drain = asyncio.ensure_future(world.watches.all_seen("orders", 1, 10))
-        await asyncio.sleep(0)
+async def test_a_reader_that_does_not_confirm_has_seen_what_it_was_given_when_it_caught_up() -> (
+    None
+):
+    world, reader = World(), Reader()
+    watcher = world.watches.begin("orders", reader, 0, confirms=False)
+    reader.is_slow = True
+    world.apply(register("orders", 1))
+    drain = asyncio.ensure_future(world.watches.all_seen("orders", 1, 10))
+    await asyncio.sleep(0)
 
-        reader.is_slow = False
-        world.watches.catch_up(watcher)
+    reader.is_slow = False
+    world.watches.catch_up(watcher)
 
-        assert await drain == (1, 0)
-
-    asyncio.run(run())
+    assert await drain == (1, 0)
 
 
 def test_a_watch_of_a_quiet_service_resumes_though_the_history_has_moved_past_it() -> None:
@@ -266,38 +253,32 @@ def test_a_watch_of_a_quiet_service_resumes_though_the_history_has_moved_past_it
     assert reader.revisions == [11]
 
 
-def test_a_watch_that_is_ahead_is_told_nothing_until_something_new_happens() -> None:
-    async def run() -> None:
-        world, reader = World(), Reader()
-        world.apply(register("orders", 1))
-        watcher = world.watches.begin("orders", reader, 3, confirms=True, may_be_ahead=True)
-        assert reader.revisions == [3], "a bookmark: it is being watched"
+async def test_a_watch_that_is_ahead_is_told_nothing_until_something_new_happens() -> None:
+    world, reader = World(), Reader()
+    world.apply(register("orders", 1))
+    watcher = world.watches.begin("orders", reader, 3, confirms=True, may_be_ahead=True)
+    assert reader.revisions == [3], "a bookmark: it is being watched"
 
-        for version in ("2", "3", "4"):
-            world.apply(register("orders", 1, version))
+    for version in ("2", "3", "4"):
+        world.apply(register("orders", 1, version))
 
-        assert reader.revisions == [3, 4]
-        world.watches.bookmark()
-        assert watcher.sent == 4
-
-    asyncio.run(run())
+    assert reader.revisions == [3, 4]
+    world.watches.bookmark()
+    assert watcher.sent == 4
 
 
-def test_a_watch_that_is_ahead_is_not_taken_back_by_bookmarks_or_for_being_slow() -> None:
-    async def run() -> None:
-        world, reader = World(), Reader()
-        world.apply(register("orders", 1))
-        watcher = world.watches.begin("orders", reader, 3, confirms=True, may_be_ahead=True)
+async def test_a_watch_that_is_ahead_is_not_taken_back_by_bookmarks_or_for_being_slow() -> None:
+    world, reader = World(), Reader()
+    world.apply(register("orders", 1))
+    watcher = world.watches.begin("orders", reader, 3, confirms=True, may_be_ahead=True)
 
-        world.watches.bookmark()
-        reader.is_slow = True
-        world.apply(register("orders", 1, "2"))
-        reader.is_slow = False
-        world.watches.catch_up(watcher)
-        assert watcher.sent == 3
+    world.watches.bookmark()
+    reader.is_slow = True
+    world.apply(register("orders", 1, "2"))
+    reader.is_slow = False
+    world.watches.catch_up(watcher)
+    assert watcher.sent == 3
 
-        for version in ("3", "4"):
-            world.apply(register("orders", 1, version))
-        assert reader.revisions == [3, 3, 4]
-
-    asyncio.run(run())
+    for version in ("3", "4"):
+        world.apply(register("orders", 1, version))
+    assert reader.revisions == [3, 3, 4]

@@ -38,20 +38,17 @@ class Forgetful(SingleWrites):
         raise AssertionError
 
 
-def test_a_sync_goes_on_after_a_write_has_failed() -> None:
+async def test_a_sync_goes_on_after_a_write_has_failed() -> None:
     """With Python 3.11.2, the first timeout after a failed TaskGroup once ended it in silence."""
 
-    async def run() -> None:
-        source = Forgetful("consul://a", SideEntry("i", Instance("s", "i", "h", 80)))
-        target = Forgetful("consul://b")
-        running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
-        await asyncio.wait_for(target.has_three.wait(), 20)
-        running.cancel()
-
-    asyncio.run(run())
+    source = Forgetful("consul://a", SideEntry("i", Instance("s", "i", "h", 80)))
+    target = Forgetful("consul://b")
+    running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
+    await asyncio.wait_for(target.has_three.wait(), 20)
+    running.cancel()
 
 
-def test_connections_are_served_while_a_large_registry_is_compared() -> None:
+async def test_connections_are_served_while_a_large_registry_is_compared() -> None:
     turns, seen_in = 0, set[int]()
 
     class Target(Forgetful):
@@ -69,7 +66,7 @@ def test_connections_are_served_while_a_large_registry_is_compared() -> None:
             turns += 1
         running.cancel()
 
-    asyncio.run(run())
+    await run()
     assert len(seen_in) > 2
 
 
@@ -77,14 +74,14 @@ def test_connections_are_served_while_a_large_registry_is_compared() -> None:
     ("pattern", "count"),
     [("providers:com.acme.Users:1.0:", 1), ("*com.acme*", 1), ("providers-*", 1), ("other", 0)],
 )
-def test_a_dubbo_interface_is_chosen_by_its_own_name_and_a_pattern_without_a_match_is_said(
+async def test_a_dubbo_interface_is_chosen_by_its_own_name_and_a_pattern_without_a_match_is_said(
     pattern: str, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     name = read_name(None, None, "providers:com.acme.Users:1.0:")
     entry = SideEntry("i", instance_of(name, Host("h", 80), name.hashed))
     sides = Forgetful("zookeeper://a", entry), Forgetful("consul://b")
 
-    steps = asyncio.run(Sync(*sides, both_ways=False, hold_s=0, services=[pattern]).differences())
+    steps = await Sync(*sides, both_ways=False, hold_s=0, services=[pattern]).differences()
 
     assert len(steps) == count
     assert ("matches no service" in caplog.text) == (count == 0)

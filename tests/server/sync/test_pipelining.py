@@ -1,4 +1,3 @@
-import asyncio
 import ssl
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -10,7 +9,7 @@ from waypost._server.sync.pipelining import PipelinedAnswer, get_each
 from waypost.errors import Unavailable
 
 
-def ask(paths: list[str], answers_per_connection: int) -> list[tuple[int, int, str]]:
+async def ask(paths: list[str], answers_per_connection: int) -> list[tuple[int, int, str]]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
@@ -36,25 +35,25 @@ def ask(paths: list[str], answers_per_connection: int) -> list[tuple[int, int, s
         base = httpx2.URL(f"http://127.0.0.1:{server.server_port}/root/")
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
-            asyncio.run(get_each(base, tls, {"Token": "t"}, paths, take))
+            await get_each(base, tls, {"Token": "t"}, paths, take)
         finally:
             server.shutdown()
     return found
 
 
 @pytest.mark.parametrize("answers_per_connection", [1, 7, 100])
-def test_each_path_gets_its_own_answer_however_soon_connections_are_closed(
+async def test_each_path_gets_its_own_answer_however_soon_connections_are_closed(
     answers_per_connection: int,
 ) -> None:
     paths = [f"s{number}" for number in range(120)]
 
-    found = ask(["unknown", *paths], answers_per_connection)
+    found = await ask(["unknown", *paths], answers_per_connection)
 
     assert found == [(0, 404, "/root/unknown")] + [
         (number, 200, f"/root/{path}") for number, path in enumerate(paths, 1)
     ]
 
 
-def test_a_server_that_answers_nothing_is_unavailable() -> None:
+async def test_a_server_that_answers_nothing_is_unavailable() -> None:
     with pytest.raises(Unavailable):
-        ask(["s"], 0)
+        await ask(["s"], 0)

@@ -39,7 +39,9 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
     server.go_on.set()
 
 
-def test_a_name_server_that_does_not_answer_keeps_no_node_from_stopping(names: NameServer) -> None:
+async def test_a_name_server_that_does_not_answer_keeps_no_node_from_stopping(
+    names: NameServer,
+) -> None:
     async def main() -> str:
         hosts = [f"slow-{number}" for number in range(2 * THREADS_MAX)]
         probes, reachability = Probes(Dialer()), Reachability(Dialer())
@@ -50,27 +52,24 @@ def test_a_name_server_that_does_not_answer_keeps_no_node_from_stopping(names: N
             answer = tasks.create_task(reachability.test("slow", 1, ""))
         return answer.result().why
 
-    assert "did not answer within 1 s" in asyncio.run(main())
+    assert "did not answer within 1 s" in await main()
     assert not names.go_on.is_set()
 
 
-def test_a_name_is_looked_up_once_for_everybody_who_waits_for_it(names: NameServer) -> None:
-    async def main() -> None:
-        there = HostNames()
-        for host in ("localhost", "missing"):
-            found = await asyncio.gather(
-                *(there.resolve(host) for _ in range(50)), return_exceptions=True
-            )
-            again = await asyncio.gather(there.resolve(host), return_exceptions=True)
-            assert {str(each) for each in found} == {str(again[0])}
-        assert await there.resolve("localhost") == ("127.0.0.1",)
-        assert await there.resolve("::1") == ("::1",)
-
-    asyncio.run(main())
+async def test_a_name_is_looked_up_once_for_everybody_who_waits_for_it(names: NameServer) -> None:
+    there = HostNames()
+    for host in ("localhost", "missing"):
+        found = await asyncio.gather(
+            *(there.resolve(host) for _ in range(50)), return_exceptions=True
+        )
+        again = await asyncio.gather(there.resolve(host), return_exceptions=True)
+        assert {str(each) for each in found} == {str(again[0])}
+    assert await there.resolve("localhost") == ("127.0.0.1",)
+    assert await there.resolve("::1") == ("::1",)
     assert names.asked == ["localhost", "missing"]
 
 
-def test_a_name_for_which_nobody_waits_any_more_is_not_looked_up(names: NameServer) -> None:
+async def test_a_name_for_which_nobody_waits_any_more_is_not_looked_up(names: NameServer) -> None:
     async def main() -> tuple[str, ...]:
         there = HostNames()
         slow = [asyncio.create_task(there.resolve(f"slow-{n}")) for n in range(THREADS_MAX)]
@@ -83,6 +82,6 @@ def test_a_name_for_which_nobody_waits_any_more_is_not_looked_up(names: NameServ
         await asyncio.wait([*slow, given_up])
         return await wanted
 
-    assert asyncio.run(main()) == ("127.0.0.1",)
+    assert await main() == ("127.0.0.1",)
     assert "given-up" not in names.asked
     assert len(names.asked) == THREADS_MAX + 1

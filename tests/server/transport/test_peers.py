@@ -109,189 +109,160 @@ class Door(asyncio.Protocol):
             self._transport.pause_reading()
 
 
-def test_what_is_said_arrives_in_order_both_ways_once_one_side_knows_the_other() -> None:
-    async def run() -> None:
-        one, two = await Side(1).start(), await Side(2).start()
-        one.peers.want({2: two.address})
-        await one.until(lambda: one.came == [2])
-        await two.until(lambda: two.came == [1])  # it dialled back: the hello told the address
+async def test_what_is_said_arrives_in_order_both_ways_once_one_side_knows_the_other() -> None:
+    one, two = await Side(1).start(), await Side(2).start()
+    one.peers.want({2: two.address})
+    await one.until(lambda: one.came == [2])
+    await two.until(lambda: two.came == [1])  # it dialled back: the hello told the address
 
-        for number in range(100):
-            assert one.peers.send(2, MEMBER, b"%d" % number)
-        assert two.peers.send(1, MEMBER, b"back")
+    for number in range(100):
+        assert one.peers.send(2, MEMBER, b"%d" % number)
+    assert two.peers.send(1, MEMBER, b"back")
 
-        await two.until(lambda: len(two.said) == 100)
-        await one.until(lambda: len(one.said) == 1)
-        assert two.said == [(1, b"%d" % number) for number in range(100)]
-        assert one.said == [(2, b"back")]
-        await one.stop()
-        await two.stop()
-
-    asyncio.run(run())
+    await two.until(lambda: len(two.said) == 100)
+    await one.until(lambda: len(one.said) == 1)
+    assert two.said == [(1, b"%d" % number) for number in range(100)]
+    assert one.said == [(2, b"back")]
+    await one.stop()
+    await two.stop()
 
 
-def test_a_peer_of_another_cluster_is_told_so_and_not_listened_to() -> None:
-    async def run() -> None:
-        one, other = await Side(1).start(), await Side(2, cluster="c2").start()
+async def test_a_peer_of_another_cluster_is_told_so_and_not_listened_to() -> None:
+    one, other = await Side(1).start(), await Side(2, cluster="c2").start()
 
-        fault = await _dial_as(one, _hello(2, cluster="c2"))
+    fault = await _dial_as(one, _hello(2, cluster="c2"))
 
-        assert "c2" in fault.message
-        assert "c1" in fault.message
-        other.peers.want({1: one.address})
-        assert one.came == []
-        await one.stop()
-        await other.stop()
-
-    asyncio.run(run())
+    assert "c2" in fault.message
+    assert "c1" in fault.message
+    other.peers.want({1: one.address})
+    assert one.came == []
+    await one.stop()
+    await other.stop()
 
 
-def test_a_peer_of_another_lineage_is_refused() -> None:
-    async def run() -> None:
-        one = await Side(1).start()
+async def test_a_peer_of_another_lineage_is_refused() -> None:
+    one = await Side(1).start()
 
-        fault = await _dial_as(one, _hello(2, lineage=8))
+    fault = await _dial_as(one, _hello(2, lineage=8))
 
-        assert "lineage" in fault.message
-        await one.stop()
-
-    asyncio.run(run())
+    assert "lineage" in fault.message
+    await one.stop()
 
 
-def test_who_looks_for_another_node_here_does_not_end_the_connection_that_it_has() -> None:
-    async def run() -> None:
-        one, two = await Side(1).start(), await Side(2).start()
-        two.peers.want({1: one.address})
-        await one.until(lambda: one.came == [2])
-        await two.until(lambda: two.came == [1])
+async def test_who_looks_for_another_node_here_does_not_end_the_connection_that_it_has() -> None:
+    one, two = await Side(1).start(), await Side(2).start()
+    two.peers.want({1: one.address})
+    await one.until(lambda: one.came == [2])
+    await two.until(lambda: two.came == [1])
 
-        two.peers.want({1: one.address, 9: one.address})  # 9 was there before, as two knows
-        fault = await _dial_as(one, msgspec.structs.replace(_hello(2), wants=9))
-        for number in range(50):
-            assert two.peers.send(1, MEMBER, b"%d" % number)
-            await asyncio.sleep(0.01)
+    two.peers.want({1: one.address, 9: one.address})  # 9 was there before, as two knows
+    fault = await _dial_as(one, msgspec.structs.replace(_hello(2), wants=9))
+    for number in range(50):
+        assert two.peers.send(1, MEMBER, b"%d" % number)
+        await asyncio.sleep(0.01)
 
-        assert fault.field == "wants"
-        await one.until(lambda: len(one.said) == 50)
-        assert one.left == []
-        assert two.came == [1]
-        await one.stop()
-        await two.stop()
-
-    asyncio.run(run())
+    assert fault.field == "wants"
+    await one.until(lambda: len(one.said) == 50)
+    assert one.left == []
+    assert two.came == [1]
+    await one.stop()
+    await two.stop()
 
 
-def test_a_second_process_with_a_node_id_that_is_in_use_is_refused() -> None:
-    async def run() -> None:
-        one, two = await Side(1).start(), await Side(2).start()
-        two.peers.want({1: one.address})
-        await two.until(lambda: two.came == [1])
+async def test_a_second_process_with_a_node_id_that_is_in_use_is_refused() -> None:
+    one, two = await Side(1).start(), await Side(2).start()
+    two.peers.want({1: one.address})
+    await two.until(lambda: two.came == [1])
 
-        fault = await _dial_as(one, _hello(2, nonce=99))
+    fault = await _dial_as(one, _hello(2, nonce=99))
 
-        assert "copied" in fault.message
-        assert fault.field == "nid"
-        await one.stop()
-        await two.stop()
-
-    asyncio.run(run())
+    assert "copied" in fault.message
+    assert fault.field == "nid"
+    await one.stop()
+    await two.stop()
 
 
-def test_a_link_comes_back_by_itself_when_its_peer_does() -> None:
-    async def run() -> None:
-        one, two = await Side(1).start(), await Side(2).start()
-        one.peers.want({2: two.address})
-        await one.until(lambda: one.came == [2])
-        await two.until(lambda: two.came == [1])
-        port = two.port
+async def test_a_link_comes_back_by_itself_when_its_peer_does() -> None:
+    one, two = await Side(1).start(), await Side(2).start()
+    one.peers.want({2: two.address})
+    await one.until(lambda: one.came == [2])
+    await two.until(lambda: two.came == [1])
+    port = two.port
 
-        await two.stop()
-        await one.until(lambda: one.left == [2] and one.unreachable == [2])
-        await one.until(lambda: one.gone == [2])
-        assert not one.peers.send(2, MEMBER, b"nobody there")
-        again = await Side(2, nonce=5).start(port)
-        await one.until(lambda: one.came == [2, 2])
-        assert one.peers.send(2, MEMBER, b"there")
-        await again.until(lambda: again.said == [(1, b"there")])
-        await one.stop()
-        await again.stop()
-
-    asyncio.run(run())
+    await two.stop()
+    await one.until(lambda: one.left == [2] and one.unreachable == [2])
+    await one.until(lambda: one.gone == [2])
+    assert not one.peers.send(2, MEMBER, b"nobody there")
+    again = await Side(2, nonce=5).start(port)
+    await one.until(lambda: one.came == [2, 2])
+    assert one.peers.send(2, MEMBER, b"there")
+    await again.until(lambda: again.said == [(1, b"there")])
+    await one.stop()
+    await again.stop()
 
 
-def test_a_peer_that_only_hangs_up_is_not_taken_for_ended() -> None:
-    async def run() -> None:
-        one, two = await Side(1).start(), await Side(2).start()
-        one.peers.want({2: two.address})
-        await one.until(lambda: one.came == [2])
+async def test_a_peer_that_only_hangs_up_is_not_taken_for_ended() -> None:
+    one, two = await Side(1).start(), await Side(2).start()
+    one.peers.want({2: two.address})
+    await one.until(lambda: one.came == [2])
 
-        await two.peers.close()
-        two.deaf = True
-        await one.until(lambda: one.unreachable == [2])
-        await asyncio.sleep(0.1)  # nothing must happen
+    await two.peers.close()
+    two.deaf = True
+    await one.until(lambda: one.unreachable == [2])
+    await asyncio.sleep(0.1)  # nothing must happen
 
-        assert one.gone == []
-        await one.stop()
-        await two.stop()
-
-    asyncio.run(run())
+    assert one.gone == []
+    await one.stop()
+    await two.stop()
 
 
-def test_what_a_peer_does_not_read_is_dropped_beyond_a_bound() -> None:
-    async def run() -> None:
-        one, two = await Side(1).start(), await Side(2, deaf=True).start()
-        one.peers.want({2: two.address})
-        await one.until(lambda: one.came == [2])
+async def test_what_a_peer_does_not_read_is_dropped_beyond_a_bound() -> None:
+    one, two = await Side(1).start(), await Side(2, deaf=True).start()
+    one.peers.want({2: two.address})
+    await one.until(lambda: one.came == [2])
 
-        taken = 0
-        while taken < 64 and one.peers.send(2, MEMBER, bytes(1 << 20)):
-            taken += 1
-            await asyncio.sleep(0)
+    taken = 0
+    while taken < 64 and one.peers.send(2, MEMBER, bytes(1 << 20)):
+        taken += 1
+        await asyncio.sleep(0)
 
-        assert taken < 64
-        assert taken >= UNSENT_BYTES_MAX >> 20
-        assert one.peers.send(2, MEMBER, b"a heartbeat")
-        await one.stop()
-        await two.stop()
-
-    asyncio.run(run())
+    assert taken < 64
+    assert taken >= UNSENT_BYTES_MAX >> 20
+    assert one.peers.send(2, MEMBER, b"a heartbeat")
+    await one.stop()
+    await two.stop()
 
 
-def test_peers_that_nobody_expects_cannot_fill_the_memory_with_unfinished_frames() -> None:
+async def test_peers_that_nobody_expects_cannot_fill_the_memory_with_unfinished_frames() -> None:
     head = encode_frame(MEMBER, 0, bytes(PEER_BYTES_MAX - 5))[:9]
     some = bytes(UNFINISHED_BYTES_MAX // 4)
 
-    async def run() -> None:
-        one, two = await Side(1).start(), await Side(2).start()
-        one.peers.want({2: two.address})
-        await one.until(lambda: one.came == [2])
-        await two.until(lambda: two.came == [1])
-        strangers: list[asyncio.StreamWriter] = []
-        for nid in range(10, 16):
-            reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
-            writer.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(_hello(nid))))
-            await reader.read(1)  # it is welcome
-            strangers.append(writer)
+    one, two = await Side(1).start(), await Side(2).start()
+    one.peers.want({2: two.address})
+    await one.until(lambda: one.came == [2])
+    await two.until(lambda: two.came == [1])
+    strangers: list[asyncio.StreamWriter] = []
+    for nid in range(10, 16):
+        reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
+        writer.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(_hello(nid))))
+        await reader.read(1)  # it is welcome
+        strangers.append(writer)
 
-        assert two.peers.send(1, MEMBER, bytes(UNFINISHED_BYTES_MAX))
-        for writer in strangers:
-            with contextlib.suppress(ConnectionError):
-                writer.writelines([head, some])
-                await writer.drain()
-        await one.until(
-            lambda: (
-                bool(one.left and one.said) and one.peers._unfinished_bytes <= UNFINISHED_BYTES_MAX
-            )
-        )
+    assert two.peers.send(1, MEMBER, bytes(UNFINISHED_BYTES_MAX))
+    for writer in strangers:
+        with contextlib.suppress(ConnectionError):
+            writer.writelines([head, some])
+            await writer.drain()
+    await one.until(
+        lambda: bool(one.left and one.said) and one.peers._unfinished_bytes <= UNFINISHED_BYTES_MAX
+    )
 
-        assert 2 not in one.left
-        assert len(one.said[0][1]) == UNFINISHED_BYTES_MAX
-        for writer in strangers:
-            writer.transport.abort()
-        await one.stop()
-        await two.stop()
-
-    asyncio.run(run())
+    assert 2 not in one.left
+    assert len(one.said[0][1]) == UNFINISHED_BYTES_MAX
+    for writer in strangers:
+        writer.transport.abort()
+    await one.stop()
+    await two.stop()
 
 
 def _hello(nid: int, *, cluster: str = "c1", lineage: int = 7, nonce: int = 1) -> PeerHello:

@@ -48,6 +48,12 @@ def rough(knocked: Cluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
+def async_runner(request: pytest.FixtureRequest) -> Cluster:
+    """Run async tests on the loop of their cluster, which is shared by the whole session."""
+    return request.getfixturevalue("rough" if "rough" in request.fixturenames else "cluster")
+
+
+@pytest.fixture
 def service() -> str:
     """A name that no other test has."""
     return f"orders-{next(_numbers)}"

@@ -1,27 +1,13 @@
 """Tests as stories: coroutines that are told on the loop of the cluster that they are about."""
 
-import functools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any
 
 from tests.server.api.native.peer import Peer
-from tests.system.contract.clusters import Cluster
 
 from waypost._client.registry import Registry
 from waypost._protocol import wire
 from waypost.model import Change
-
-
-def told(test: Callable[..., Any]) -> Callable[..., None]:
-    """Make a test of a coroutine that takes ``cluster`` or ``rough``."""
-
-    @functools.wraps(test)
-    def run(**given: Any) -> None:
-        cluster: Cluster = given.get("cluster") or given["rough"]
-        cluster.run(test(**given))
-
-    return run
 
 
 @asynccontextmanager

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import ASKING, ELECTING, OF_SEVERAL, on
-from tests.system.contract.telling import told
 
 from waypost._protocol import wire
 from waypost._protocol.commands import Register
@@ -14,7 +13,6 @@ from waypost.errors import TooStale, Unavailable
 from waypost.model import Instance
 
 
-@told
 async def test_no_default_answer_is_older_than_what_its_client_has_seen_elsewhere(
     cluster: Cluster, service: str
 ) -> None:
@@ -31,7 +29,6 @@ async def test_no_default_answer_is_older_than_what_its_client_has_seen_elsewher
                 assert answer.records[0].instance.version == str(turn)
 
 
-@told
 async def test_a_node_that_is_behind_what_a_client_has_seen_says_so(
     cluster: Cluster, service: str
 ) -> None:
@@ -41,7 +38,6 @@ async def test_a_node_that_is_behind_what_a_client_has_seen_says_so(
         assert fault.code == "too-stale"
 
 
-@told
 async def test_a_linearizable_answer_has_every_write_that_was_acknowledged_anywhere(
     cluster: Cluster, service: str
 ) -> None:
@@ -52,7 +48,6 @@ async def test_a_linearizable_answer_has_every_write_that_was_acknowledged_anywh
                 assert (await cluster.reads(name, service))["o1"] == str(turn)
 
 
-@told
 async def test_linearizable_answers_never_go_back_while_writes_go_on(
     cluster: Cluster, service: str
 ) -> None:
@@ -79,7 +74,6 @@ async def test_linearizable_answers_never_go_back_while_writes_go_on(
     assert len(latest) > len(cluster.names)
 
 
-@told
 async def test_an_answer_says_how_old_it_may_be_and_meets_the_bound_that_was_asked_for(
     cluster: Cluster, service: str
 ) -> None:
@@ -95,7 +89,6 @@ async def test_an_answer_says_how_old_it_may_be_and_meets_the_bound_that_was_ask
 
 
 @on(ELECTING)
-@told
 async def test_only_the_node_that_leads_answers_as_the_leader(
     cluster: Cluster, service: str
 ) -> None:
@@ -106,7 +99,6 @@ async def test_only_the_node_that_leads_answers_as_the_leader(
 
 
 @on(OF_SEVERAL)
-@told
 async def test_a_node_that_was_away_answers_linearizably_with_what_it_missed(
     rough: Cluster, service: str
 ) -> None:
@@ -119,7 +111,6 @@ async def test_a_node_that_was_away_answers_linearizably_with_what_it_missed(
 
 
 @on(ASKING)
-@told
 async def test_without_a_majority_a_node_answers_what_it_knows_and_promises_nothing_more(
     rough: Cluster, service: str
 ) -> None:

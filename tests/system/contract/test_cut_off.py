@@ -10,7 +10,6 @@ import httpx2
 import pytest
 from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import ASKING, on
-from tests.system.contract.telling import told
 
 from waypost._cli.main import commands
 from waypost._protocol import wire
@@ -89,7 +88,6 @@ async def renewed(http: httpx2.AsyncClient, renewals: dict[str, str]) -> dict[st
 
 
 @on(ASKING)
-@told
 async def test_who_hears_no_majority_confirms_no_renewal_at_any_door_and_ends_nothing(
     rough: Cluster, service: str
 ) -> None:
@@ -119,7 +117,6 @@ async def test_who_hears_no_majority_confirms_no_renewal_at_any_door_and_ends_no
 
 
 @on(ASKING)
-@told
 async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
     rough: Cluster, service: str
 ) -> None:
@@ -158,7 +155,6 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
 
 
 @on(ASKING)
-@told
 async def test_a_query_with_an_index_from_elsewhere_is_never_answered_with_less(
     rough: Cluster, service: str
 ) -> None:
@@ -181,7 +177,6 @@ async def test_a_query_with_an_index_from_elsewhere_is_never_answered_with_less(
     assert stream.status_code == 503
 
 
-@told
 async def test_an_index_of_a_registry_that_was_before_is_answered_with_that_of_now(
     cluster: Cluster, service: str
 ) -> None:

@@ -3,14 +3,12 @@
 import time
 
 from tests.system.contract.clusters import Cluster, until
-from tests.system.contract.telling import told
 
 import waypost
 
 BODY = {"host": "127.0.0.1", "port": 9, "ttl": 0}
 
 
-@told
 async def test_what_is_done_over_http_at_one_node_is_seen_over_http_at_another(
     cluster: Cluster, service: str
 ) -> None:
@@ -44,7 +42,6 @@ async def test_what_is_done_over_http_at_one_node_is_seen_over_http_at_another(
         assert (await http.delete(instance)).status_code == 404
 
 
-@told
 async def test_a_batch_over_http_is_answered_item_by_item(cluster: Cluster, service: str) -> None:
     items = [
         {"op": "register", "service": service, "id": "o1", **BODY},
@@ -87,7 +84,6 @@ def test_the_five_line_classes_find_each_other(cluster: Cluster, service: str) -
         registry.close()
 
 
-@told
 async def test_every_node_has_the_same_history_and_the_same_snapshot_whichever_was_asked(
     cluster: Cluster, service: str
 ) -> None:

@@ -6,7 +6,6 @@ import time
 
 from tests.system.contract.clusters import Cluster, eventually, until
 from tests.system.contract.engines import ASKING, KEEPING, OF_SEVERAL, OUTLIVING, on
-from tests.system.contract.telling import told
 
 from waypost._protocol.commands import (
     CheckKey,
@@ -44,7 +43,6 @@ async def acquired(cluster: Cluster, name: str, key: str, holder: str) -> bool:
     return (await keys(cluster, name).put(PutKey(key, b"", acquire=holder)))[1]
 
 
-@told
 async def test_a_key_that_was_set_at_a_node_is_there_at_every_node(
     cluster: Cluster, service: str
 ) -> None:
@@ -63,7 +61,6 @@ async def test_a_key_that_was_set_at_a_node_is_there_at_every_node(
     assert await find(cluster, last, f"{service}/a") is None
 
 
-@told
 async def test_of_all_who_want_a_key_at_once_one_gets_it(cluster: Cluster, service: str) -> None:
     for _ in range(10):
         holders = [(name, await opened(cluster, name)) for name in cluster.names for _ in range(3)]
@@ -81,7 +78,6 @@ async def test_of_all_who_want_a_key_at_once_one_gets_it(cluster: Cluster, servi
             await keys(cluster, name).close(holder)
 
 
-@told
 async def test_a_transaction_is_seen_whole_or_not_at_all(cluster: Cluster, service: str) -> None:
     verbs = keys(cluster, cluster.names[-1])
     a, b = f"{service}/a", f"{service}/b"
@@ -97,7 +93,6 @@ async def test_a_transaction_is_seen_whole_or_not_at_all(cluster: Cluster, servi
         assert (found.value, found.revision) == (b"1", revision)
 
 
-@told
 async def test_a_transaction_registers_a_node_and_a_service_with_a_key_or_none_of_them(
     cluster: Cluster, service: str
 ) -> None:
@@ -118,7 +113,6 @@ async def test_a_transaction_registers_a_node_and_a_service_with_a_key_or_none_o
         assert catalog.nodes.on(node) == [(service, "i")]
 
 
-@told
 async def test_a_holder_lives_as_long_as_it_is_renewed_at_whichever_node(
     cluster: Cluster, service: str
 ) -> None:
@@ -146,7 +140,6 @@ async def test_a_holder_lives_as_long_as_it_is_renewed_at_whichever_node(
             raise AssertionError("it is gone")
 
 
-@told
 async def test_a_renewal_at_whichever_node_is_heard_by_the_one_that_may_end_the_holder(
     cluster: Cluster, service: str
 ) -> None:
@@ -166,7 +159,6 @@ async def test_a_renewal_at_whichever_node_is_heard_by_the_one_that_may_end_the_
     await keys(cluster, cluster.names[0]).close(holder)
 
 
-@told
 async def test_a_renewal_writes_nothing(cluster: Cluster, service: str) -> None:
     holder = await opened(cluster, cluster.names[0], 60_000)
     node = cluster.up[cluster.names[0]].node
@@ -182,7 +174,6 @@ async def test_a_renewal_writes_nothing(cluster: Cluster, service: str) -> None:
 
 
 @on(ASKING)
-@told
 async def test_a_node_that_is_cut_off_confirms_no_lease_and_ends_none(
     rough: Cluster, service: str
 ) -> None:
@@ -216,7 +207,6 @@ async def test_a_node_that_is_cut_off_confirms_no_lease_and_ends_none(
 
 
 @on(OUTLIVING)
-@told
 async def test_a_holder_whose_node_is_lost_lives_on_elsewhere_or_ends_after_its_lease(
     rough: Cluster, service: str
 ) -> None:
@@ -250,7 +240,6 @@ async def test_a_holder_whose_node_is_lost_lives_on_elsewhere_or_ends_after_its_
 
 
 @on(KEEPING)
-@told
 async def test_what_was_kept_is_there_after_a_crash_and_a_holder_has_its_whole_lease(
     rough: Cluster, service: str
 ) -> None:
@@ -281,7 +270,6 @@ async def test_what_was_kept_is_there_after_a_crash_and_a_holder_has_its_whole_l
 
 
 @on(OF_SEVERAL)
-@told
 async def test_the_index_of_a_list_never_goes_back_while_nodes_are_lost_and_come_back(
     rough: Cluster, service: str
 ) -> None:

@@ -6,7 +6,7 @@ import time
 from tests.server.api.native.peer import Peer
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import KEEPING, OUTLIVING, on
-from tests.system.contract.telling import following, told
+from tests.system.contract.telling import following
 
 from waypost._protocol import wire
 
@@ -31,7 +31,6 @@ class Talking:
         await asyncio.gather(self._task, return_exceptions=True)
 
 
-@told
 async def test_a_provider_that_falls_silent_goes_when_its_lease_is_over_and_not_before(
     cluster: Cluster, service: str
 ) -> None:
@@ -52,7 +51,6 @@ async def test_a_provider_that_falls_silent_goes_when_its_lease_is_over_and_not_
         assert follower.kinds == ["up", "down"]
 
 
-@told
 async def test_a_provider_that_goes_on_talking_outlives_any_number_of_leases(
     cluster: Cluster, service: str
 ) -> None:
@@ -71,7 +69,6 @@ async def test_a_provider_that_goes_on_talking_outlives_any_number_of_leases(
         assert told_of == ["up"]
 
 
-@told
 async def test_a_connection_that_breaks_makes_suspect_at_once_and_gone_after_the_grace(
     cluster: Cluster, service: str
 ) -> None:
@@ -89,7 +86,6 @@ async def test_a_connection_that_breaks_makes_suspect_at_once_and_gone_after_the
         assert 0.35 <= time.monotonic() - broke < 10
 
 
-@told
 async def test_a_connection_that_breaks_without_a_grace_is_the_end(
     cluster: Cluster, service: str
 ) -> None:
@@ -103,7 +99,6 @@ async def test_a_connection_that_breaks_without_a_grace_is_the_end(
         assert follower.kinds == ["up", "down"]
 
 
-@told
 async def test_a_goodbye_is_the_end_of_all_that_a_session_holds(
     cluster: Cluster, service: str
 ) -> None:
@@ -118,7 +113,6 @@ async def test_a_goodbye_is_the_end_of_all_that_a_session_holds(
         assert sorted(follower.kinds) == ["down", "down", "up", "up"]
 
 
-@told
 async def test_who_comes_back_within_the_grace_at_another_node_was_never_gone(
     cluster: Cluster, service: str
 ) -> None:
@@ -137,7 +131,6 @@ async def test_who_comes_back_within_the_grace_at_another_node_was_never_gone(
             assert back.record.instance.incarnation == incarnation
 
 
-@told
 async def test_a_session_that_moved_is_no_longer_of_the_node_that_it_left(
     cluster: Cluster, service: str
 ) -> None:
@@ -174,7 +167,6 @@ async def test_a_session_that_moved_is_no_longer_of_the_node_that_it_left(
         assert "lease expired" in gone.record.why
 
 
-@told
 async def test_a_lease_over_http_may_be_renewed_at_any_node(cluster: Cluster, service: str) -> None:
     body = {"host": "127.0.0.1", "port": 9, "ttl": TTL_MS / 1000}
     here, there = cluster.names[0], cluster.after(cluster.names[0])
@@ -206,7 +198,6 @@ async def test_a_lease_over_http_may_be_renewed_at_any_node(cluster: Cluster, se
         assert (await http_there.post(f"{path}/kept/renew")).status_code == 404
 
 
-@told
 async def test_a_lease_that_another_node_took_over_is_renewed_where_it_was_before(
     cluster: Cluster, service: str
 ) -> None:
@@ -229,7 +220,6 @@ async def test_a_lease_that_another_node_took_over_is_renewed_where_it_was_befor
 
 
 @on(OUTLIVING)
-@told
 async def test_the_loss_of_its_node_costs_a_provider_that_lives_nothing(
     rough: Cluster, service: str
 ) -> None:
@@ -256,7 +246,6 @@ async def test_the_loss_of_its_node_costs_a_provider_that_lives_nothing(
 
 
 @on(OUTLIVING)
-@told
 async def test_who_is_lost_together_with_its_node_goes_a_lease_later(
     rough: Cluster, service: str
 ) -> None:
@@ -275,7 +264,6 @@ async def test_who_is_lost_together_with_its_node_goes_a_lease_later(
 
 
 @on(KEEPING)
-@told
 async def test_an_outage_longer_than_a_lease_costs_no_provider_that_comes_back_its_lease(
     rough: Cluster, service: str
 ) -> None:

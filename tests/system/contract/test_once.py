@@ -5,7 +5,7 @@ import asyncio
 from tests.server.api.native.peer import Peer, number
 from tests.system.contract.clusters import Cluster, eventually
 from tests.system.contract.engines import KEEPING, OUTLIVING, on
-from tests.system.contract.telling import told, watched
+from tests.system.contract.telling import watched
 from tests.system.processes.cluster import Session
 
 from waypost._protocol import wire
@@ -24,7 +24,6 @@ async def write(peer: Peer, number: int, *commands: ClientCommand) -> wire.Outco
     return wire.decode_outcomes(await peer.hear(wire.OUTCOMES, number))
 
 
-@told
 async def test_a_write_that_is_repeated_is_answered_as_the_first_time_and_changes_nothing(
     cluster: Cluster, service: str
 ) -> None:
@@ -49,7 +48,6 @@ async def test_a_write_that_is_repeated_is_answered_as_the_first_time_and_change
         assert follower.kinds == ["up", "up"]
 
 
-@told
 async def test_a_write_whose_answer_was_lost_is_carried_out_once(
     cluster: Cluster, service: str
 ) -> None:
@@ -74,7 +72,6 @@ async def test_a_write_whose_answer_was_lost_is_carried_out_once(
         assert follower.kinds == ["down"] * len(ids)
 
 
-@told
 async def test_a_late_repetition_takes_nothing_back_from_who_came_after(
     cluster: Cluster, service: str
 ) -> None:
@@ -91,7 +88,6 @@ async def test_a_late_repetition_takes_nothing_back_from_who_came_after(
         assert await cluster.reads(here, service) == {"o1": "new"}
 
 
-@told
 async def test_a_repetition_is_answered_with_every_outcome_and_every_refusal(
     cluster: Cluster, service: str
 ) -> None:
@@ -115,7 +111,6 @@ async def test_a_repetition_is_answered_with_every_outcome_and_every_refusal(
     assert again == first
 
 
-@told
 async def test_a_write_that_is_too_old_to_be_remembered_is_refused_and_not_repeated(
     cluster: Cluster, service: str
 ) -> None:
@@ -134,7 +129,6 @@ async def test_a_write_that_is_too_old_to_be_remembered_is_refused_and_not_repea
 
 
 @on(KEEPING)
-@told
 async def test_a_write_that_is_repeated_after_a_restart_is_still_known(
     rough: Cluster, service: str
 ) -> None:
@@ -149,7 +143,6 @@ async def test_a_write_that_is_repeated_after_a_restart_is_still_known(
 
 
 @on(OUTLIVING)
-@told
 async def test_writes_that_are_repeated_until_answered_while_nodes_are_lost_happen_once(
     rough: Cluster, service: str
 ) -> None:

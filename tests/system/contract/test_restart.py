@@ -5,13 +5,12 @@ from itertools import count
 
 from tests.system.contract.clusters import Cluster
 from tests.system.contract.engines import ELECTING, ENGINES, KEEPING, OF_SEVERAL, OUTLIVING, on
-from tests.system.contract.telling import following, told
+from tests.system.contract.telling import following
 
 from waypost._client.registry import Registry
 
 
 @on(KEEPING)
-@told
 async def test_what_was_acknowledged_is_there_after_a_crash_of_all_nodes(
     rough: Cluster, service: str
 ) -> None:
@@ -33,7 +32,6 @@ async def test_what_was_acknowledged_is_there_after_a_crash_of_all_nodes(
 
 
 @on(KEEPING)
-@told
 async def test_revisions_go_on_after_a_restart_and_are_never_used_twice(
     rough: Cluster, service: str
 ) -> None:
@@ -50,7 +48,6 @@ async def test_revisions_go_on_after_a_restart_and_are_never_used_twice(
 
 
 @on([engine for engine in ENGINES if not engine.keeps])
-@told
 async def test_what_keeps_nothing_is_told_again_by_who_is_there(
     rough: Cluster, service: str
 ) -> None:
@@ -69,7 +66,6 @@ async def test_what_keeps_nothing_is_told_again_by_who_is_there(
 
 
 @on(OF_SEVERAL)
-@told
 async def test_a_node_that_was_away_has_all_that_it_missed_when_it_is_back(
     rough: Cluster, service: str
 ) -> None:
@@ -84,7 +80,6 @@ async def test_a_node_that_was_away_has_all_that_it_missed_when_it_is_back(
 
 
 @on(OUTLIVING)
-@told
 async def test_no_write_fails_when_the_node_that_leads_is_lost_while_writes_go_on(
     rough: Cluster, service: str
 ) -> None:
@@ -112,7 +107,6 @@ async def test_no_write_fails_when_the_node_that_leads_is_lost_while_writes_go_o
 
 
 @on(OF_SEVERAL)
-@told
 async def test_a_planned_restart_of_each_node_in_turn_is_noticed_by_nobody(
     rough: Cluster, service: str
 ) -> None:
@@ -138,7 +132,6 @@ async def test_a_planned_restart_of_each_node_in_turn_is_noticed_by_nobody(
 
 
 @on(ELECTING)
-@told
 async def test_a_planned_stop_of_the_leader_waits_for_no_election(
     rough: Cluster, service: str
 ) -> None:

@@ -2,10 +2,9 @@
 
 from tests.system.contract.clusters import Cluster, until
 from tests.system.contract.engines import ELECTING, on
-from tests.system.contract.telling import told, watched
+from tests.system.contract.telling import watched
 
 
-@told
 async def test_status_names_the_engine_and_what_it_keeps(cluster: Cluster, service: str) -> None:
     for name in cluster.names:
         async with cluster.client(name) as client:
@@ -20,7 +19,6 @@ async def test_status_names_the_engine_and_what_it_keeps(cluster: Cluster, servi
         assert status.age_ms < 60_000
 
 
-@told
 async def test_all_nodes_are_of_one_registry_and_hold_the_same(
     cluster: Cluster, service: str
 ) -> None:
@@ -47,7 +45,6 @@ async def test_all_nodes_are_of_one_registry_and_hold_the_same(
 
 
 @on(ELECTING)
-@told
 async def test_one_node_leads_and_all_know_its_name(cluster: Cluster) -> None:
     told_by = [cluster.status(name) for name in cluster.names]
     (leader,) = {status.leader for status in told_by}
@@ -56,7 +53,6 @@ async def test_one_node_leads_and_all_know_its_name(cluster: Cluster) -> None:
     assert set(roles.values()) == {"follower"}
 
 
-@told
 async def test_status_over_http_is_the_same_and_readiness_says_ready(cluster: Cluster) -> None:
     for name in cluster.names:
         async with cluster.http(name) as http:
@@ -69,7 +65,6 @@ async def test_status_over_http_is_the_same_and_readiness_says_ready(cluster: Cl
         assert ready.status_code == 200
 
 
-@told
 async def test_the_numbers_follow_what_connects_watches_and_registers(
     cluster: Cluster, service: str
 ) -> None:

@@ -5,7 +5,7 @@ import contextlib
 
 import pytest
 from tests.system.contract.clusters import Cluster, until
-from tests.system.contract.telling import Follower, following, told, watched
+from tests.system.contract.telling import Follower, following, watched
 
 from waypost._client.check import Check
 from waypost._protocol import wire
@@ -14,7 +14,6 @@ from waypost.errors import Invalid, NoInstance, Superseded, UnknownInstance
 from waypost.model import Instance
 
 
-@told
 async def test_a_registered_instance_is_found_with_all_that_was_said_of_it(
     cluster: Cluster, service: str
 ) -> None:
@@ -45,7 +44,6 @@ async def test_a_registered_instance_is_found_with_all_that_was_said_of_it(
         assert (found.health, found.suspect) == ("warning", False)
 
 
-@told
 async def test_an_update_changes_what_it_names_and_nothing_else(
     cluster: Cluster, service: str
 ) -> None:
@@ -61,7 +59,6 @@ async def test_an_update_changes_what_it_names_and_nothing_else(
         assert found.instance.incarnation == before.incarnation
 
 
-@told
 async def test_checks_live_and_die_with_the_registration_that_brings_them(
     cluster: Cluster, service: str
 ) -> None:
@@ -87,7 +84,6 @@ async def test_checks_live_and_die_with_the_registration_that_brings_them(
         assert await health() == [("passing", "")]
 
 
-@told
 async def test_a_deregistered_instance_is_gone_for_everybody(
     cluster: Cluster, service: str
 ) -> None:
@@ -105,7 +101,6 @@ async def test_a_deregistered_instance_is_gone_for_everybody(
             await other.deregister(service, "o2")
 
 
-@told
 async def test_what_is_critical_is_not_resolved_but_can_be_asked_for(
     cluster: Cluster, service: str
 ) -> None:
@@ -128,7 +123,6 @@ async def test_what_is_critical_is_not_resolved_but_can_be_asked_for(
         assert len(again.records) == 2
 
 
-@told
 async def test_a_drain_returns_when_all_watchers_have_seen_it_and_not_before(
     cluster: Cluster, service: str
 ) -> None:
@@ -154,7 +148,6 @@ async def test_a_drain_returns_when_all_watchers_have_seen_it_and_not_before(
         assert list(await cluster.reads(cluster.names[-1], service)) == []
 
 
-@told
 async def test_a_drain_tells_of_a_watcher_that_does_not_confirm_at_whichever_node_it_is(
     cluster: Cluster, service: str
 ) -> None:
@@ -170,7 +163,6 @@ async def test_a_drain_tells_of_a_watcher_that_does_not_confirm_at_whichever_nod
         assert (drained.watchers, drained.unseen) == (len(told_by), len(told_by))
 
 
-@told
 async def test_a_query_finds_those_that_meet_every_condition(
     cluster: Cluster, service: str
 ) -> None:
@@ -202,7 +194,6 @@ async def test_a_query_finds_those_that_meet_every_condition(
         assert await found(meta={"n": "2"}) == {"o2"}
 
 
-@told
 async def test_the_list_of_services_counts_what_is_there_and_what_is_usable(
     cluster: Cluster, service: str
 ) -> None:
@@ -217,7 +208,6 @@ async def test_the_list_of_services_counts_what_is_there_and_what_is_usable(
         assert (listed[f"team-a/{service}"].instances, listed[service].service) == (1, service)
 
 
-@told
 async def test_who_registers_an_id_anew_fences_who_had_it(cluster: Cluster, service: str) -> None:
     async with cluster.client() as first, cluster.client() as second:
         old = await first.register(service, port=80, id="o1")
@@ -232,7 +222,6 @@ async def test_who_registers_an_id_anew_fences_who_had_it(cluster: Cluster, serv
         assert found.instance == new.instance
 
 
-@told
 async def test_who_is_superseded_hears_of_it_wherever_the_newer_one_registers(
     cluster: Cluster, service: str
 ) -> None:
@@ -244,7 +233,6 @@ async def test_who_is_superseded_hears_of_it_wherever_the_newer_one_registers(
         assert isinstance(await old.ended(), Superseded)
 
 
-@told
 async def test_a_client_that_leaves_takes_along_what_is_not_permanent(
     cluster: Cluster, service: str
 ) -> None:
@@ -259,7 +247,6 @@ async def test_a_client_that_leaves_takes_along_what_is_not_permanent(
         await consumer.deregister(service, "permanent")
 
 
-@told
 async def test_what_is_out_of_bounds_is_refused_by_name_and_changes_nothing(
     cluster: Cluster, service: str
 ) -> None:
@@ -276,7 +263,6 @@ async def test_what_is_out_of_bounds_is_refused_by_name_and_changes_nothing(
             client.register(service, port=0)
 
 
-@told
 async def test_a_consumer_picks_among_what_is_registered_and_hears_when_there_is_nothing(
     cluster: Cluster, service: str
 ) -> None:
@@ -296,7 +282,6 @@ async def test_a_consumer_picks_among_what_is_registered_and_hears_when_there_is
         await until(has_all)
 
 
-@told
 async def test_all_nodes_make_the_same_of_what_is_written_at_once_at_all_of_them(
     cluster: Cluster, service: str
 ) -> None:

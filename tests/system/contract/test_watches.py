@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 import httpx2
 from tests.system.contract.clusters import Cluster, eventually
 from tests.system.contract.engines import KEEPING, OF_SEVERAL, OUTLIVING, on
-from tests.system.contract.telling import following, told, watched
+from tests.system.contract.telling import following, watched
 
 from waypost._protocol import wire
 from waypost.model import Change
@@ -18,7 +18,6 @@ def in_order(changes: list[Change]) -> bool:
     return revisions == sorted(set(revisions))
 
 
-@told
 async def test_a_watch_tells_what_is_there_and_then_each_change_once_and_in_order(
     cluster: Cluster, service: str
 ) -> None:
@@ -43,7 +42,6 @@ async def test_a_watch_tells_what_is_there_and_then_each_change_once_and_in_orde
             assert gone.record.health == "critical"
 
 
-@told
 async def test_every_node_tells_its_watchers_the_same(cluster: Cluster, service: str) -> None:
     async with cluster.client() as provider:
         peers = [cluster.peer(name) for name in cluster.names]
@@ -64,7 +62,6 @@ async def test_every_node_tells_its_watchers_the_same(cluster: Cluster, service:
         assert all(each.changes == followers[0].changes for each in followers)
 
 
-@told
 async def test_a_watch_of_all_services_tells_of_each_of_them(
     cluster: Cluster, service: str
 ) -> None:
@@ -78,7 +75,6 @@ async def test_a_watch_of_all_services_tells_of_each_of_them(
         assert [each.service for each in mine] == [service, f"team-a/{service}"]
 
 
-@told
 async def test_a_watch_resumes_at_another_node_where_it_stopped(
     cluster: Cluster, service: str
 ) -> None:
@@ -102,7 +98,6 @@ async def test_a_watch_resumes_at_another_node_where_it_stopped(
         assert in_order(before.changes + after.changes)
 
 
-@told
 async def test_a_watch_that_nothing_was_missed_by_is_told_so_and_gets_no_snapshot(
     cluster: Cluster, service: str
 ) -> None:
@@ -128,7 +123,6 @@ async def events(stream: httpx2.Response) -> AsyncIterator[tuple[str, int, dict[
             yield name, number, json.loads(value)
 
 
-@told
 async def test_events_over_http_resume_at_another_node_by_their_id(
     cluster: Cluster, service: str
 ) -> None:
@@ -155,7 +149,6 @@ async def test_events_over_http_resume_at_another_node_by_their_id(
 
 
 @on(OUTLIVING)
-@told
 async def test_a_watch_goes_on_when_its_node_is_lost(rough: Cluster, service: str) -> None:
     async with rough.client() as provider, rough.client() as consumer:
         registered = await provider.register(service, port=80, id="o1", version="0")
@@ -177,7 +170,6 @@ async def test_a_watch_goes_on_when_its_node_is_lost(rough: Cluster, service: st
 
 
 @on(KEEPING)
-@told
 async def test_a_watch_goes_on_when_the_whole_registry_was_restarted(
     rough: Cluster, service: str
 ) -> None:
@@ -195,7 +187,6 @@ async def test_a_watch_goes_on_when_the_whole_registry_was_restarted(
 
 
 @on(OF_SEVERAL)
-@told
 async def test_a_node_that_is_behind_tells_a_watcher_nothing_twice(
     rough: Cluster, service: str
 ) -> None:

@@ -3,20 +3,18 @@
 import pytest
 
 import waypost
-from tests.integrations.replicas import asynchronous, until
+from tests.integrations.replicas import until
 from tests.system.deploy.fleet import fleet
 from tests.system.deploy.trials import MCP_SERVER, mcp_kills
 
 
 @pytest.mark.parametrize(("mode", "kills"), [("auto", 3), ("legacy", 1)])
-@asynchronous
 async def test_no_call_of_a_read_only_tool_fails_and_no_other_runs_twice(
     mode: str, kills: int
 ) -> None:
     await mcp_kills(kills, mode)
 
 
-@asynchronous
 async def test_an_older_client_stays_with_its_replica_and_a_newer_one_outlives_all() -> None:
     from mcp import Client, MCPError
 
@@ -37,7 +35,6 @@ async def test_an_older_client_stays_with_its_replica_and_a_newer_one_outlives_a
 
 
 @pytest.mark.filterwarnings("ignore:Legacy A2A tracing")
-@asynchronous
 async def test_an_agent_is_called_by_name_and_has_its_card_in_the_registry() -> None:
     import httpx
     from a2a.client import ClientConfig, create_client

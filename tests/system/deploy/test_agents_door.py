@@ -5,7 +5,7 @@ import asyncio
 import httpx2
 import pytest
 
-from tests.integrations.replicas import asynchronous, until
+from tests.integrations.replicas import until
 from tests.system.deploy.fleet import Fleet, fleet
 from tests.system.deploy.trials import MCP_SERVER
 
@@ -17,7 +17,6 @@ async def listed_urls(there: Fleet) -> list[str]:
 
 
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
-@asynchronous
 async def test_mcp_listing_leads_to_the_live_replicas(mode: str) -> None:
     from mcp import Client
     from mcp.types import TextContent
@@ -37,7 +36,6 @@ async def test_mcp_listing_leads_to_the_live_replicas(mode: str) -> None:
         assert [await call(url) for url in await listed_urls(there)] == ports[1:]
 
 
-@asynchronous
 async def test_mcp_client_shows_that_the_registry_does_not_forward_calls() -> None:
     from mcp import Client, MCPError
 
@@ -50,7 +48,6 @@ async def test_mcp_client_shows_that_the_registry_does_not_forward_calls() -> No
 
 @pytest.mark.filterwarnings("ignore:Legacy A2A tracing")
 @pytest.mark.parametrize("binding", ["JSONRPC", "HTTP+JSON"])
-@asynchronous
 async def test_an_agent_is_found_by_a_search_and_called_by_its_card(binding: str) -> None:
     import httpx
     from a2a.client import ClientConfig, create_client

@@ -17,7 +17,6 @@ import httpx2
 import pytest
 
 import waypost
-from tests.integrations.replicas import asynchronous
 from tests.system.processes.cluster import ClusterProcesses, NodeProcess
 from waypost._client.admin import ask_access
 from waypost._protocol.identities import Grants
@@ -136,7 +135,6 @@ async def states(
 
 
 @pytest.mark.timeout(400)  # some twenty states, and promtool for each
-@asynchronous
 async def test_each_rule_fires_in_its_state_and_in_no_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 import waypost
 from tests.integrations.callers import caller
-from tests.integrations.replicas import asynchronous, certified, until
+from tests.integrations.replicas import certified, until
 from tests.system.deploy.fleet import COMMANDS, FILES, PROGRAMS, fleet
 from tests.system.deploy.trials import SERVERS, restarts_and_faults, traffic
 
@@ -29,7 +29,6 @@ STARTS = {
 
 
 @pytest.mark.parametrize("server", SERVERS)
-@asynchronous
 async def test_no_call_fails_in_a_rolling_restart_and_no_idempotent_one_by_a_fault(
     server: str,
 ) -> None:
@@ -37,7 +36,6 @@ async def test_no_call_fails_in_a_rolling_restart_and_no_idempotent_one_by_a_fau
 
 
 @pytest.mark.parametrize("where", STARTS)
-@asynchronous
 async def test_a_server_is_drained_while_it_still_answers(where: str) -> None:
     async with fleet(STARTS[where], 1) as there, caller("aiohttp") as call:
         (port,) = there.ports
@@ -59,7 +57,6 @@ async def test_a_server_is_drained_while_it_still_answers(where: str) -> None:
         ("gunicorn", "--workers 1 --max-requests 20"),
     ],
 )
-@asynchronous
 async def test_the_instance_stays_as_it_is_while_workers_are_replaced(
     server: str, options: str
 ) -> None:
@@ -94,7 +91,6 @@ def _workers_of(pid: int) -> set[int]:
     return {int(line.split()[0]) for line in lines if "resource_tracker" not in line}
 
 
-@asynchronous
 async def test_the_instance_outlives_workers_that_are_killed() -> None:
     async with fleet(COMMANDS["uvicorn"], 1) as there:
         (first,) = there.records
@@ -105,7 +101,6 @@ async def test_the_instance_outlives_workers_that_are_killed() -> None:
         assert [each.instance for each in there.records] == [first.instance]
 
 
-@asynchronous
 async def test_django_is_found_by_tls_on_any_port_beside_another(tmp_path: Path) -> None:
     ca, own = certified("orders", tmp_path)
     async with (
@@ -117,7 +112,6 @@ async def test_django_is_found_by_tls_on_any_port_beside_another(tmp_path: Path)
 
 
 @pytest.mark.parametrize("server", ["granian", "gunicorn"])
-@asynchronous
 async def test_a_consumer_knows_of_a_failing_instance_that_it_never_called(server: str) -> None:
     async with fleet(COMMANDS[server], 1) as there, caller("aiohttp") as call:
         (port,), (endpoint,) = there.ports, there.client.service("orders")._pool.endpoints
@@ -127,7 +121,6 @@ async def test_a_consumer_knows_of_a_failing_instance_that_it_never_called(serve
                 await call("GET", f"http://127.0.0.1:{port}/")
 
 
-@asynchronous
 async def test_a_model_server_with_a_queue_is_lighter() -> None:
     command = "waypost register orders --port 8000 --load-from /8000 -- python -m http.server 8000"
     async with fleet(command, 2) as there:
@@ -143,7 +136,6 @@ async def test_a_model_server_with_a_queue_is_lighter() -> None:
         assert by_port[there.ports[0]].load_weight == 1
 
 
-@asynchronous
 async def test_a_celery_worker_is_one_instance_with_its_queues() -> None:
     async with fleet(COMMANDS["Celery"], 1) as there:
         assert [each.instance.tags for each in there.records] == [("celery",)]
@@ -168,7 +160,6 @@ def test_the_manifest_fits_the_schema_of_kubernetes(tmp_path: Path) -> None:
     "command",
     ["gunicorn shop.green:app --bind 127.0.0.1:8000 -k gevent", "flask -A shop.green run -p 8000"],
 )
-@asynchronous
 async def test_flask_serves_and_calls_under_gevent_and_under_its_own_server(command: str) -> None:
     async with (
         fleet(command, 1) as there,
@@ -181,7 +172,6 @@ async def test_flask_serves_and_calls_under_gevent_and_under_its_own_server(comm
             await there.stop(there.ports[0])
 
 
-@asynchronous
 async def test_requests_that_wait_for_a_busy_worker_are_answered_before_it_stops() -> None:
     async with (
         fleet(f"{COMMANDS['gunicorn']} --workers 1", 1) as there,

@@ -58,36 +58,33 @@ class Api:
         await self._client.aclose()
 
 
-def test_when_a_node_dies_the_others_look_after_its_checks(cluster: ClusterProcesses) -> None:
-    async def story() -> None:
-        leader = await cluster.leader()
-        dying = next(node for node in cluster.nodes.values() if node is not leader)
-        api = Api(leader.http)
-        async with target(ok()) as there:
-            for number in range(COUNT):
-                path = f"/services/orders/instances/o-{number}"
-                await api.put(path, {"host": "127.0.0.1", "port": there.port, "ttl": 0})
-                at = f"http://127.0.0.1:{there.port}/{number}"
-                await api.put(f"{path}/checks/http", {"kind": "http", "target": at, "interval": 1})
-            await api.until("orders", "passing", COUNT, 20)
-            asked = there.asked
-            await asyncio.sleep(2)
-            rate = (there.asked - asked) / 2
-            assert rate < 1.6 * COUNT, "each check has one owner, and not three"
+async def test_when_a_node_dies_the_others_look_after_its_checks(cluster: ClusterProcesses) -> None:
+    leader = await cluster.leader()
+    dying = next(node for node in cluster.nodes.values() if node is not leader)
+    api = Api(leader.http)
+    async with target(ok()) as there:
+        for number in range(COUNT):
+            path = f"/services/orders/instances/o-{number}"
+            await api.put(path, {"host": "127.0.0.1", "port": there.port, "ttl": 0})
+            at = f"http://127.0.0.1:{there.port}/{number}"
+            await api.put(f"{path}/checks/http", {"kind": "http", "target": at, "interval": 1})
+        await api.until("orders", "passing", COUNT, 20)
+        asked = there.asked
+        await asyncio.sleep(2)
+        rate = (there.asked - asked) / 2
+        assert rate < 1.6 * COUNT, "each check has one owner, and not three"
 
-            dying.kill()
-            there.conduct = ok(b"", "500 Oh")
-            took_s = await api.until("orders", "critical", COUNT, 20)
-            assert took_s < 8, "two seconds of silence, a second's interval, and the second look"
+        dying.kill()
+        there.conduct = ok(b"", "500 Oh")
+        took_s = await api.until("orders", "critical", COUNT, 20)
+        assert took_s < 8, "two seconds of silence, a second's interval, and the second look"
 
-            dying.begin()
-            dying.wait_ready()
-            there.conduct = ok()
-            await api.until("orders", "passing", COUNT, 20)
-            await shares_settle(there)
-        await api.close()
-
-    asyncio.run(asyncio.wait_for(story(), 100))
+        dying.begin()
+        dying.wait_ready()
+        there.conduct = ok()
+        await api.until("orders", "passing", COUNT, 20)
+        await shares_settle(there)
+    await api.close()
 
 
 async def shares_settle(there: Target) -> None:
@@ -100,31 +97,28 @@ async def shares_settle(there: Target) -> None:
                 return
 
 
-def test_a_ttl_check_is_kept_alive_by_reports_at_any_node(cluster: ClusterProcesses) -> None:
-    async def story() -> None:
-        await cluster.leader()
-        apis = [Api(node.http) for node in cluster.nodes.values()]
-        path = "/services/jobs/instances/j-1"
-        await apis[0].put(path, {"host": "127.0.0.1", "port": 1, "ttl": 0})
-        check = {"kind": "ttl", "ttl": 2, "status": "passing"}
-        await apis[0].put(f"{path}/checks/alive", check)
-        for api in apis:
-            await api.until("jobs", "passing", 1, 10)
-        began = time.monotonic()
-        said: set[int] = set()
-        turn = 0
-        while time.monotonic() - began < 5:
-            turn += 1
-            said.add(await apis[turn % 3].report(f"{path}/checks/alive", "passing"))
-            assert await apis[turn % 3].healths("jobs") == {"passing": 1}
-            await asyncio.sleep(0.1)
-        assert len(said) <= 3, "who owns it was told, and the log was not"
+async def test_a_ttl_check_is_kept_alive_by_reports_at_any_node(cluster: ClusterProcesses) -> None:
+    await cluster.leader()
+    apis = [Api(node.http) for node in cluster.nodes.values()]
+    path = "/services/jobs/instances/j-1"
+    await apis[0].put(path, {"host": "127.0.0.1", "port": 1, "ttl": 0})
+    check = {"kind": "ttl", "ttl": 2, "status": "passing"}
+    await apis[0].put(f"{path}/checks/alive", check)
+    for api in apis:
+        await api.until("jobs", "passing", 1, 10)
+    began = time.monotonic()
+    said: set[int] = set()
+    turn = 0
+    while time.monotonic() - began < 5:
+        turn += 1
+        said.add(await apis[turn % 3].report(f"{path}/checks/alive", "passing"))
+        assert await apis[turn % 3].healths("jobs") == {"passing": 1}
+        await asyncio.sleep(0.1)
+    assert len(said) <= 3, "who owns it was told, and the log was not"
 
-        assert await apis[1].until("jobs", "critical", 1, 10) < 5
-        for api in apis:
-            await api.close()
-
-    asyncio.run(asyncio.wait_for(story(), 100))
+    assert await apis[1].until("jobs", "critical", 1, 10) < 5
+    for api in apis:
+        await api.close()
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs network namespaces")

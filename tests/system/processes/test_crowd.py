@@ -1,6 +1,5 @@
 """More connections than a process may have files."""
 
-import asyncio
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -19,7 +18,9 @@ META = {str(key): "x" * 500 for key in range(50)}
 
 
 @pytest.mark.parametrize("door", ["native", "http", "dns"])
-def test_idle_connections_that_take_every_file_end_no_registry(door: str, tmp_path: Path) -> None:
+async def test_idle_connections_that_take_every_file_end_no_registry(
+    door: str, tmp_path: Path
+) -> None:
     registry = RegistryProcess(tmp_path, files_max=FILES).start()
     host, port = registry.addresses[door].rsplit(":", 1)
 
@@ -47,7 +48,7 @@ def test_idle_connections_that_take_every_file_end_no_registry(door: str, tmp_pa
         session.close()
 
     try:
-        asyncio.run(write_files_of_the_log())
+        await write_files_of_the_log()
         assert max(file.name for file in tmp_path.rglob("wal-*.log")) > "wal-0000000000000002.log"
     finally:
         assert registry.stop() == 0

@@ -123,7 +123,7 @@ async def _state(address: tuple[str, int]) -> dict[str, int]:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("rounds", [5, pytest.param(200, marks=pytest.mark.prove)])
-def test_kills_under_load_lose_no_acknowledged_write_and_keep_no_refused_one(
+async def test_kills_under_load_lose_no_acknowledged_write_and_keep_no_refused_one(
     tmp_path: Path, rounds: int
 ) -> None:
     registry = RegistryProcess(tmp_path / "data")
@@ -147,10 +147,10 @@ def test_kills_under_load_lose_no_acknowledged_write_and_keep_no_refused_one(
     begun = time.monotonic()
     for number in range(rounds):
         registry.start()
-        a, r = asyncio.run(one_round(number))
+        a, r = await one_round(number)
         acknowledged, refused = acknowledged + a, refused + r
     registry.start()
-    state = asyncio.run(_state(registry.address))
+    state = await _state(registry.address)
     assert registry.stop() == 0
 
     for name, ledger in ledgers.items():
@@ -164,24 +164,21 @@ def test_kills_under_load_lose_no_acknowledged_write_and_keep_no_refused_one(
     )
 
 
-def test_a_registry_that_is_stopped_and_started_again_goes_on_at_its_revision(
+async def test_a_registry_that_is_stopped_and_started_again_goes_on_at_its_revision(
     tmp_path: Path,
 ) -> None:
     registry = RegistryProcess(tmp_path / "data").start()
 
-    async def write() -> None:
-        ledgers: dict[str, Ledger] = {}
-        writers = await _load(registry.address, ledgers, 1)
-        while sum(w.acknowledged for w in writers) < 100:
-            await asyncio.sleep(0.01)
-        for writer in writers:
-            writer._transport.abort()
-
-    asyncio.run(write())
-    before = asyncio.run(_state(registry.address))
+    ledgers: dict[str, Ledger] = {}
+    writers = await _load(registry.address, ledgers, 1)
+    while sum(w.acknowledged for w in writers) < 100:
+        await asyncio.sleep(0.01)
+    for writer in writers:
+        writer._transport.abort()
+    before = await _state(registry.address)
     assert registry.stop() == 0
     registry.start()
-    after = asyncio.run(_state(registry.address))
+    after = await _state(registry.address)
     registry.stop()
 
     assert before

@@ -1,6 +1,5 @@
 """Real faults on real processes, under load: nothing is lost, nothing is stale, nothing fails."""
 
-import asyncio
 import sys
 from pathlib import Path
 
@@ -37,12 +36,12 @@ def check(report: Report) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_killed_stopped_wiped_and_deposed_leaders_cost_nobody_anything_but_a_moment(
+async def test_killed_stopped_wiped_and_deposed_leaders_cost_nobody_anything_but_a_moment(
     engine: str, tmp_path: Path
 ) -> None:
     faults: list[Fault] = ["kill", "transfer", "stop", "wipe", "wipe"]
 
-    report = asyncio.run(run_rounds(engine, faults, tmp_path, seconds=3.0))
+    report = await run_rounds(engine, faults, tmp_path, seconds=3.0)
 
     check(report)
 

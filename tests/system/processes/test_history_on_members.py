@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import waypost
-from tests.integrations.replicas import asynchronous, until
+from tests.integrations.replicas import until
 from tests.system.processes.cluster import ClusterProcesses, linearizable
 
 
@@ -17,7 +17,6 @@ def printed(address: str, *words: str) -> list[dict]:
     return list(map(json.loads, subprocess.check_output(command).splitlines()))
 
 
-@asynchronous
 async def test_it_is_the_same_after_a_restart_and_on_one_that_joined_by_a_snapshot(
     tmp_path: Path,
 ) -> None:

@@ -6,12 +6,10 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.integrations.replicas import asynchronous
 from tests.system.processes.cluster import ClusterProcesses, Session
 from waypost._protocol import wire
 
 
-@asynchronous
 async def test_a_consumer_at_another_node_is_told_the_weights(tmp_path: Path) -> None:
     cluster = ClusterProcesses(tmp_path)
     try:

@@ -91,7 +91,7 @@ async def switched(load: SteadyLoad, address: str, engine: str, etcd: EtcdServer
 @pytest.mark.parametrize(
     "ways", [["paxos", "etcd", "raft"], pytest.param(["etcd", "raft"], marks=pytest.mark.prove)]
 )
-def test_a_switch_under_load_fails_no_request_and_loses_and_repeats_no_change(
+async def test_a_switch_under_load_fails_no_request_and_loses_and_repeats_no_change(
     tmp_path: Path, ways: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def story(cluster: ClusterProcesses, etcd: EtcdServer) -> list[Pause]:
@@ -110,7 +110,7 @@ def test_a_switch_under_load_fails_no_request_and_loses_and_repeats_no_change(
     etcd = EtcdServer(tmp_path).start()
     cluster = ClusterProcesses(tmp_path)
     try:
-        pauses = asyncio.run(asyncio.wait_for(story(cluster.start(), etcd), 100))
+        pauses = await story(cluster.start(), etcd)
     finally:
         cluster.stop()
         etcd.stop()
@@ -119,7 +119,7 @@ def test_a_switch_under_load_fails_no_request_and_loses_and_repeats_no_change(
 
 
 @pytest.mark.prove
-def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_of_it(
+async def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_of_it(
     tmp_path: Path,
 ) -> None:
     async def story(cluster: ClusterProcesses, etcd: EtcdServer) -> None:
@@ -158,7 +158,7 @@ def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_of_it(
     etcd = EtcdServer(tmp_path).start()
     cluster = ClusterProcesses(tmp_path)
     try:
-        asyncio.run(asyncio.wait_for(story(cluster.start(), etcd), 100))
+        await story(cluster.start(), etcd)
     finally:
         cluster.stop()
         etcd.stop()

@@ -1,20 +1,16 @@
 """One secured node in this process, with all its doors."""
 
-import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
-from pathlib import Path
+from collections.abc import AsyncIterator
 from typing import Any
 
-from tests.server.api.mounted import Mounted, mounted
 from tests.server.api.native.peer import Peer
 
 from waypost._client.admin import ask_access
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.wire import AccessAsk, AccessState
-from waypost._server.app import Standalone, new_event_loop
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.app import Standalone
 from waypost._server.pki.operator_token import operator_token
 
 
@@ -51,23 +47,3 @@ async def connected(node: Standalone, token: str | None = None) -> AsyncIterator
         yield peer
     finally:
         peer.abort()
-
-
-def secured(**options: Any) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
-    """Run a test against such a node; it gets the node and a client of it."""
-
-    def decorate(
-        test: Callable[[Standalone, Mounted], Awaitable[None]],
-    ) -> Callable[..., None]:
-        def run(tmp_path: Path) -> None:
-            async def main() -> None:
-                config = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
-                async with asyncio.timeout(90), mounted(config, **options) as there:
-                    await test(there.standalone, there)
-
-            with asyncio.Runner(loop_factory=new_event_loop) as runner:
-                runner.run(main())
-
-        return run
-
-    return decorate

@@ -9,7 +9,7 @@ import pytest
 from tests.server.api.mounted import Mounted
 from tests.server.api.native.peer import refusal
 from tests.system.contract.clusters import until
-from tests.system.security.secured import allow, bearer, connected, secured
+from tests.system.security.secured import allow, bearer, connected
 
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
@@ -23,18 +23,18 @@ from waypost.model import Instance
 WHERE = {"host": "127.1.0.1", "port": 80, "ttl": 0}
 
 
-async def put(there: Mounted, token: str, path: str, **body: object) -> httpx2.Response:
+async def put(server: Mounted, token: str, path: str, **body: object) -> httpx2.Response:
     service, _, instance = path.partition("/")
     url = f"/api/v1/services/{service}/instances/{instance}"
-    return await there.client.put(url, headers=bearer(token), json=WHERE | body)
+    return await server.client.put(url, headers=bearer(token), json=WHERE | body)
 
 
-@secured(limits=Limits(instances=2))
-async def test_instances_stop_at_the_limit_at_every_door(node: Standalone, there: Mounted) -> None:
+@pytest.mark.parametrize("server_options", [{"limits": Limits(instances=2)}])
+async def test_instances_stop_at_the_limit_at_every_door(node: Standalone, server: Mounted) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     async with connected(node, pay) as peer:
         await peer.register("pay", "1")
-        assert (await put(there, pay, "pay/2")).is_success
+        assert (await put(server, pay, "pay/2")).is_success
 
         refused = refusal(await peer.write(Register(Instance("pay", "3", "127.1.0.1", 80))))
         assert "--limit instances=N" in refused.message
@@ -46,32 +46,32 @@ async def test_instances_stop_at_the_limit_at_every_door(node: Standalone, there
             "dataCenterInfo": {"name": "MyOwn"},
         }
         for answer in (
-            await put(there, pay, "pay/3"),
-            await there.client.put(
+            await put(server, pay, "pay/3"),
+            await server.client.put(
                 "/v1/agent/service/register", headers=bearer(pay), json={"Name": "pay"}
             ),
-            await there.client.post(
+            await server.client.post(
                 "/eureka/apps/PAY", headers=bearer(pay), json={"instance": eureka}
             ),
         ):
             assert answer.is_error
             assert "the limit is 2" in answer.text
 
-        assert (await put(there, orders, "orders/1")).is_success
-        assert (await put(there, pay, "pay/2", weight=5)).is_success
+        assert (await put(server, orders, "orders/1")).is_success
+        assert (await put(server, pay, "pay/2", weight=5)).is_success
         await peer.write(Deregister("pay", "1"))
-        assert (await put(there, pay, "pay/3")).is_success
+        assert (await put(server, pay, "pay/3")).is_success
 
 
-@secured(limits=Limits(bytes=100_000, checks=100))
-async def test_memory_and_probes_stop_at_the_limit(node: Standalone, there: Mounted) -> None:
+@pytest.mark.parametrize("server_options", [{"limits": Limits(bytes=100_000, checks=100)}])
+async def test_memory_and_probes_stop_at_the_limit(node: Standalone, server: Mounted) -> None:
     pay, ddos = await allow(node, "pay", keys=("pay/",)), await allow(node, "ddos")
     meta = {str(n): "x" * 500 for n in range(60)}
     checks = [{"id": f"c{n}", "kind": "tcp", "target": "127.0.0.1:9"} for n in range(40)]
 
-    large = [(await put(there, pay, f"pay/{n}", meta=meta)).is_success for n in range(5)]
-    key = await there.client.put("/v1/kv/pay/a", headers=bearer(pay), content=bytes(30_000))
-    probed = [(await put(there, ddos, f"ddos/{n}", checks=checks)).is_success for n in range(4)]
+    large = [(await put(server, pay, f"pay/{n}", meta=meta)).is_success for n in range(5)]
+    key = await server.client.put("/v1/kv/pay/a", headers=bearer(pay), content=bytes(30_000))
+    probed = [(await put(server, ddos, f"ddos/{n}", checks=checks)).is_success for n in range(4)]
 
     assert large == [True, True, True, False, False]
     assert "--limit bytes=N" in key.text
@@ -79,9 +79,8 @@ async def test_memory_and_probes_stop_at_the_limit(node: Standalone, there: Moun
     assert node.node.catalog.checks.count == 80
 
 
-@secured()
 async def test_one_large_instance_that_keeps_changing_does_not_fill_the_history(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     async with connected(node, await allow(node, "pay")) as peer:
         for number in range(50):
@@ -90,17 +89,17 @@ async def test_one_large_instance_that_keeps_changing_does_not_fill_the_history(
     assert len(node.node.catalog.history) == history.BYTES_MAX // 1_000_000
 
 
-@secured(limits=Limits(connections=2, watches=1))
+@pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2, watches=1)}])
 async def test_connections_and_watches_count_by_identity_and_not_by_address(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     async with connected(node, pay) as one, connected(node, pay) as two:
         with pytest.raises(Overloaded, match="--limit connections=N"):
             async with connected(node, pay):
                 pass
-        assert "--limit connections=N" in (await put(there, pay, "pay/1")).text
-        assert (await put(there, orders, "orders/1")).is_success
+        assert "--limit connections=N" in (await put(server, pay, "pay/1")).text
+        assert (await put(server, orders, "orders/1")).is_success
 
         await one.hear(wire.SNAPSHOT, one.ask(wire.WATCH, wire.Watch("orders")))
         assert "watches" in (await two.fault(two.ask(wire.WATCH, wire.Watch("orders")))).message
@@ -109,8 +108,8 @@ async def test_connections_and_watches_count_by_identity_and_not_by_address(
         await again.hear(wire.SNAPSHOT, again.ask(wire.WATCH, wire.Watch("orders")))
 
 
-@secured(limits=Limits(connections=2))
-async def test_idle_strangers_count_by_their_address(node: Standalone, there: Mounted) -> None:
+@pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
+async def test_idle_strangers_count_by_their_address(node: Standalone, server: Mounted) -> None:
     host, port = node.http_address.split(":")
     idle = [
         await asyncio.open_connection(host, int(port), local_addr=("127.0.0.9", 0))
@@ -118,13 +117,12 @@ async def test_idle_strangers_count_by_their_address(node: Standalone, there: Mo
     ]
 
     assert b" 429 " in await idle[2][0].readline()
-    assert (await put(there, await allow(node, "orders"), "orders/1")).is_success
+    assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
     for _reader, writer in idle:
         writer.close()
 
 
-@secured()
-async def test_unfinished_frames_stop_at_the_limit(node: Standalone, there: Mounted) -> None:
+async def test_unfinished_frames_stop_at_the_limit(node: Standalone, server: Mounted) -> None:
     pay, size = await allow(node, "pay"), wire.REQUEST_BYTES_MAX
     async with contextlib.AsyncExitStack() as stack:
         count = UNFINISHED_BYTES_MAX // size + 1
@@ -137,20 +135,20 @@ async def test_unfinished_frames_stop_at_the_limit(node: Standalone, there: Moun
         for task in others:
             task.cancel()
         assert "unfinished" in done.pop().result().message
-        assert (await put(there, await allow(node, "orders"), "orders/1")).is_success
+        assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
 
 
-@secured(limits=Limits(writes=1))
+@pytest.mark.parametrize("server_options", [{"limits": Limits(writes=1)}])
 async def test_who_writes_too_fast_is_told_how_long_to_wait(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     pay, many = await allow(node, "pay"), [Register(Instance("pay", "1", "127.1.0.1", 80))] * 100
     async with connected(node, pay) as peer:
         await peer.write(*many)
 
         assert (await peer.fault(peer.ask(wire.WRITE, many))).retry_after > 10
-    assert int((await put(there, pay, "pay/1")).headers["retry-after"]) > 10
-    assert (await put(there, await allow(node, "orders"), "orders/1")).is_success
+    assert int((await put(server, pay, "pay/1")).headers["retry-after"]) > 10
+    assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
 
 
 def test_the_rate_of_writes_is_the_limit_however_large_each_is() -> None:
@@ -165,7 +163,7 @@ def test_the_rate_of_writes_is_the_limit_however_large_each_is() -> None:
         assert 1_000 <= taken <= 1_100
 
 
-def test_one_handshake_does_not_wait_behind_a_thousand_of_another_network() -> None:
+async def test_one_handshake_does_not_wait_behind_a_thousand_of_another_network() -> None:
     async def run() -> int:
         queue = HandshakeQueue()
         flood = [asyncio.create_task(queue.wait("10.6.6.6")) for _ in range(1_000)]
@@ -173,4 +171,4 @@ def test_one_handshake_does_not_wait_behind_a_thousand_of_another_network() -> N
         await queue.wait("10.0.0.1")
         return sum(task.done() for task in flood)
 
-    assert asyncio.run(run()) <= 10
+    assert await run() <= 10

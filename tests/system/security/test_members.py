@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from tests.server.cluster.nodes import World, tell
+from tests.server.cluster.nodes import World, scenario
 from tests.server.cluster.test_proofs import answer, secret
 from tests.system.contract.clusters import eventually, until
 from tests.system.security.secured import administer, allow, connected, line_of
@@ -103,8 +103,8 @@ PATIENT = {"settings": replace(LAN, election=5_000_000_000)}
 """So that a busy machine causes no election, which would fail such a write, too."""
 
 
-def test_an_invite_admits_one_machine_by_one_name(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_an_invite_admits_one_machine_by_one_name(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=True)
         for_any, for_d = await invite(world), await invite(world, "d")
         await world.start("b", **for_any)
@@ -126,11 +126,9 @@ def test_an_invite_admits_one_machine_by_one_name(tmp_path: Path) -> None:
             lambda state: [m.admitted_by for m in state.members] == ["secret", "invite"]
         )
 
-    tell(story, tmp_path)
 
-
-def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world))
         await world.register("c", "before")
         await all_connected(world)
@@ -143,11 +141,9 @@ def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> None:
         assert not await is_welcome(world, removed.keys)
         assert set(removed.catalog.service("orders")) == {"before"}
 
-    tell(story, tmp_path)
 
-
-def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world), **PATIENT)
         await all_connected(world)
         a, token = world.up["a"], await allow(world.up["a"], "orders")
@@ -176,13 +172,11 @@ def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: Path) 
         thief.use(a.node.keys.present)
         assert await is_welcome(world, thief), "it was the secret that he lacked"
 
-    tell(story, tmp_path)
 
-
-def test_a_learner_gets_the_next_secret_only_if_it_is_named_and_can_offer_none(
+async def test_a_learner_gets_the_next_secret_only_if_it_is_named_and_can_offer_none(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=True)
         a, file = world.up["a"], str(secret_path(tmp_path / "a"))
         await world.start("b", "c", seeds=(world.line["a"],), secret_file=file, follows_only=True)
@@ -197,11 +191,9 @@ def test_a_learner_gets_the_next_secret_only_if_it_is_named_and_can_offer_none(
         await allow(world.up["b"], "orders")
         assert a.node.fingerprint not in [each.fingerprint for each in thief.keys.trusted]
 
-    tell(story, tmp_path)
 
-
-def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world), **PATIENT)
         await all_connected(world)
         async with connected(world.up["a"], line_of(world.up["a"]).partition("@")[0]) as operator:
@@ -216,11 +208,9 @@ def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_path: P
         await all_connected(world)
         assert world.up["a"].node.catalog.trust.fingerprint == world.up["c"].node.fingerprint
 
-    tell(story, tmp_path)
 
-
-def test_a_reopening_of_long_ago_opens_no_node_that_replays_it(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_reopening_of_long_ago_opens_no_node_that_replays_it(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=True)
         node, was_open = world.up["a"].node, list[bool]()
         node.on_new_access.append(lambda: was_open.append(node.peers.peers.takes_plain))
@@ -232,11 +222,9 @@ def test_a_reopening_of_long_ago_opens_no_node_that_replays_it(tmp_path: Path) -
 
         assert was_open == [False, False]
 
-    tell(story, tmp_path)
 
-
-def test_a_stolen_member_is_left_out_of_a_rotation_by_name(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_stolen_member_is_left_out_of_a_rotation_by_name(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world), **PATIENT)
         await all_connected(world)
         await world.up.pop("c").stop()
@@ -249,11 +237,9 @@ def test_a_stolen_member_is_left_out_of_a_rotation_by_name(tmp_path: Path) -> No
         assert not await is_welcome(world, NodeKeys(str(tmp_path / "c"), "c"))
         await world.register("b", "after")
 
-    tell(story, tmp_path)
 
-
-def test_a_member_that_missed_the_entry_of_a_rotation_still_gets_in(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_member_that_missed_the_entry_of_a_rotation_still_gets_in(tmp_path: Path) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world), **PATIENT)
         await world.register("c", "before")
         new, a = ClusterSecret(draw_cluster_secret()), world.up["a"].node
@@ -268,13 +254,11 @@ def test_a_member_that_missed_the_entry_of_a_rotation_still_gets_in(tmp_path: Pa
         await world.holds_all("c")
         assert world.up["c"].node.fingerprint == new.fingerprint
 
-    tell(story, tmp_path)
 
-
-def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed_write(
+async def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed_write(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await world.start(
             "a", "b", "c", initial_cluster=secret(world)["initial_cluster"], **PATIENT
         )
@@ -309,11 +293,11 @@ def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed_write
         with pytest.raises(Rejected, match="d lack"):  # a secret in use is never sent in clear
             await administer(a, "secure")
 
-    tell(story, tmp_path)
 
-
-def test_nodes_that_were_given_the_secret_are_secured_without_sending_it(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_nodes_that_were_given_the_secret_are_secured_without_sending_it(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c")
         await world.register("a", "before")
         for name in "abc":
@@ -331,11 +315,11 @@ def test_nodes_that_were_given_the_secret_are_secured_without_sending_it(tmp_pat
         await all_connected(world)
         assert secret_path(tmp_path / "c").read_text() == (tmp_path / "secret").read_text()
 
-    tell(story, tmp_path)
 
-
-def test_a_member_comes_back_although_every_other_machine_was_replaced(tmp_path: Path) -> None:
-    async def story(world: World) -> None:
+async def test_a_member_comes_back_although_every_other_machine_was_replaced(
+    tmp_path: Path,
+) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world))
         await world.register("c", "before")
         await world.up.pop("c").stop()
@@ -352,14 +336,12 @@ def test_a_member_comes_back_although_every_other_machine_was_replaced(tmp_path:
         await world.up.pop("d").stop()
         await world.register("c", "with-its-vote")
 
-    tell(story, tmp_path)
-
 
 @pytest.mark.parametrize("is_secured", [False, True])
-def test_a_forged_epoch_takes_over_an_open_registry_and_no_secured_one(
+async def test_a_forged_epoch_takes_over_an_open_registry_and_no_secured_one(
     tmp_path: Path, is_secured: bool
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=is_secured)
         engine = world.up["a"].node.engine
         epoch, first = engine.member_status.epoch, engine.member_status.last + 5
@@ -374,13 +356,11 @@ def test_a_forged_epoch_takes_over_an_open_registry_and_no_secured_one(
                 await allow(world.up["a"], "orders")
             await until(lambda: engine.member_status.epoch.number == (1 if is_secured else 2))
 
-    tell(story, tmp_path)
 
-
-def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secret(
+async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secret(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=True)
         line = line_of(world.up["a"], await allow(world.up["a"], "orders"))
         unspent, text = await invite(world), secret_path(tmp_path / "a").read_text()
@@ -404,5 +384,3 @@ def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secret(
         assert await restored(secret=text, revoke_all=True) == []
         with pytest.raises(Unauthenticated):
             await read_status(line)
-
-    tell(story, tmp_path)

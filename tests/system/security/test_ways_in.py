@@ -8,7 +8,7 @@ import threading
 import httpx2
 import pytest
 from tests.server.api.mounted import Mounted
-from tests.system.security.secured import administer, allow, bearer, connected, line_of, secured
+from tests.system.security.secured import administer, allow, bearer, connected, line_of
 
 from waypost._cli.ui import KEY_HEADER, PageServer, RegistryHttp
 from waypost._client.admin import read_audit, read_certificate
@@ -28,38 +28,37 @@ async def trail(node: Standalone, kind: int = wire.AUDIT) -> list[dict[str, obje
     return [json.loads(line) for line in b"".join(pieces).splitlines()]
 
 
-@secured()
 async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
-    await there.ask(SERVICES, 401)
+    await server.ask(SERVICES, 401)
     await administer(node, "allow", "local", Grants(resolve=("*",)))
 
-    await there.ask(SERVICES)
-    await there.ask(SERVICES, 401, headers={"X-Forwarded-For": "127.0.0.1"})
-    await there.ask(SERVICES, 403, headers={"Host": "evil.example"})
-    await there.ask(SERVICES, headers={"Host": "any.example", **bearer(await allow(node, "pay"))})
+    await server.ask(SERVICES)
+    await server.ask(SERVICES, 401, headers={"X-Forwarded-For": "127.0.0.1"})
+    await server.ask(SERVICES, 403, headers={"Host": "evil.example"})
+    await server.ask(SERVICES, headers={"Host": "any.example", **bearer(await allow(node, "pay"))})
     assert "local may resolve *" in node.registry.status().without_token
 
 
-@secured(proxy_from=["127.0.0.1"])
+@pytest.mark.parametrize("server_options", [{"proxy_from": ["127.0.0.1"]}])
 async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     pay = bearer(await allow(node, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}
 
-    await there.ask("/v1/kv/a", method="PUT", headers={**pay, "X-Forwarded-Proto": "https"})
-    await there.ask("/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"})
+    await server.ask("/v1/kv/a", method="PUT", headers={**pay, "X-Forwarded-Proto": "https"})
+    await server.ask("/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"})
 
     assert [line["address"] for line in await trail(node) if line["by"] == "pay"] == ["10.0.0.7"]
     assert "sent in clear by 10.0.0.7" in node.registry.status().warnings[0]
 
 
-@secured(check_scripts=True)
-async def test_a_script_is_taken_by_the_socket_alone(node: Standalone, there: Mounted) -> None:
+@pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+async def test_a_script_is_taken_by_the_socket_alone(node: Standalone, server: Mounted) -> None:
     path, check = "/v1/agent/check/register", {"Name": "s", "Args": ["true"], "Interval": "1h"}
     admin = bearer(await allow(node, "ann", admin=True))
-    assert (await there.client.put(path, json=check, headers=admin)).is_error
+    assert (await server.client.put(path, json=check, headers=admin)).is_error
     assert not node.node.catalog.checks.count
 
     by_socket = httpx2.AsyncHTTPTransport(
@@ -73,34 +72,31 @@ async def test_a_script_is_taken_by_the_socket_alone(node: Standalone, there: Mo
     ]
 
 
-@secured()
 async def test_no_token_of_an_operator_can_be_made_without_the_secret(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     real = operator_token(node.node.operator_keys[0], 1_000)
 
-    await there.ask(SERVICES, headers=bearer(real))
-    await there.ask(SERVICES, 401, headers=bearer("0" * 8 + real[8:]))
-    await there.ask(SERVICES, 401, headers=bearer(operator_token(b"", 1_000)))
+    await server.ask(SERVICES, headers=bearer(real))
+    await server.ask(SERVICES, 401, headers=bearer("0" * 8 + real[8:]))
+    await server.ask(SERVICES, 401, headers=bearer(operator_token(b"", 1_000)))
 
 
-@secured()
 async def test_a_request_does_not_inherit_the_token_of_the_one_before_it(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     await administer(node, "open")
     admin = bearer(await allow(node, "ann", admin=True))
 
-    await there.ask("/v1/kv/hers", method="PUT", headers=admin)
-    await there.ask("/v1/kv/nobodys", method="PUT")
+    await server.ask("/v1/kv/hers", method="PUT", headers=admin)
+    await server.ask("/v1/kv/nobodys", method="PUT")
 
     assert "hers" in str(await trail(node))
     assert "nobodys" not in str(await trail(node))
 
 
-@secured()
 async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyone_may(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     await administer(node, "open")
     await administer(node, "allow", "anyone", Grants(resolve=("web",)))
@@ -110,14 +106,13 @@ async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyon
         assert "connect again" in (await stranger.fault(0)).message
 
 
-@secured()
 async def test_instances_and_locks_go_with_their_identity_whatever_door_they_came_by(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     pay = bearer(await allow(node, "pay", keys=("pay/",)))
-    await there.ask("/v1/agent/service/register", method="PUT", headers=pay, json={"Name": "pay"})
-    session = (await there.ask("/v1/session/create", method="PUT", headers=pay)).json()["ID"]
-    await there.ask(f"/v1/kv/pay/lock?acquire={session}", method="PUT", headers=pay)
+    await server.ask("/v1/agent/service/register", method="PUT", headers=pay, json={"Name": "pay"})
+    session = (await server.ask("/v1/session/create", method="PUT", headers=pay)).json()["ID"]
+    await server.ask(f"/v1/kv/pay/lock?acquire={session}", method="PUT", headers=pay)
     catalog = node.node.catalog
     assert catalog.keys.held_by(session)
 
@@ -127,9 +122,8 @@ async def test_instances_and_locks_go_with_their_identity_whatever_door_they_cam
     assert not catalog.keys.held_by(session)
 
 
-@secured()
 async def test_a_watch_says_who_made_a_change_to_operators_alone(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     async with (
         connected(node, await allow(node, "orders")) as orders,
@@ -149,14 +143,13 @@ async def test_a_watch_says_who_made_a_change_to_operators_alone(
                 assert change.by == by
 
 
-@secured()
 async def test_log_ins_refusals_and_reads_of_keys_are_in_the_trail(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     token = await allow(node, "pay", keys_read=("pay/",))
-    await there.ask("/v1/kv/pay/a", 404, headers=bearer(token))
-    await there.ask("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
-    await there.ask(SERVICES, 401, headers=bearer(token[::-1]))
+    await server.ask("/v1/kv/pay/a", 404, headers=bearer(token))
+    await server.ask("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
+    await server.ask(SERVICES, 401, headers=bearer(token[::-1]))
 
     seen = {(e["by"], e["what"]): e["about"] for e in await trail(node, wire.SIGHTINGS)}
 
@@ -166,9 +159,8 @@ async def test_log_ins_refusals_and_reads_of_keys_are_in_the_trail(
     assert seen["anyone", "refused"] == ["127.0.0.1: unauthenticated"]
 
 
-@secured()
 async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     await administer(node, "allow", "ci", Grants(), sha256_of("its token"), 48 * 3_600_000)
     pay = bearer(await allow(node, "pay"))
@@ -176,13 +168,12 @@ async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
     async with connected(node) as peer:
         assert round((await peer.hello(token="its token")).token_left_ms / 3_600_000) == 48
     assert "'ci' ends in 48 h" in node.registry.status().warnings[0]
-    assert "'ci'" not in (await there.ask("/api/v1/status", headers=pay)).text
-    assert "waypost_tokens_ending 1" in (await there.ask("/metrics", headers=pay)).text
+    assert "'ci'" not in (await server.ask("/api/v1/status", headers=pay)).text
+    assert "waypost_tokens_ending 1" in (await server.ask("/metrics", headers=pay)).text
 
 
-@secured()
 async def test_a_certificate_is_signed_only_for_the_token_that_asks(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     request = signing_request(draw_key(), sha256_of(orders))
@@ -194,9 +185,9 @@ async def test_a_certificate_is_signed_only_for_the_token_that_asks(
         await read_certificate(line_of(node), request)
 
 
-@secured(https_port=0)
+@pytest.mark.parametrize("server_options", [{"https_port": 0}])
 async def test_the_page_gets_what_its_user_may_see_and_nobody_else_gets_it(
-    node: Standalone, there: Mounted
+    node: Standalone, server: Mounted
 ) -> None:
     token = await allow(node, "orders")
     async with connected(node, token) as peer:

@@ -4,15 +4,13 @@ The SDKs' real servers are in ``tests/system/deploy/test_agents_door.py``.
 """
 
 import asyncio
-import inspect
 import json
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
 import httpx2
 from tests.integrations.replicas import until
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 CLOCK = "/mcp/com.example/clock"
 OFFICIAL = "io.modelcontextprotocol.registry/official"
@@ -120,18 +118,3 @@ class Scene(Mounted):
             .removesuffix(" active")
             for each in servers
         ]
-
-
-def staged(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    async def run(there: Mounted, **arguments: Any) -> None:
-        scene = Scene(there)
-        try:
-            await test(scene, **arguments)
-        finally:
-            for replica in scene.replicas:
-                replica.kill()
-            await until(lambda: not any(each.writers for each in scene.replicas))
-
-    run.__name__ = test.__name__
-    run.__signature__ = inspect.signature(test)  # type: ignore[attr-defined]
-    return served(run)

@@ -4,7 +4,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from tests.integrations.replicas import asynchronous, until
+from tests.integrations.replicas import until
 from tests.server.api.agents.scripted import (
     CLOCK,
     OFFICIAL,
@@ -12,7 +12,6 @@ from tests.server.api.agents.scripted import (
     Scene,
     answer,
     chunk,
-    staged,
 )
 from tests.server.api.mounted import mounted
 
@@ -33,28 +32,29 @@ AGENT = {
 }
 
 
-@staged
-async def test_replicas_are_one_entry_at_every_path_that_clients_ask(there: Scene) -> None:
+async def test_replicas_are_one_entry_at_every_path_that_clients_ask(scenario: Scene) -> None:
     package = {"registryType": "pypi", "identifier": "clock", "transport": {"type": "stdio"}}
     replicas = [
-        await there.add(version="1.0.0+b", description="x" * 200, packages=[package])
+        await scenario.add(version="1.0.0+b", description="x" * 200, packages=[package])
         for _ in range(2)
     ]
-    (entry,) = (await there.get("/v0/servers", search="Example/CL", unknown="1"))["servers"]
+    (entry,) = (await scenario.get("/v0/servers", search="Example/CL", unknown="1"))["servers"]
 
     remotes = [{"type": "streamable-http", "url": f"{each.origin}/mcp"} for each in replicas]
     assert entry["server"]["remotes"] == remotes
     assert (entry["server"]["packages"], entry["server"]["description"]) == ([package], "x" * 100)
     for name in ("/v0.1/servers/com.example%2Fclock", "/v0/servers/com.example/clock"):
-        assert (await there.get(f"{name}/versions"))["servers"] == [entry]
+        assert (await scenario.get(f"{name}/versions"))["servers"] == [entry]
         for rest in ("", "/versions/latest", "/versions/1.0.0%2Bb"):
-            assert await there.get(name + rest) == entry
-        assert (await there.ask(f"{name}/versions/2", 404)).json() == {"error": "Server not found"}
-    card = await there.ask(f"{CLOCK}/server-card")
+            assert await scenario.get(name + rest) == entry
+        assert (await scenario.ask(f"{name}/versions/2", 404)).json() == {
+            "error": "Server not found"
+        }
+    card = await scenario.ask(f"{CLOCK}/server-card")
     assert card.json()["remotes"] == remotes
     assert card.headers["content-type"] == SERVER_CARD
     assert "packages" not in card.json()
-    await there.post("/v0.1/publish", {}, 501)
+    await scenario.post("/v0.1/publish", {}, 501)
 
 
 @pytest.mark.parametrize(
@@ -66,62 +66,59 @@ async def test_replicas_are_one_entry_at_every_path_that_clients_ask(there: Scen
         (421, "it refuses its address as Host"),
     ],
 )
-@staged
 async def test_who_does_not_answer_the_protocol_is_not_listed_and_why_says_so(
-    there: Scene, status: int, why: str
+    scenario: Scene, status: int, why: str
 ) -> None:
-    replica = await there.add(to_checks=answer("hello", status))
+    replica = await scenario.add(to_checks=answer("hello", status))
     said = f"not listed until it answers a call of MCP ({why})"
 
-    await until(lambda: said in there.registry.record("clock", str(replica.port)).why)
-    assert await there.listed(updated_since=EVER) == []
-    await there.ask(f"{CLOCK}/server-card", 404)
+    await until(lambda: said in scenario.registry.record("clock", str(replica.port)).why)
+    assert await scenario.listed(updated_since=EVER) == []
+    await scenario.ask(f"{CLOCK}/server-card", 404)
 
 
-@staged
 async def test_a_description_without_a_check_or_that_is_unreadable_is_not_listed(
-    there: Scene,
+    scenario: Scene,
 ) -> None:
     server = {"name": "a/b", "description": "", "version": "1"}
-    await there.register("unchecked", "1", meta=as_meta(server, None))
-    await there.register("broken", "1", meta={"mcp-0": "{", "a2a-0": "[]"})
-    await there.add(body={"meta": {"mcp": "/tools"}, "version": "3"})
+    await scenario.register("unchecked", "1", meta=as_meta(server, None))
+    await scenario.register("broken", "1", meta={"mcp-0": "{", "a2a-0": "[]"})
+    await scenario.add(body={"meta": {"mcp": "/tools"}, "version": "3"})
 
-    assert await there.listed(updated_since=EVER) == ["internal.waypost/clock 3"]
-
-
-@staged
-async def test_a_check_passes_although_the_server_leaves_its_stream_open(there: Scene) -> None:
-    replica = await there.add(to_checks=STREAM + chunk(b'data: {"result":{"capabilities":{}}}\n\n'))
-
-    await until(lambda: there.registry.record("clock", str(replica.port)).health == "passing", 9)
+    assert await scenario.listed(updated_since=EVER) == ["internal.waypost/clock 3"]
 
 
-@staged
+async def test_a_check_passes_although_the_server_leaves_its_stream_open(scenario: Scene) -> None:
+    replica = await scenario.add(
+        to_checks=STREAM + chunk(b'data: {"result":{"capabilities":{}}}\n\n')
+    )
+
+    await until(lambda: scenario.registry.record("clock", str(replica.port)).health == "passing", 9)
+
+
 async def test_the_highest_live_version_is_the_latest_and_an_aggregator_hears_of_that(
-    there: Scene,
+    scenario: Scene,
 ) -> None:
     newest, _, older = [
-        await there.add(version=each) for each in ("1.10.0", "1.10.0-rc.1", "1.9.0")
+        await scenario.add(version=each) for each in ("1.10.0", "1.10.0-rc.1", "1.9.0")
     ]
-    await there.add("other")
-    servers = (await there.get("/v0.1/servers/com.example%2Fclock/versions"))["servers"]
+    await scenario.add("other")
+    servers = (await scenario.get("/v0.1/servers/com.example%2Fclock/versions"))["servers"]
     assert [each["_meta"][OFFICIAL]["isLatest"] for each in servers] == [True, False, False]
     for entry, replica in ((servers[0], newest), (servers[2], older)):
         assert [each["url"] for each in entry["server"]["remotes"]] == [f"{replica.origin}/mcp"]
-        card = await there.get(f"{CLOCK}/versions/{entry['server']['version']}/server-card")
+        card = await scenario.get(f"{CLOCK}/versions/{entry['server']['version']}/server-card")
         assert card["remotes"] == entry["server"]["remotes"]
 
     asked = datetime.now(UTC).isoformat()
-    assert await there.listed(updated_since=asked) == []
-    await there.remove(newest)
+    assert await scenario.listed(updated_since=asked) == []
+    await scenario.remove(newest)
 
-    assert await there.listed(version="latest") == ["clock 1.10.0-rc.1", "other 1.0.0"]
-    changed = await there.listed(updated_since=asked)
+    assert await scenario.listed(version="latest") == ["clock 1.10.0-rc.1", "other 1.0.0"]
+    changed = await scenario.listed(updated_since=asked)
     assert changed == ["clock 1.10.0 deleted", "clock 1.10.0-rc.1", "clock 1.9.0"]
 
 
-@asynchronous
 async def test_a_restarted_node_still_tells_who_has_gone(tmp_path: Path) -> None:
     config = NodeConfig(data_dir=str(tmp_path))
     async with mounted(config) as first:
@@ -134,234 +131,222 @@ async def test_a_restarted_node_still_tells_who_has_gone(tmp_path: Path) -> None
         assert await Scene(second).listed(updated_since=EVER) == ["clock 1.0.0 deleted"]
 
 
-@staged
-async def test_a_server_that_is_older_than_the_history_is_listed(there: Scene) -> None:
-    await there.add()
-    leaving = await there.add("old")
-    history = there.registry.catalog.history
+async def test_a_server_that_is_older_than_the_history_is_listed(scenario: Scene) -> None:
+    await scenario.add()
+    leaving = await scenario.add("old")
+    history = scenario.registry.catalog.history
     history.latest.clear()
     history.begin_after(history.revision, 0)
-    await there.remove(leaving)
+    await scenario.remove(leaving)
 
-    assert await there.listed(updated_since=EVER) == ["clock 1.0.0", "old 1.0.0 deleted"]
+    assert await scenario.listed(updated_since=EVER) == ["clock 1.0.0", "old 1.0.0 deleted"]
 
 
-@staged
 async def test_only_the_last_entries_that_have_gone_are_kept(
-    there: Scene, monkeypatch: pytest.MonkeyPatch
+    scenario: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(directory, "DELETED_MAX", 2)
     server = {"name": "com.example/a", "description": "", "version": "1.0.0"}
-    await there.add("a", body={"mcp": server, "health": "warning"})
+    await scenario.add("a", body={"mcp": server, "health": "warning"})
     for name in "bcde":
-        await there.remove(await there.add(name))
+        await scenario.remove(await scenario.add(name))
 
-    assert await there.listed(updated_since=EVER) == [
+    assert await scenario.listed(updated_since=EVER) == [
         "a 1.0.0",
         "d 1.0.0 deleted",
         "e 1.0.0 deleted",
     ]
 
 
-@staged
-async def test_a_page_misses_nothing_when_an_earlier_entry_goes(there: Scene) -> None:
-    first, *_ = [await there.add(name) for name in "abc"]
-    cursor = (await there.get("/v0.1/servers", limit=2))["metadata"]["nextCursor"]
-    token = (await there.get("/agents", pageSize=2))["pageToken"]
+async def test_a_page_misses_nothing_when_an_earlier_entry_goes(scenario: Scene) -> None:
+    first, *_ = [await scenario.add(name) for name in "abc"]
+    cursor = (await scenario.get("/v0.1/servers", limit=2))["metadata"]["nextCursor"]
+    token = (await scenario.get("/agents", pageSize=2))["pageToken"]
     search = {"query": {"text": "time"}, "pageSize": 2}
-    search["pageToken"] = (await there.post("/search", search)).json()["pageToken"]
-    await there.remove(first)
+    search["pageToken"] = (await scenario.post("/search", search)).json()["pageToken"]
+    await scenario.remove(first)
 
-    assert await there.listed(cursor=cursor) == ["c 1.0.0"]
+    assert await scenario.listed(cursor=cursor) == ["c 1.0.0"]
     rest = (
-        await there.get("/agents", pageToken=token) | (await there.post("/search", search)).json()
+        await scenario.get("/agents", pageToken=token)
+        | (await scenario.post("/search", search)).json()
     )
     assert [each["displayName"] for each in rest["items"] + rest["results"]] == ["c", "c"]
     assert "pageToken" not in rest
 
 
-@staged
-async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(there: Scene) -> None:
-    await there.add()
-    await there.add("sky", description="Forecasts the weather")
-    await there.add("planner", body={"a2a": AGENT})
+async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(
+    scenario: Scene,
+) -> None:
+    await scenario.add()
+    await scenario.add("sky", description="Forecasts the weather")
+    await scenario.add("planner", body={"a2a": AGENT})
 
-    items = (await there.get("/agents"))["items"]
+    items = (await scenario.get("/agents"))["items"]
     assert len(items) == 3
     assert all({"identifier", "displayName", "type", "url"} <= set(each) for each in items)
 
     query = {"text": "weather forecast tools", "filter": {"type": [SERVER_CARD]}}
-    (found,) = (await there.post("/search", {"query": query})).json()["results"]
+    (found,) = (await scenario.post("/search", {"query": query})).json()["results"]
     assert found["identifier"] == "urn:air:example.com:sky"
     assert found["score"] in range(1, 101)
     assert type(found["score"]) is int
-    assert found["source"] == f"http://{there.standalone.http_address}"
-    results = (await there.post("/search", {"query": query | {"filter": {}}})).json()["results"]
+    assert found["source"] == f"http://{scenario.standalone.http_address}"
+    results = (await scenario.post("/search", {"query": query | {"filter": {}}})).json()["results"]
     assert [each["displayName"] for each in results] == ["sky", "Planner"]
 
-    explored = await there.post(
+    explored = await scenario.post(
         "/explore", {"resultType": {"facets": [{"field": "type", "limit": 1}]}}
     )
     facet = {"buckets": [{"value": SERVER_CARD, "count": 2}], "otherCount": 1}
     assert explored.json() == {"resultType": "facets", "facets": {"type": facet}}
 
     wanted = f"type = '{SERVER_CARD}' AND createdAfter > '2020-01-01'"
-    ordered = await there.get("/agents", filter=wanted, orderBy="displayName DESC")
+    ordered = await scenario.get("/agents", filter=wanted, orderBy="displayName DESC")
     assert [each["displayName"] for each in ordered["items"]] == ["sky", "clock"]
 
 
-@staged
-async def test_both_files_have_one_list_whose_cards_lead_to_the_replicas(there: Scene) -> None:
-    replica = await there.add("planner", body={"a2a": AGENT})
-    first = await there.ask("/.well-known/ard.json")
+async def test_both_files_have_one_list_whose_cards_lead_to_the_replicas(scenario: Scene) -> None:
+    replica = await scenario.add("planner", body={"a2a": AGENT})
+    first = await scenario.ask("/.well-known/ard.json")
     agent, _ = entries = first.json()["entries"]
 
-    assert (await there.get("/.well-known/ai-catalog.json"))["entries"] == entries
-    assert await there.get(f"/agents/{agent['identifier']}") == agent
-    card = await there.get(agent["url"])
+    assert (await scenario.get("/.well-known/ai-catalog.json"))["entries"] == entries
+    assert await scenario.get(f"/agents/{agent['identifier']}") == agent
+    card = await scenario.get(agent["url"])
     assert "signatures" not in card
-    await there.post(card["supportedInterfaces"][0]["url"], {"method": "SendMessage"})
+    await scenario.post(card["supportedInterfaces"][0]["url"], {"method": "SendMessage"})
     assert replica.requests[0][""] == "POST /rpc HTTP/1.1"
     known = {"if-none-match": first.headers["etag"]}
-    await there.ask("/.well-known/ard.json", 304, headers=known)
-    await there.remove(replica)
-    await there.ask("/.well-known/ard.json", 200, headers=known)
-    await there.ask(agent["url"], 404)
+    await scenario.ask("/.well-known/ard.json", 304, headers=known)
+    await scenario.remove(replica)
+    await scenario.ask("/.well-known/ard.json", 200, headers=known)
+    await scenario.ask(agent["url"], 404)
 
 
-@staged
-async def test_a_wrong_parameter_is_named(there: Scene) -> None:
+async def test_a_wrong_parameter_is_named(scenario: Scene) -> None:
     for path, fields in (
         ("/v0.1/servers", ("limit", "cursor", "updated_since")),
         ("/agents", ("pageSize", "pageToken", "filter", "orderBy")),
     ):
         for field in fields:
             for value in ("0", "é", "-1"):
-                assert field in (await there.ask(path, 400, params={field: value})).text
+                assert field in (await scenario.ask(path, 400, params={field: value})).text
     for body in ({}, [], {"query": {}}, {"query": {"text": 1}}):
-        assert (await there.post("/search", body, 400)).json()["errorCode"] == "INVALID_ARGUMENT"
+        assert (await scenario.post("/search", body, 400)).json()["errorCode"] == "INVALID_ARGUMENT"
 
 
-@staged
-async def test_a_server_stays_listed_with_further_checks_and_new_metadata(there: Scene) -> None:
-    port = (await there.add()).port
+async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenario: Scene) -> None:
+    port = (await scenario.add()).port
     server = {"name": "com.example/own", "description": "", "version": "1"}
-    async with waypost.connect(there.standalone.native_address, cache_dir=None) as client:
+    async with waypost.connect(scenario.standalone.native_address, cache_dir=None) as client:
         own = await client.register("own", port=port, mcp=server, checks=[waypost.Check(tcp=True)])
         await own.update(meta={"a": "b"})
-        await until(lambda: there.registry.record("own", own.instance.id).health == "passing")
+        await until(lambda: scenario.registry.record("own", own.instance.id).health == "passing")
 
-        assert await there.listed(search="own") == ["own 1"]
+        assert await scenario.listed(search="own") == ["own 1"]
 
 
-@asynchronous
 async def test_the_door_can_be_closed() -> None:
-    async with mounted(without=["agents"]) as there:
+    async with mounted(without=["agents"]) as server:
         for path in ("/v0.1/servers", "/.well-known/ard.json", "/agents"):
-            await there.ask(path, 404)
+            await server.ask(path, 404)
 
 
 @pytest.mark.parametrize("title", ["", "x" * 150])
-@staged
-async def test_a_title_is_fitted_to_the_schema(there: Scene, title: str) -> None:
-    await there.add(title=title)
+async def test_a_title_is_fitted_to_the_schema(scenario: Scene, title: str) -> None:
+    await scenario.add(title=title)
 
-    (entry,) = (await there.get("/v0.1/servers"))["servers"]
+    (entry,) = (await scenario.get("/v0.1/servers"))["servers"]
 
     assert entry["server"].get("title") == (title[:100] or None)
 
 
-@staged
-async def test_only_live_replicas_have_urls(there: Scene) -> None:
-    first, second = await there.add(), await there.add()
-    await there.add(to_checks=answer("hello", 503))
-    draining = await there.add()
-    await there.ask(f"{draining.path}/drain", method="POST")
-    assert await there.urls() == [f"{first.origin}/mcp", f"{second.origin}/mcp"]
+async def test_only_live_replicas_have_urls(scenario: Scene) -> None:
+    first, second = await scenario.add(), await scenario.add()
+    await scenario.add(to_checks=answer("hello", 503))
+    draining = await scenario.add()
+    await scenario.ask(f"{draining.path}/drain", method="POST")
+    assert await scenario.urls() == [f"{first.origin}/mcp", f"{second.origin}/mcp"]
 
-    await there.remove(first)
-    assert await there.urls() == [f"{second.origin}/mcp"]
+    await scenario.remove(first)
+    assert await scenario.urls() == [f"{second.origin}/mcp"]
 
-    await there.remove(second)
-    (deleted,) = (await there.get("/v0.1/servers", include_deleted="true"))["servers"]
+    await scenario.remove(second)
+    (deleted,) = (await scenario.get("/v0.1/servers", include_deleted="true"))["servers"]
     assert deleted["server"]["remotes"] == []
 
 
 @pytest.mark.parametrize("source", ["meta", "remotes"])
-@staged
-async def test_url_keeps_the_declared_path_and_query(there: Scene, source: str) -> None:
+async def test_url_keeps_the_declared_path_and_query(scenario: Scene, source: str) -> None:
     remotes = [{"type": "streamable-http", "url": "http://x/v2/?a=b%20c"}]
     body = {"meta": {"mcp": "/v2/?a=b%20c"}} if source == "meta" else None
-    replica = await there.add(body=body, remotes=remotes)
+    replica = await scenario.add(body=body, remotes=remotes)
 
     name = "internal.waypost/clock" if body else "com.example/clock"
-    assert await there.urls(name) == [f"{replica.origin}/v2/?a=b%20c"]
-    (state,) = there.registry.catalog.checks.own(("clock", str(replica.port)))
+    assert await scenario.urls(name) == [f"{replica.origin}/v2/?a=b%20c"]
+    (state,) = scenario.registry.catalog.checks.own(("clock", str(replica.port)))
     assert state.check.target == f"{replica.origin}/v2/?a=b%20c"
 
 
-@staged
-async def test_listings_allow_cross_origin_reads(there: Scene) -> None:
-    await there.add()
+async def test_listings_allow_cross_origin_reads(scenario: Scene) -> None:
+    await scenario.add()
 
     for path in ("/v0.1/servers", f"{CLOCK}/server-card"):
-        response = await there.ask(path, headers={"origin": "https://example.com"})
+        response = await scenario.ask(path, headers={"origin": "https://example.com"})
         assert response.headers["access-control-allow-origin"] == "*"
 
 
-@staged
-async def test_url_omits_the_secrets_of_the_check(there: Scene) -> None:
-    replica = await there.add()
+async def test_url_omits_the_secrets_of_the_check(scenario: Scene) -> None:
+    replica = await scenario.add()
     server = {"name": "com.example/own", "description": "", "version": "1"}
     check = waypost.Check(mcp="/tools?key=secret")
-    async with waypost.connect(there.standalone.native_address, cache_dir=None) as client:
+    async with waypost.connect(scenario.standalone.native_address, cache_dir=None) as client:
         own = await client.register(
             "own", host="127.0.0.1", port=replica.port, mcp=server, checks=[check]
         )
-        await until(lambda: there.registry.record("own", own.instance.id).health == "passing")
+        await until(lambda: scenario.registry.record("own", own.instance.id).health == "passing")
 
-        assert await there.urls("com.example/own") == [f"{replica.origin}/tools"]
+        assert await scenario.urls("com.example/own") == [f"{replica.origin}/tools"]
 
 
-@staged
-async def test_public_base_url_replaces_the_replica_addresses(there: Scene) -> None:
+async def test_public_base_url_replaces_the_replica_addresses(scenario: Scene) -> None:
     server = {"name": "com.example/clock", "description": "", "version": "1"}
     meta = {"public_base_url": "https://example.com/clock/"}
     for _ in range(2):
-        await there.add(body={"mcp": server, "a2a": AGENT, "meta": meta})
+        await scenario.add(body={"mcp": server, "a2a": AGENT, "meta": meta})
 
-    assert await there.urls() == ["https://example.com/clock/mcp"]
-    card = await there.get("/a2a/clock/.well-known/agent-card.json")
+    assert await scenario.urls() == ["https://example.com/clock/mcp"]
+    card = await scenario.get("/a2a/clock/.well-known/agent-card.json")
     assert [each["url"] for each in card["supportedInterfaces"]] == [
         "https://example.com/clock/rpc"
     ]
 
 
-@staged
-async def test_invalid_public_base_url_is_rejected(there: Scene) -> None:
+async def test_invalid_public_base_url_is_rejected(scenario: Scene) -> None:
     hosts = ("", "u:p@a", "a?b", "a/#b", "a b", "a:0", "a:65536")
     for url in ("", "example.com", "ftp://a", *(f"https://{host}" for host in hosts)):
         meta = {"mcp": "/mcp", "public_base_url": url}
         body: dict[str, object] = {"host": "127.0.0.1", "port": 1, "meta": meta}
-        response = await there.ask("/api/v1/services/a/instances/1", 400, method="PUT", json=body)
+        response = await scenario.ask(
+            "/api/v1/services/a/instances/1", 400, method="PUT", json=body
+        )
         assert "public_base_url" in response.text
 
 
-@staged
-async def test_a2a_0_3_card_has_the_url_of_a_replica(there: Scene) -> None:
+async def test_a2a_0_3_card_has_the_url_of_a_replica(scenario: Scene) -> None:
     agent = {"name": "Old", "description": "", "version": "1", "url": "http://old/rpc"}
-    replica = await there.add("old", body={"a2a": agent})
+    replica = await scenario.add("old", body={"a2a": agent})
 
-    card = await there.get("/a2a/old/.well-known/agent-card.json")
+    card = await scenario.get("/a2a/old/.well-known/agent-card.json")
     assert card["url"] == card["supportedInterfaces"][0]["url"] == f"{replica.origin}/rpc"
 
 
-@staged
-async def test_calls_to_the_registry_get_an_error(there: Scene) -> None:
-    replicas = [await there.add(), await there.add("planner", body={"a2a": AGENT})]
+async def test_calls_to_the_registry_get_an_error(scenario: Scene) -> None:
+    replicas = [await scenario.add(), await scenario.add("planner", body={"a2a": AGENT})]
 
     for path in (CLOCK, f"{CLOCK}/versions/1.0.0", "/a2a/planner", "/a2a/planner/message:send"):
         for method in ("GET", "POST", "DELETE"):
-            response = await there.ask(path, 404, method=method)
+            response = await scenario.ask(path, 404, method=method)
             assert "does not forward calls" in response.json()["error"]["message"]
     assert not any(replica.requests for replica in replicas)

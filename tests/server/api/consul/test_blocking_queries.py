@@ -5,33 +5,32 @@ import time
 from typing import Any
 
 import httpx2
-from tests.server.api.mounted import Mounted, mounted, served
+from tests.server.api.mounted import Mounted, mounted
 
 from waypost._protocol.health_checks import Check
 from waypost._server.api.consul.app import ConsulDoor
 from waypost._server.api.consul.blocking_queries import Waits
-from waypost._server.app import new_event_loop
 
 WEB = "/v1/health/service/web"
 
 
-def waits_of(there: Mounted) -> Waits:
-    door = there.standalone._http.doors._mounted["v1"]  # type: ignore[union-attr]
+def waits_of(server: Mounted) -> Waits:
+    door = server.standalone._http.doors._mounted["v1"]  # type: ignore[union-attr]
     assert isinstance(door, ConsulDoor)
     return door.state.waits
 
 
-async def index_of(there: Mounted, path: str) -> int:
-    return int((await there.ask(path)).headers["x-consul-index"])
+async def index_of(server: Mounted, path: str) -> int:
+    return int((await server.ask(path)).headers["x-consul-index"])
 
 
-async def begin(there: Mounted, path: str, wait: str = "60s") -> "asyncio.Task[httpx2.Response]":
+async def begin(server: Mounted, path: str, wait: str = "60s") -> "asyncio.Task[httpx2.Response]":
     """A blocking query for what comes after now, once it waits."""
-    index = await index_of(there, path)
-    before = len(waits_of(there))
+    index = await index_of(server, path)
+    before = len(waits_of(server))
     mark = "&" if "?" in path else "?"
-    asked = asyncio.create_task(there.ask(f"{path}{mark}index={index}&wait={wait}"))
-    await until(lambda: len(waits_of(there)) > before or asked.done())
+    asked = asyncio.create_task(server.ask(f"{path}{mark}index={index}&wait={wait}"))
+    await until(lambda: len(waits_of(server)) > before or asked.done())
     assert not asked.done(), f"{path} did not wait: {asked.result().text}"
     return asked
 
@@ -47,55 +46,51 @@ async def woken(asked: "asyncio.Task[httpx2.Response]") -> httpx2.Response:
         return await asked
 
 
-@served
 async def test_a_change_of_the_service_answers_at_once_with_a_higher_index(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
-    await there.register("web", "w-1")
-    index = await index_of(there, WEB)
-    asked = await begin(there, WEB)
+    await server.register("web", "w-1")
+    index = await index_of(server, WEB)
+    asked = await begin(server, WEB)
 
-    await there.registry.set_health("web", "w-1", "critical")
+    await server.registry.set_health("web", "w-1", "critical")
 
     answer = await woken(asked)
     assert int(answer.headers["x-consul-index"]) > index
     assert answer.json()[0]["Checks"][-1]["Status"] == "critical"
-    assert len(waits_of(there)) == 0
+    assert len(waits_of(server)) == 0
 
 
-@served
-async def test_a_change_of_another_service_wakes_nobody(there: Mounted) -> None:
-    await there.register("web", "w-1")
-    asked = await begin(there, WEB, "60s")
+async def test_a_change_of_another_service_wakes_nobody(server: Mounted) -> None:
+    await server.register("web", "w-1")
+    asked = await begin(server, WEB, "60s")
 
     for number in range(20):
-        await there.register("other", f"o-{number}")
-    await there.registry.deregister("other", "o-3")
+        await server.register("other", f"o-{number}")
+    await server.registry.deregister("other", "o-3")
     await asyncio.sleep(0.05)
 
     assert not asked.done()
-    await there.registry.deregister("web", "w-1")
+    await server.registry.deregister("web", "w-1")
     assert (await woken(asked)).json() == []
 
 
-@served
 async def test_who_waits_for_a_service_that_is_not_there_is_told_when_it_comes(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
-    await there.register("other", "o-1")
-    asked = await begin(there, WEB)
+    await server.register("other", "o-1")
+    asked = await begin(server, WEB)
 
-    await there.registry.deregister("other", "o-1")
+    await server.registry.deregister("other", "o-1")
     await asyncio.sleep(0.05)
     assert not asked.done(), "another service's end is none of its business"
-    await there.register("web", "w-1")
+    await server.register("web", "w-1")
 
     assert len((await woken(asked)).json()) == 1
 
 
-@served
 async def test_whatever_is_not_there_yet_is_told_when_it_comes_and_when_it_has_gone(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
     """And once it is gone, to who comes with an index of before."""
     node = {"Node": "m1", "Address": "10.0.0.1"}
@@ -103,7 +98,7 @@ async def test_whatever_is_not_there_yet_is_told_when_it_comes_and_when_it_has_g
         "Service": {"ID": "late-1", "Service": "late", "Port": 1},
         "Check": {"CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "late-1"},
     }
-    await there.ask("/v1/catalog/register", method="PUT", json={**node, "Node": "other"})
+    await server.ask("/v1/catalog/register", method="PUT", json={**node, "Node": "other"})
     for path in (
         "/v1/health/service/late",
         "/v1/health/service/late?passing",
@@ -113,97 +108,91 @@ async def test_whatever_is_not_there_yet_is_told_when_it_comes_and_when_it_has_g
         "/v1/catalog/node/m1",
         "/v1/catalog/node-services/m1",
     ):
-        empty = (await there.ask(path)).json()
-        waiting = await begin(there, path)
-        await there.ask("/v1/catalog/register", method="PUT", json=everything)
+        empty = (await server.ask(path)).json()
+        waiting = await begin(server, path)
+        await server.ask("/v1/catalog/register", method="PUT", json=everything)
         answer = await woken(waiting)
         assert answer.json() != empty, path
 
-        index = await index_of(there, path)
-        waiting = await begin(there, path)
-        await there.ask("/v1/catalog/deregister", method="PUT", json=node)
+        index = await index_of(server, path)
+        waiting = await begin(server, path)
+        await server.ask("/v1/catalog/deregister", method="PUT", json=node)
         assert (await woken(waiting)).json() == empty, path
         mark = "&" if "?" in path else "?"
-        later = asyncio.create_task(there.ask(f"{path}{mark}index={index}&wait=60s"))
+        later = asyncio.create_task(server.ask(f"{path}{mark}index={index}&wait=60s"))
         assert (await woken(later)).json() == empty, path
 
 
-@served
 async def test_a_session_that_ends_is_told_to_who_waits_for_it_or_for_its_node(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
     for path in ("/v1/session/info/{}", "/v1/session/node/m1", "/v1/session/list"):
-        await there.ask("/v1/catalog/register", method="PUT", json={"Node": "m1", "Address": "a"})
-        created = await there.ask("/v1/session/create", method="PUT", json={"Node": "m1"})
-        waiting = await begin(there, path.format(created.json()["ID"]))
-        await there.ask("/v1/catalog/deregister", method="PUT", json={"Node": "m1"})
+        await server.ask("/v1/catalog/register", method="PUT", json={"Node": "m1", "Address": "a"})
+        created = await server.ask("/v1/session/create", method="PUT", json={"Node": "m1"})
+        waiting = await begin(server, path.format(created.json()["ID"]))
+        await server.ask("/v1/catalog/deregister", method="PUT", json={"Node": "m1"})
         assert (await woken(waiting)).json() == [], path
 
 
-@served
-async def test_a_service_that_goes_and_one_that_comes_back_are_both_told(there: Mounted) -> None:
-    await there.register("web", "w-1")
-    index = await index_of(there, WEB)
+async def test_a_service_that_goes_and_one_that_comes_back_are_both_told(server: Mounted) -> None:
+    await server.register("web", "w-1")
+    index = await index_of(server, WEB)
 
-    asked = await begin(there, WEB)
-    await there.registry.deregister("web", "w-1")
+    asked = await begin(server, WEB)
+    await server.registry.deregister("web", "w-1")
     answer = await woken(asked)
     assert answer.json() == []
     gone = int(answer.headers["x-consul-index"])
     assert gone > index
-    asked = await begin(there, WEB)
-    await there.register("web", "w-1")
+    asked = await begin(server, WEB)
+    await server.register("web", "w-1")
     answer = await woken(asked)
     assert int(answer.headers["x-consul-index"]) > gone
 
 
-@served
-async def test_a_change_that_came_before_the_question_is_not_lost(there: Mounted) -> None:
-    await there.register("web", "w-1")
-    index = await index_of(there, WEB)
-    await there.registry.deregister("web", "w-1")
+async def test_a_change_that_came_before_the_question_is_not_lost(server: Mounted) -> None:
+    await server.register("web", "w-1")
+    index = await index_of(server, WEB)
+    await server.registry.deregister("web", "w-1")
 
     begun = time.monotonic()
-    answer = await there.ask(f"{WEB}?index={index}&wait=60s")
+    answer = await server.ask(f"{WEB}?index={index}&wait=60s")
 
     assert answer.json() == []
     assert time.monotonic() - begun < 5
 
 
-@served
 async def test_when_the_time_is_up_the_same_is_told_with_an_index_not_lower(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
-    await there.register("web", "w-1")
-    await there.register("other", "o-1")
-    index = await index_of(there, WEB)
+    await server.register("web", "w-1")
+    await server.register("other", "o-1")
+    index = await index_of(server, WEB)
 
     begun = time.monotonic()
-    answer = await there.ask(f"{WEB}?index={index}&wait=200ms")
+    answer = await server.ask(f"{WEB}?index={index}&wait=200ms")
 
     assert time.monotonic() - begun >= 0.2
     assert int(answer.headers["x-consul-index"]) >= index
     assert len(answer.json()) == 1
-    later = await there.ask(f"{WEB}?index={index + 1}&wait=50ms")
+    later = await server.ask(f"{WEB}?index={index + 1}&wait=50ms")
     assert int(later.headers["x-consul-index"]) >= index + 1, "what it came with, it keeps"
 
 
-@served
-async def test_an_index_of_another_life_is_told_the_lower_one_soon(there: Mounted) -> None:
-    await there.register("web", "w-1")
+async def test_an_index_of_another_life_is_told_the_lower_one_soon(server: Mounted) -> None:
+    await server.register("web", "w-1")
 
-    answer = await there.ask(f"{WEB}?index=1000000&wait=60s")
+    answer = await server.ask(f"{WEB}?index=1000000&wait=60s")
 
     assert int(answer.headers["x-consul-index"]) < 1000000
 
 
-@served
-async def test_the_very_first_change_of_a_registry_is_told(there: Mounted) -> None:
+async def test_the_very_first_change_of_a_registry_is_told(server: Mounted) -> None:
     for path in (WEB, "/v1/catalog/services", "/v1/health/state/any"):
-        assert await index_of(there, path) >= 1
-    asked = [await begin(there, path) for path in (WEB, "/v1/catalog/services")]
+        assert await index_of(server, path) >= 1
+    asked = [await begin(server, path) for path in (WEB, "/v1/catalog/services")]
 
-    await there.register("web", "w-1")
+    await server.register("web", "w-1")
 
     for each in asked:
         answer = await woken(each)
@@ -211,15 +200,14 @@ async def test_the_very_first_change_of_a_registry_is_told(there: Mounted) -> No
         assert int(answer.headers["x-consul-index"]) > 1
 
 
-@served
-async def test_the_output_of_a_check_wakes_who_waits_for_its_service(there: Mounted) -> None:
+async def test_the_output_of_a_check_wakes_who_waits_for_its_service(server: Mounted) -> None:
     body = {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}}
-    await there.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.ask("/v1/agent/service/register", method="PUT", json=body)
     paths = [WEB, "/v1/health/checks/web", "/v1/health/state/any", "/v1/health/node/local"]
-    asked = [await begin(there, path) for path in paths]
-    tags = await begin(there, "/v1/catalog/services")
+    asked = [await begin(server, path) for path in paths]
+    tags = await begin(server, "/v1/catalog/services")
 
-    await there.ask("/v1/agent/check/pass/service:web?note=words", method="PUT")
+    await server.ask("/v1/agent/check/pass/service:web?note=words", method="PUT")
 
     for each in asked:
         assert "words" in (await woken(each)).text
@@ -227,131 +215,120 @@ async def test_the_output_of_a_check_wakes_who_waits_for_its_service(there: Moun
     tags.cancel()
 
 
-@served
-async def test_the_same_report_again_wakes_nobody(there: Mounted) -> None:
+async def test_the_same_report_again_wakes_nobody(server: Mounted) -> None:
     body = {"Name": "web", "Check": {"TTL": "1h"}}
-    await there.ask("/v1/agent/service/register", method="PUT", json=body)
-    await there.ask("/v1/agent/check/pass/service:web?note=ok", method="PUT")
-    index = await index_of(there, WEB)
+    await server.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.ask("/v1/agent/check/pass/service:web?note=ok", method="PUT")
+    index = await index_of(server, WEB)
 
-    await there.ask("/v1/agent/check/pass/service:web?note=ok", method="PUT")
-    await there.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.ask("/v1/agent/check/pass/service:web?note=ok", method="PUT")
+    await server.ask("/v1/agent/service/register", method="PUT", json=body)
 
-    assert await index_of(there, WEB) == index
+    assert await index_of(server, WEB) == index
 
 
-@served
-async def test_a_check_of_the_node_wakes_who_waits_for_a_service_on_it(there: Mounted) -> None:
-    await there.ask("/v1/agent/service/register", method="PUT", json={"Name": "web"})
-    asked = await begin(there, WEB)
+async def test_a_check_of_the_node_wakes_who_waits_for_a_service_on_it(server: Mounted) -> None:
+    await server.ask("/v1/agent/service/register", method="PUT", json={"Name": "web"})
+    asked = await begin(server, WEB)
 
     check = Check("disk", "disk", "manual")
-    node = there.registry.name
-    await there.registry.put_check("", "", check, node=node, status="critical")
+    node = server.registry.name
+    await server.registry.put_check("", "", check, node=node, status="critical")
 
     (entry,) = (await woken(asked)).json()
     assert [each["CheckID"] for each in entry["Checks"]] == ["disk", "serfHealth"]
 
 
-@served
-async def test_the_services_table_hears_of_services_and_tags_only(there: Mounted) -> None:
-    await there.register("web", "w-1", tags=("a",))
+async def test_the_services_table_hears_of_services_and_tags_only(server: Mounted) -> None:
+    await server.register("web", "w-1", tags=("a",))
     path = "/v1/catalog/services"
-    asked = await begin(there, path)
+    asked = await begin(server, path)
 
-    await there.registry.set_health("web", "w-1", "critical")
-    await there.register("web", "w-2", tags=("a",))
+    await server.registry.set_health("web", "w-1", "critical")
+    await server.register("web", "w-2", tags=("a",))
     await asyncio.sleep(0.1)
     assert not asked.done()
-    await there.register("web", "w-2", tags=("b",))
+    await server.register("web", "w-2", tags=("b",))
     assert (await woken(asked)).json()["web"] == ["a", "b"]
-    asked = await begin(there, path)
-    await there.register("new", "n-1")
+    asked = await begin(server, path)
+    await server.register("new", "n-1")
     assert "new" in (await woken(asked)).json()
-    asked = await begin(there, path)
-    await there.registry.deregister("new", "n-1")
+    asked = await begin(server, path)
+    await server.registry.deregister("new", "n-1")
     assert "new" not in (await woken(asked)).json()
 
 
-@served
-async def test_the_nodes_table_hears_of_nodes_only(there: Mounted) -> None:
-    await there.register("web", "w-1", host="10.0.0.1")
+async def test_the_nodes_table_hears_of_nodes_only(server: Mounted) -> None:
+    await server.register("web", "w-1", host="10.0.0.1")
     path = "/v1/catalog/nodes"
-    asked = await begin(there, path)
+    asked = await begin(server, path)
 
-    await there.registry.set_health("web", "w-1", "critical")
+    await server.registry.set_health("web", "w-1", "critical")
     await asyncio.sleep(0.1)
     assert not asked.done()
-    await there.register("web", "w-2", host="10.0.0.2")
+    await server.register("web", "w-2", host="10.0.0.2")
     assert [each["Node"] for each in (await woken(asked)).json()][:2] == ["10.0.0.1", "10.0.0.2"]
-    asked = await begin(there, path)
+    asked = await begin(server, path)
     body = {"Node": "m1", "Address": "10.0.0.9"}
-    await there.ask("/v1/catalog/register", method="PUT", json=body)
+    await server.ask("/v1/catalog/register", method="PUT", json=body)
     assert "m1" in (await woken(asked)).text
 
 
-@served
-async def test_a_service_with_its_hash_waits_until_it_is_another_one(there: Mounted) -> None:
+async def test_a_service_with_its_hash_waits_until_it_is_another_one(server: Mounted) -> None:
     body = {"Name": "web", "Check": {"TTL": "1h"}}
-    await there.ask("/v1/agent/service/register", method="PUT", json=body)
-    shown = await there.ask("/v1/agent/service/web")
+    await server.ask("/v1/agent/service/register", method="PUT", json=body)
+    shown = await server.ask("/v1/agent/service/web")
     known = shown.json()["ContentHash"]
     assert shown.headers["x-consul-contenthash"] == known
     path = f"/v1/agent/service/web?hash={known}&wait=60s"
-    asked = asyncio.create_task(there.ask(path))
-    await until(lambda: len(waits_of(there)) == 1)
+    asked = asyncio.create_task(server.ask(path))
+    await until(lambda: len(waits_of(server)) == 1)
 
-    await there.ask("/v1/agent/check/pass/service:web", method="PUT")
+    await server.ask("/v1/agent/check/pass/service:web", method="PUT")
     await asyncio.sleep(0.05)
     assert not asked.done(), "how it is is not what it is"
-    await there.ask("/v1/agent/service/register", method="PUT", json={**body, "Tags": ["new"]})
+    await server.ask("/v1/agent/service/register", method="PUT", json={**body, "Tags": ["new"]})
 
     answer = await woken(asked)
     assert answer.json()["Tags"] == ["new"]
     assert answer.json()["ContentHash"] != known
-    assert (await there.ask(path)).json() == answer.json()
+    assert (await server.ask(path)).json() == answer.json()
     known = answer.json()["ContentHash"]
-    later = await there.ask(f"/v1/agent/service/web?hash={known}&wait=20ms")
+    later = await server.ask(f"/v1/agent/service/web?hash={known}&wait=20ms")
     assert later.json() == answer.json()
 
 
-@served
-async def test_a_client_that_hangs_up_frees_its_waiter_at_once(there: Mounted) -> None:
-    await there.register("web", "w-1")
-    asked = await begin(there, WEB)
-    watchers = there.registry.status().watchers
+async def test_a_client_that_hangs_up_frees_its_waiter_at_once(server: Mounted) -> None:
+    await server.register("web", "w-1")
+    asked = await begin(server, WEB)
+    watchers = server.registry.status().watchers
     assert watchers == 1
 
     asked.cancel()
 
-    await until(lambda: len(waits_of(there)) == 0)
-    assert there.registry.status().watchers == 0
+    await until(lambda: len(waits_of(server)) == 0)
+    assert server.registry.status().watchers == 0
 
 
-def test_a_door_that_closes_answers_all_who_wait() -> None:
-    async def main() -> None:
-        async with mounted() as there:
-            await there.register("web", "w-1")
-            asked = [await begin(there, WEB) for _ in range(5)]
-            asked.append(await begin(there, "/v1/catalog/services"))
+async def test_a_door_that_closes_answers_all_who_wait() -> None:
+    async with mounted() as server:
+        await server.register("web", "w-1")
+        asked = [await begin(server, WEB) for _ in range(5)]
+        asked.append(await begin(server, "/v1/catalog/services"))
 
-            begun = time.monotonic()
-            await there.standalone._http.stop()  # type: ignore[union-attr]
+        begun = time.monotonic()
+        await server.standalone._http.stop()  # type: ignore[union-attr]
 
-            for each in asked:
-                assert (await woken(each)).status_code == 200
-            assert time.monotonic() - begun < 3
-
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(main())
+        for each in asked:
+            assert (await woken(each)).status_code == 200
+        assert time.monotonic() - begun < 3
 
 
-@served
-async def test_a_drain_waits_for_who_waits_here(there: Mounted) -> None:
-    await there.register("web", "w-1")
-    asked = await begin(there, WEB)
+async def test_a_drain_waits_for_who_waits_here(server: Mounted) -> None:
+    await server.register("web", "w-1")
+    asked = await begin(server, WEB)
 
-    drained = await there.registry.drain("web", "w-1", 5000)
+    drained = await server.registry.drain("web", "w-1", 5000)
 
     assert (drained.watchers, drained.unseen) == (1, 0)
     await woken(asked)

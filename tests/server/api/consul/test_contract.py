@@ -4,7 +4,7 @@ import uuid
 from types import SimpleNamespace
 from typing import Any, cast
 
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._server.api.consul.call import read_headers
 from waypost._server.registry.operations.services import NodeRegistry
@@ -31,12 +31,12 @@ WEB = {
 }
 
 
-async def put(there: Mounted, path: str, body: Any = None, status: int = 200) -> Any:
-    return await there.ask(path, status, method="PUT", json=body)
+async def put(server: Mounted, path: str, body: Any = None, status: int = 200) -> Any:
+    return await server.ask(path, status, method="PUT", json=body)
 
 
-async def read(there: Mounted, path: str) -> Any:
-    answer = await there.ask(path)
+async def read(server: Mounted, path: str) -> Any:
+    answer = await server.ask(path)
     assert {name for name in answer.headers if name.startswith("x-consul")} == READ_HEADERS
     assert int(answer.headers["x-consul-index"]) >= 1
     assert answer.headers["x-consul-knownleader"] == "true"
@@ -44,8 +44,8 @@ async def read(there: Mounted, path: str) -> Any:
     return answer.json()
 
 
-def node_of(there: Mounted) -> dict[str, Any]:
-    name = there.registry.name
+def node_of(server: Mounted) -> dict[str, Any]:
+    name = server.registry.name
     return {
         "Node": name,
         "Address": "127.0.0.1",
@@ -83,9 +83,9 @@ def serf_of(node: str) -> dict[str, Any]:
     }
 
 
-def web_check(there: Mounted) -> dict[str, Any]:
+def web_check(server: Mounted) -> dict[str, Any]:
     return {
-        **serf_of(there.registry.name),
+        **serf_of(server.registry.name),
         "CheckID": "service:web-1",
         "Name": "Service 'Web' check",
         "Notes": "beats",
@@ -128,21 +128,19 @@ def without(shown: dict[str, Any], *names: str) -> dict[str, Any]:
 INDEXES = ("CreateIndex", "ModifyIndex")
 
 
-@served
-async def test_agent_services_has_exactly_these_fields_and_no_consul(there: Mounted) -> None:
-    answer = await put(there, "/v1/agent/service/register", WEB)
+async def test_agent_services_has_exactly_these_fields_and_no_consul(server: Mounted) -> None:
+    answer = await put(server, "/v1/agent/service/register", WEB)
 
     assert answer.content == b""
-    answer = await there.ask("/v1/agent/services")
+    answer = await server.ask("/v1/agent/services")
     assert answer.json() == {"web-1": {**WEB_SHOWN, "Datacenter": "dc1"}}
     assert "x-consul-index" not in answer.headers
 
 
-@served
-async def test_a_service_needs_no_more_than_a_name(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", {"name": "foo"})
+async def test_a_service_needs_no_more_than_a_name(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", {"name": "foo"})
 
-    assert (await there.ask("/v1/agent/services")).json() == {
+    assert (await server.ask("/v1/agent/services")).json() == {
         "foo": {
             "ID": "foo",
             "Service": "foo",
@@ -155,59 +153,55 @@ async def test_a_service_needs_no_more_than_a_name(there: Mounted) -> None:
             "Datacenter": "dc1",
         }
     }
-    (entry,) = await read(there, "/v1/health/service/foo")
+    (entry,) = await read(server, "/v1/health/service/foo")
     assert "Port" not in entry["Service"]
     assert entry["Service"]["Meta"] == {}
-    assert entry["Checks"] == [serf_of(there.registry.name)]
-    (flat,) = await read(there, "/v1/catalog/service/foo")
+    assert entry["Checks"] == [serf_of(server.registry.name)]
+    (flat,) = await read(server, "/v1/catalog/service/foo")
     assert flat["ServicePort"] == 0
     assert flat["ServiceTags"] == []
 
 
-@served
-async def test_an_address_in_brackets_and_half_of_the_weights_are_taken(there: Mounted) -> None:
+async def test_an_address_in_brackets_and_half_of_the_weights_are_taken(server: Mounted) -> None:
     body = {"Name": "six", "Address": "[::1]", "Port": 80, "Weights": {"Passing": 5}}
-    await put(there, "/v1/agent/service/register", body)
+    await put(server, "/v1/agent/service/register", body)
 
-    (entry,) = await read(there, "/v1/health/service/six")
+    (entry,) = await read(server, "/v1/health/service/six")
     assert entry["Service"]["Address"] == "::1"
     assert entry["Service"]["Weights"] == {"Passing": 5, "Warning": 0}
 
 
-@served
-async def test_a_tag_may_be_a_rule_of_traefiks(there: Mounted) -> None:
+async def test_a_tag_may_be_a_rule_of_traefiks(server: Mounted) -> None:
     hosts = " || ".join(f"Host(`web-{number}.example.org`)" for number in range(12))
     tag = f"traefik.http.routers.web.rule=({hosts}) && PathPrefix(`/api`)"
     assert len(tag) > 300
-    await put(there, "/v1/agent/service/register", {"Name": "web", "Tags": [tag]})
+    await put(server, "/v1/agent/service/register", {"Name": "web", "Tags": [tag]})
 
-    assert (await read(there, "/v1/catalog/services"))["web"] == [tag]
+    assert (await read(server, "/v1/catalog/services"))["web"] == [tag]
 
 
-@served
-async def test_health_service(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", WEB)
+async def test_health_service(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", WEB)
 
-    (entry,) = await read(there, "/v1/health/service/web")
+    (entry,) = await read(server, "/v1/health/service/web")
 
-    assert without(entry["Node"], "ID") == node_of(there)
+    assert without(entry["Node"], "ID") == node_of(server)
     uuid.UUID(entry["Node"]["ID"])
     assert without(entry["Service"], *INDEXES) == WEB_IN_CATALOG
     serf, check = entry["Checks"]
-    assert serf == serf_of(there.registry.name)
-    assert without(check, *INDEXES) == without(web_check(there), *INDEXES)
+    assert serf == serf_of(server.registry.name)
+    assert without(check, *INDEXES) == without(web_check(server), *INDEXES)
     assert set(entry) == {"Node", "Service", "Checks"}
-    assert await read(there, "/v1/health/service/Web?passing") == [entry]
-    assert await read(there, "/v1/health/service/nothing") == []
+    assert await read(server, "/v1/health/service/Web?passing") == [entry]
+    assert await read(server, "/v1/health/service/nothing") == []
 
 
-@served
-async def test_catalog_service_is_flat(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", WEB)
+async def test_catalog_service_is_flat(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", WEB)
 
-    (shown,) = await read(there, "/v1/catalog/service/web")
+    (shown,) = await read(server, "/v1/catalog/service/web")
 
-    node = without(node_of(there), *INDEXES)
+    node = without(node_of(server), *INDEXES)
     assert without(shown, "ID", *INDEXES) == {
         **without(node, "Meta"),
         "NodeMeta": {"consul-network-segment": ""},
@@ -228,109 +222,102 @@ async def test_catalog_service_is_flat(there: Mounted) -> None:
     }
 
 
-@served
-async def test_catalog_services_nodes_and_datacenters(there: Mounted) -> None:
-    assert await read(there, "/v1/catalog/services") == {"consul": []}
-    await put(there, "/v1/agent/service/register", WEB)
-    await put(there, "/v1/agent/service/register", {**WEB, "ID": "web-2", "Tags": ["c", "a"]})
+async def test_catalog_services_nodes_and_datacenters(server: Mounted) -> None:
+    assert await read(server, "/v1/catalog/services") == {"consul": []}
+    await put(server, "/v1/agent/service/register", WEB)
+    await put(server, "/v1/agent/service/register", {**WEB, "ID": "web-2", "Tags": ["c", "a"]})
 
-    assert await read(there, "/v1/catalog/services") == {"Web": ["B", "a", "c"], "consul": []}
-    (node,) = await read(there, "/v1/catalog/nodes")
-    assert without(node, "ID") == node_of(there)
-    answer = await there.ask("/v1/catalog/datacenters")
+    assert await read(server, "/v1/catalog/services") == {"Web": ["B", "a", "c"], "consul": []}
+    (node,) = await read(server, "/v1/catalog/nodes")
+    assert without(node, "ID") == node_of(server)
+    answer = await server.ask("/v1/catalog/datacenters")
     assert answer.json() == ["dc1"]
     assert "x-consul-index" not in answer.headers
 
 
-@served
-async def test_catalog_node_has_services_by_id_and_as_a_list(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", WEB)
-    name = there.registry.name
+async def test_catalog_node_has_services_by_id_and_as_a_list(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", WEB)
+    name = server.registry.name
 
-    shown = await read(there, f"/v1/catalog/node/{name}")
-    listed = await read(there, f"/v1/catalog/node-services/{name}")
+    shown = await read(server, f"/v1/catalog/node/{name}")
+    listed = await read(server, f"/v1/catalog/node-services/{name}")
 
     assert set(shown) == {"Node", "Services"}
-    assert without(shown["Node"], "ID") == node_of(there)
+    assert without(shown["Node"], "ID") == node_of(server)
     assert set(shown["Services"]) == {"consul", "web-1"}
     assert without(shown["Services"]["web-1"], *INDEXES) == WEB_IN_CATALOG
     assert listed["Services"] == [shown["Services"]["consul"], shown["Services"]["web-1"]]
-    assert await read(there, "/v1/catalog/node/nobody") is None
-    assert await read(there, "/v1/catalog/node-services/nobody") == {"Node": None, "Services": []}
-    few = await read(there, f'/v1/catalog/node/{name}?filter=Service == "Web"')
+    assert await read(server, "/v1/catalog/node/nobody") is None
+    assert await read(server, "/v1/catalog/node-services/nobody") == {"Node": None, "Services": []}
+    few = await read(server, f'/v1/catalog/node/{name}?filter=Service == "Web"')
     assert set(few["Services"]) == {"web-1"}
 
 
-@served
-async def test_the_service_consul_is_every_server(there: Mounted) -> None:
-    (entry,) = await read(there, "/v1/health/service/consul?passing")
+async def test_the_service_consul_is_every_server(server: Mounted) -> None:
+    (entry,) = await read(server, "/v1/health/service/consul?passing")
 
-    port = int(there.standalone.native_address.rpartition(":")[2])
+    port = int(server.standalone.native_address.rpartition(":")[2])
     assert (entry["Service"]["ID"], entry["Service"]["Port"]) == ("consul", port)
-    assert entry["Checks"] == [serf_of(there.registry.name)]
-    assert len(await read(there, "/v1/catalog/service/consul")) == 1
+    assert entry["Checks"] == [serf_of(server.registry.name)]
+    assert len(await read(server, "/v1/catalog/service/consul")) == 1
 
 
-@served
-async def test_health_by_node_service_and_state(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", WEB)
-    name = there.registry.name
-    checks = await read(there, "/v1/health/checks/web")
+async def test_health_by_node_service_and_state(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", WEB)
+    name = server.registry.name
+    checks = await read(server, "/v1/health/checks/web")
 
     assert [each["CheckID"] for each in checks] == ["service:web-1"]
-    assert await read(there, f"/v1/health/node/{name}") == [serf_of(name), *checks]
-    assert await read(there, "/v1/health/node/nobody") == []
-    assert await read(there, "/v1/health/state/any") == [serf_of(name), *checks]
-    assert await read(there, "/v1/health/state/passing") == [serf_of(name), *checks]
-    assert await read(there, "/v1/health/state/critical") == []
-    await put(there, "/v1/agent/check/fail/service:web-1?note=broken")
-    (critical,) = await read(there, "/v1/health/state/critical")
+    assert await read(server, f"/v1/health/node/{name}") == [serf_of(name), *checks]
+    assert await read(server, "/v1/health/node/nobody") == []
+    assert await read(server, "/v1/health/state/any") == [serf_of(name), *checks]
+    assert await read(server, "/v1/health/state/passing") == [serf_of(name), *checks]
+    assert await read(server, "/v1/health/state/critical") == []
+    await put(server, "/v1/agent/check/fail/service:web-1?note=broken")
+    (critical,) = await read(server, "/v1/health/state/critical")
     assert (critical["Output"], critical["Status"]) == ("broken", "critical")
-    assert await read(there, "/v1/health/state/warning") == []
-    assert await read(there, "/v1/health/state/fine") == []
+    assert await read(server, "/v1/health/state/warning") == []
+    assert await read(server, "/v1/health/state/fine") == []
 
 
-@served
-async def test_agent_checks_are_those_of_the_services_and_the_node(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", WEB)
-    await put(there, "/v1/agent/check/register", {"Name": "disk", "TTL": "1m", "Notes": "space"})
+async def test_agent_checks_are_those_of_the_services_and_the_node(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", WEB)
+    await put(server, "/v1/agent/check/register", {"Name": "disk", "TTL": "1m", "Notes": "space"})
 
-    checks = (await there.ask("/v1/agent/checks")).json()
+    checks = (await server.ask("/v1/agent/checks")).json()
 
     assert set(checks) == {"disk", "service:web-1"}
     assert (checks["disk"]["Status"], checks["disk"]["ServiceID"]) == ("critical", "")
-    assert without(checks["service:web-1"], *INDEXES) == without(web_check(there), *INDEXES)
-    few = await there.ask('/v1/agent/checks?filter=ServiceID == "web-1"')
+    assert without(checks["service:web-1"], *INDEXES) == without(web_check(server), *INDEXES)
+    few = await server.ask('/v1/agent/checks?filter=ServiceID == "web-1"')
     assert set(few.json()) == {"service:web-1"}
 
 
-@served
-async def test_what_a_ttl_check_is_told_is_its_status_and_output(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10s"}})
+async def test_what_a_ttl_check_is_told_is_its_status_and_output(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10s"}})
 
     async def now() -> tuple[str, str]:
-        check = (await there.ask("/v1/agent/checks")).json()["service:web"]
+        check = (await server.ask("/v1/agent/checks")).json()["service:web"]
         return check["Status"], check["Output"]
 
     assert await now() == ("critical", "")
-    await put(there, "/v1/agent/check/pass/service:web?note=fine")
+    await put(server, "/v1/agent/check/pass/service:web?note=fine")
     assert await now() == ("passing", "fine")
-    await put(there, "/v1/agent/check/warn/service:web?note=slow")
+    await put(server, "/v1/agent/check/warn/service:web?note=slow")
     assert await now() == ("warning", "slow")
-    assert await read(there, "/v1/health/service/web?passing") == []
+    assert await read(server, "/v1/health/service/web?passing") == []
     update = {"Status": "critical", "Output": "gone"}
-    await put(there, "/v1/agent/check/update/service:web", update)
+    await put(server, "/v1/agent/check/update/service:web", update)
     assert await now() == ("critical", "gone")
-    await put(there, "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10s"}})
+    await put(server, "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10s"}})
     assert await now() == ("critical", "gone"), "a registration keeps what is known"
 
 
-@served
-async def test_several_checks_are_numbered(there: Mounted) -> None:
+async def test_several_checks_are_numbered(server: Mounted) -> None:
     checks = [{"TTL": "10s"}, {"TCP": "127.0.0.1:1", "Interval": "10s"}, {"TTL": "5s", "Name": "x"}]
-    await put(there, "/v1/agent/service/register", {"Name": "web", "Checks": checks})
+    await put(server, "/v1/agent/service/register", {"Name": "web", "Checks": checks})
 
-    shown = (await there.ask("/v1/agent/checks")).json()
+    shown = (await server.ask("/v1/agent/checks")).json()
 
     assert sorted(shown) == ["service:web:1", "service:web:2", "service:web:3"]
     assert shown["service:web:2"]["Type"] == "tcp"
@@ -338,66 +325,62 @@ async def test_several_checks_are_numbered(there: Mounted) -> None:
     assert shown["service:web:2"]["Definition"] == {"TCP": "127.0.0.1:1", "Interval": "10s"}
     assert shown["service:web:3"]["Name"] == "x"
     again = {"Name": "web", "Check": {"CheckID": "only", "TTL": "10s"}}
-    await put(there, "/v1/agent/service/register?replace-existing-checks", again)
-    assert set((await there.ask("/v1/agent/checks")).json()) == {"only"}
+    await put(server, "/v1/agent/service/register?replace-existing-checks", again)
+    assert set((await server.ask("/v1/agent/checks")).json()) == {"only"}
 
 
-@served
-async def test_maintenance_of_a_service_and_of_the_node(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", WEB)
+async def test_maintenance_of_a_service_and_of_the_node(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", WEB)
 
-    await put(there, "/v1/agent/service/maintenance/web-1?enable=true&reason=rest")
-    check = (await there.ask("/v1/agent/checks")).json()["_service_maintenance:web-1"]
+    await put(server, "/v1/agent/service/maintenance/web-1?enable=true&reason=rest")
+    check = (await server.ask("/v1/agent/checks")).json()["_service_maintenance:web-1"]
     assert (check["Status"], check["Notes"]) == ("critical", "rest")
     assert check["Name"] == "Service Maintenance Mode"
-    assert await read(there, "/v1/health/service/web?passing") == []
-    await there.ask("/v1/agent/health/service/id/web-1", 503)
-    await put(there, "/v1/agent/service/maintenance/web-1?enable=false")
-    assert len(await read(there, "/v1/health/service/web?passing")) == 1
-    await put(there, "/v1/agent/maintenance?enable=true")
-    assert "_node_maintenance" in (await there.ask("/v1/agent/checks")).json()
-    assert await read(there, "/v1/health/service/web?passing") == []
-    await put(there, "/v1/agent/maintenance?enable=false")
-    await put(there, "/v1/agent/maintenance?enable=false")
-    assert len(await read(there, "/v1/health/service/web?passing")) == 1
+    assert await read(server, "/v1/health/service/web?passing") == []
+    await server.ask("/v1/agent/health/service/id/web-1", 503)
+    await put(server, "/v1/agent/service/maintenance/web-1?enable=false")
+    assert len(await read(server, "/v1/health/service/web?passing")) == 1
+    await put(server, "/v1/agent/maintenance?enable=true")
+    assert "_node_maintenance" in (await server.ask("/v1/agent/checks")).json()
+    assert await read(server, "/v1/health/service/web?passing") == []
+    await put(server, "/v1/agent/maintenance?enable=false")
+    await put(server, "/v1/agent/maintenance?enable=false")
+    assert len(await read(server, "/v1/health/service/web?passing")) == 1
 
 
-@served
-async def test_agent_health_is_a_status_a_word_and_json(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", WEB)
+async def test_agent_health_is_a_status_a_word_and_json(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", WEB)
     path = "/v1/agent/health/service/id/web-1"
 
-    answer = await there.ask(path)
+    answer = await server.ask(path)
     assert answer.headers["x-consul-reason"] == "passing"
     assert set(answer.json()) == {"AggregatedStatus", "Service", "Checks"}
     assert answer.json()["AggregatedStatus"] == "passing"
-    await put(there, "/v1/agent/check/warn/service:web-1")
-    assert (await there.ask(f"{path}?format=text", 429)).text == "warning"
-    await put(there, "/v1/agent/check/fail/service:web-1")
-    answer = await there.ask(path, 503, headers={"accept": "text/plain"})
+    await put(server, "/v1/agent/check/warn/service:web-1")
+    assert (await server.ask(f"{path}?format=text", 429)).text == "warning"
+    await put(server, "/v1/agent/check/fail/service:web-1")
+    answer = await server.ask(path, 503, headers={"accept": "text/plain"})
     assert answer.text == "critical"
-    named = await there.ask("/v1/agent/health/service/name/web", 503)
+    named = await server.ask("/v1/agent/health/service/name/web", 503)
     assert [each["Service"]["ID"] for each in named.json()] == ["web-1"]
-    await there.ask("/v1/agent/health/service/id/nothing", 404)
-    await there.ask("/v1/agent/health/service/name/nothing", 404)
+    await server.ask("/v1/agent/health/service/id/nothing", 404)
+    await server.ask("/v1/agent/health/service/name/nothing", 404)
 
 
-@served
-async def test_agent_self_tells_the_datacenter_the_node_and_a_version(there: Mounted) -> None:
-    shown = (await there.ask("/v1/agent/self")).json()
+async def test_agent_self_tells_the_datacenter_the_node_and_a_version(server: Mounted) -> None:
+    shown = (await server.ask("/v1/agent/self")).json()
 
     assert set(shown) == {"Config", "DebugConfig", "Coord", "Member", "Stats", "Meta", "xDS"}
     assert shown["Config"]["Datacenter"] == shown["Config"]["PrimaryDatacenter"] == "dc1"
-    assert shown["Config"]["NodeName"] == there.registry.name
+    assert shown["Config"]["NodeName"] == server.registry.name
     assert [int(part) for part in shown["Config"]["Version"].split(".")] >= [1, 16]
-    leader = (await there.ask("/v1/status/leader")).json()
+    leader = (await server.ask("/v1/status/leader")).json()
     assert shown["Stats"]["consul"]["leader_addr"] == leader
     assert len(shown["Coord"]["Vec"]) == 8
-    assert (await there.ask("/v1/agent/members")).json() == [shown["Member"]]
+    assert (await server.ask("/v1/agent/members")).json() == [shown["Member"]]
 
 
-@served
-async def test_catalog_register_takes_a_node_a_service_and_checks(there: Mounted) -> None:
+async def test_catalog_register_takes_a_node_a_service_and_checks(server: Mounted) -> None:
     node_id = "40e4a748-2192-161a-0510-9bf59fe950b5"
     body = {
         "Datacenter": "dc1",
@@ -412,9 +395,9 @@ async def test_catalog_register_takes_a_node_a_service_and_checks(there: Mounted
         "SkipNodeUpdate": False,
     }  # fmt: skip
 
-    assert (await put(there, "/v1/catalog/register", body)).json() is True
+    assert (await put(server, "/v1/catalog/register", body)).json() is True
 
-    (entry,) = await read(there, "/v1/health/service/redis")
+    (entry,) = await read(server, "/v1/health/service/redis")
     assert without(entry["Node"], *INDEXES) == {
         "ID": node_id,
         "Node": "foobar",
@@ -426,18 +409,17 @@ async def test_catalog_register_takes_a_node_a_service_and_checks(there: Mounted
     assert entry["Service"]["ID"] == "redis1"
     assert entry["Service"]["Address"] == ""
     assert [each["CheckID"] for each in entry["Checks"]] == ["serfHealth", "service:redis1"]
-    assert (await there.ask("/v1/agent/services")).json() == {}
-    assert len(await read(there, "/v1/health/service/redis?node-meta=somekey:somevalue")) == 1
-    assert await read(there, "/v1/health/service/redis?node-meta=somekey:other") == []
-    few = await read(there, "/v1/catalog/services?node-meta=somekey:somevalue")
+    assert (await server.ask("/v1/agent/services")).json() == {}
+    assert len(await read(server, "/v1/health/service/redis?node-meta=somekey:somevalue")) == 1
+    assert await read(server, "/v1/health/service/redis?node-meta=somekey:other") == []
+    few = await read(server, "/v1/catalog/services?node-meta=somekey:somevalue")
     assert few == {"redis": ["v1"]}
     body["Check"]["Status"] = "critical"  # type: ignore[index]
-    await put(there, "/v1/catalog/register", body)
-    assert await read(there, "/v1/health/service/redis?passing") == []
+    await put(server, "/v1/catalog/register", body)
+    assert await read(server, "/v1/health/service/redis?passing") == []
 
 
-@served
-async def test_catalog_deregister_removes_a_check_a_service_or_the_node(there: Mounted) -> None:
+async def test_catalog_deregister_removes_a_check_a_service_or_the_node(server: Mounted) -> None:
     for name in ("a", "b"):
         body = {
             "Node": "n1",
@@ -445,27 +427,26 @@ async def test_catalog_deregister_removes_a_check_a_service_or_the_node(there: M
             "Service": {"Service": name},
             "Check": {"Name": f"check-{name}", "ServiceID": name, "Status": "passing"},
         }
-        await put(there, "/v1/catalog/register", body)
+        await put(server, "/v1/catalog/register", body)
 
     gone = {"Node": "n1", "CheckID": "check-a"}
-    assert (await put(there, "/v1/catalog/deregister", gone)).json() is True
-    assert await read(there, "/v1/health/checks/a") == []
-    assert (await put(there, "/v1/catalog/deregister", gone)).json() is True
-    await put(there, "/v1/catalog/deregister", {"Node": "n1", "ServiceID": "a"})
-    assert set((await read(there, "/v1/catalog/node/n1"))["Services"]) == {"b"}
-    await put(there, "/v1/catalog/deregister", {"Node": "n1"})
-    assert await read(there, "/v1/catalog/node/n1") is None
-    assert await read(there, "/v1/catalog/services") == {"consul": []}
+    assert (await put(server, "/v1/catalog/deregister", gone)).json() is True
+    assert await read(server, "/v1/health/checks/a") == []
+    assert (await put(server, "/v1/catalog/deregister", gone)).json() is True
+    await put(server, "/v1/catalog/deregister", {"Node": "n1", "ServiceID": "a"})
+    assert set((await read(server, "/v1/catalog/node/n1"))["Services"]) == {"b"}
+    await put(server, "/v1/catalog/deregister", {"Node": "n1"})
+    assert await read(server, "/v1/catalog/node/n1") is None
+    assert await read(server, "/v1/catalog/services") == {"consul": []}
 
 
-@served
-async def test_instances_of_other_doors_are_shown_as_services(there: Mounted) -> None:
-    await there.register("orders", "o-1", host="10.0.0.1", tags=("v1",), meta={"k": "v"})
-    await there.register("orders", "o-2", host="orders.example", health="warning")
-    await there.register("team-a/orders", "o-3", host="10.0.0.3", health="starting")
-    await there.register("idle", "i-1", weight=0.0)
+async def test_instances_of_other_doors_are_shown_as_services(server: Mounted) -> None:
+    await server.register("orders", "o-1", host="10.0.0.1", tags=("v1",), meta={"k": "v"})
+    await server.register("orders", "o-2", host="orders.example", health="warning")
+    await server.register("team-a/orders", "o-3", host="10.0.0.3", health="starting")
+    await server.register("idle", "i-1", weight=0.0)
 
-    first, second = await read(there, "/v1/health/service/orders")
+    first, second = await read(server, "/v1/health/service/orders")
 
     assert first["Node"]["Node"] == first["Node"]["Address"] == "10.0.0.1"
     assert first["Service"]["Address"] == "10.0.0.1"
@@ -473,25 +454,24 @@ async def test_instances_of_other_doors_are_shown_as_services(there: Mounted) ->
     assert [each["CheckID"] for each in first["Checks"]] == ["serfHealth"]
     assert "TaggedAddresses" not in second["Service"], "a host name is no address"
     assert [each["Status"] for each in second["Checks"]] == ["passing", "warning"]
-    (third,) = await read(there, "/v1/health/service/orders.team-a")
+    (third,) = await read(server, "/v1/health/service/orders.team-a")
     assert third["Service"]["Service"] == "orders.team-a"
     assert third["Checks"][-1]["Status"] == "critical"
-    assert await read(there, "/v1/health/service/idle?passing") == []
-    names = await read(there, "/v1/catalog/services")
+    assert await read(server, "/v1/health/service/idle?passing") == []
+    names = await read(server, "/v1/catalog/services")
     assert names == {"consul": [], "idle": [], "orders": ["v1"], "orders.team-a": []}
 
 
-@served
-async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(there: Mounted) -> None:
-    await put(there, "/v1/agent/service/register", WEB)
-    (record,) = (there.registry.catalog.service("web") or {}).values()
-    await there.registry.drain("web", record.instance.id, 0)
+async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(server: Mounted) -> None:
+    await put(server, "/v1/agent/service/register", WEB)
+    (record,) = (server.registry.catalog.service("web") or {}).values()
+    await server.registry.drain("web", record.instance.id, 0)
 
-    assert await read(there, "/v1/health/service/web?passing") == []
-    answer = await there.ask("/v1/agent/health/service/id/web-1?format=text", 503)
+    assert await read(server, "/v1/health/service/web?passing") == []
+    answer = await server.ask("/v1/agent/health/service/id/web-1?format=text", 503)
     assert answer.text == "maintenance"
-    await put(there, "/v1/agent/service/maintenance/web-1?enable=false")
-    assert len(await read(there, "/v1/health/service/web?passing")) == 1
+    await put(server, "/v1/agent/service/maintenance/web-1?enable=false")
+    assert len(await read(server, "/v1/health/service/web?passing")) == 1
 
 
 def test_a_leader_that_stood_still_tells_how_old_its_state_may_be() -> None:

@@ -1,16 +1,14 @@
 """What one registry shows, another takes: and what Consul's newer fields become."""
 
-import asyncio
-
 import pytest
-from tests.server.api.mounted import Mounted, mounted, served
+from tests.server.api.mounted import Mounted, mounted
 
 REGISTER = "/v1/agent/service/register"
 INDEXES = ("CreateIndex", "ModifyIndex")
 
 
-async def put(there: Mounted, path: str, body: object, status: int = 200) -> str:
-    return (await there.ask(path, status, method="PUT", json=body)).text
+async def put(server: Mounted, path: str, body: object, status: int = 200) -> str:
+    return (await server.ask(path, status, method="PUT", json=body)).text
 
 
 def told(shown: dict[str, object]) -> dict[str, object]:
@@ -18,28 +16,27 @@ def told(shown: dict[str, object]) -> dict[str, object]:
     return {name: value for name, value in shown.items() if name not in INDEXES}
 
 
-@served
-async def test_a_catalog_can_be_copied_from_what_health_service_shows(there: Mounted) -> None:
+async def test_a_catalog_can_be_copied_from_what_health_service_shows(server: Mounted) -> None:
     check = {"TTL": "60s", "Status": "passing"}
     ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "admin", "Port": 81}]
     books = {"Name": "books", "Ports": ports, "Address": "10.0.0.1", "Check": check}
-    await put(there, REGISTER, books)
-    (entry,) = (await there.ask("/v1/health/service/books")).json()
+    await put(server, REGISTER, books)
+    (entry,) = (await server.ask("/v1/health/service/books")).json()
     assert "Proxy" in entry["Service"]
     assert "Connect" in entry["Service"]
 
     copy = {"Node": "m5", "Address": "10.0.0.5"}
     copy |= {"Service": entry["Service"], "Checks": entry["Checks"]}
-    await put(there, "/v1/catalog/register", copy)
+    await put(server, "/v1/catalog/register", copy)
     node = {"Node": {"Verb": "set", "Node": {"Node": "m6", "Address": "10.0.0.6"}}}
     service = {"Service": {"Verb": "set", "Node": "m6", "Service": entry["Service"]}}
-    await put(there, "/v1/txn", [node, service])
+    await put(server, "/v1/txn", [node, service])
 
     checks = [{"Check": {"Verb": "set", "Check": c | {"Node": "m6"}}} for c in entry["Checks"]]
-    await put(there, "/v1/txn", checks)
+    await put(server, "/v1/txn", checks)
 
     found = {
-        each["Node"]["Node"]: each for each in (await there.ask("/v1/health/service/books")).json()
+        each["Node"]["Node"]: each for each in (await server.ask("/v1/health/service/books")).json()
     }
     for name in ("m5", "m6"):
         assert told(found[name]["Service"]) == told(entry["Service"])
@@ -48,15 +45,14 @@ async def test_a_catalog_can_be_copied_from_what_health_service_shows(there: Mou
         ]
 
 
-@served
-async def test_what_to_look_at_is_kept_for_whoever_does(there: Mounted) -> None:
+async def test_what_to_look_at_is_kept_for_whoever_does(server: Mounted) -> None:
     headers = {"Accept": ["a", "b"]}
     given = {"http": "http://10.0.0.1/", "interval": "90s", "timeout": 10**9, "header": headers}
     check = {"Name": "page", "Status": "passing", "Definition": given, "Type": "http"}
     machine = {"Node": "m1", "Address": "10.0.0.1", "NodeMeta": {"external-probe": "true"}}
-    await put(there, "/v1/catalog/register", {**machine, "Checks": [check]})
+    await put(server, "/v1/catalog/register", {**machine, "Checks": [check]})
 
-    page, _ = (await there.ask("/v1/health/node/m1")).json()
+    page, _ = (await server.ask("/v1/health/node/m1")).json()
     assert (page["CheckID"], page["Type"]) == ("page", "http")
     spans = {"Interval": "1m30s", "Timeout": "1s"}
     assert page["Definition"] == {"HTTP": "http://10.0.0.1/", "Header": headers, **spans}
@@ -71,31 +67,28 @@ async def test_what_to_look_at_is_kept_for_whoever_does(there: Mounted) -> None:
         {"Kind": "connect-proxy"},
     ],
 )
-@served
-async def test_a_part_of_a_mesh_is_refused(there: Mounted, mesh: dict[str, object]) -> None:
-    assert "no service mesh" in await put(there, REGISTER, {"Name": "web", **mesh}, 400)
+async def test_a_part_of_a_mesh_is_refused(server: Mounted, mesh: dict[str, object]) -> None:
+    assert "no service mesh" in await put(server, REGISTER, {"Name": "web", **mesh}, 400)
 
 
-@served
-async def test_named_ports_are_kept_and_the_default_is_the_service_s(there: Mounted) -> None:
+async def test_named_ports_are_kept_and_the_default_is_the_service_s(server: Mounted) -> None:
     ports = [
         {"Name": "metrics", "Port": 9100, "Default": False},
         {"Name": "http", "Port": 8080, "Default": True},
     ]
-    await put(there, REGISTER, {"Name": "web", "Address": "10.0.0.1", "Ports": ports})
+    await put(server, REGISTER, {"Name": "web", "Address": "10.0.0.1", "Ports": ports})
 
-    (entry,) = (await there.ask("/v1/health/service/web")).json()
+    (entry,) = (await server.ask("/v1/health/service/web")).json()
     assert (entry["Service"]["Port"], entry["Service"]["Ports"]) == (8080, ports)
-    (instance,) = (await there.ask("/api/v1/services/web")).json()["instances"]
+    (instance,) = (await server.ask("/api/v1/services/web")).json()["instances"]
     assert (instance["port"], instance["ports"]) == (8080, {"metrics": 9100, "http": 8080})
-    (flat,) = (await there.ask("/v1/catalog/service/web")).json()
+    (flat,) = (await server.ask("/v1/catalog/service/web")).json()
     assert (flat["ServicePort"], flat["ServicePorts"]) == (8080, ports)
-    (target,) = (await there.ask("/prometheus/sd?service=web")).json()
+    (target,) = (await server.ask("/prometheus/sd?service=web")).json()
     assert target["targets"] == ["10.0.0.1:9100"]
 
 
-@served
-async def test_names_and_texts_are_as_long_and_as_many_as_a_request(there: Mounted) -> None:
+async def test_names_and_texts_are_as_long_and_as_many_as_a_request(server: Mounted) -> None:
     ports = [{"Name": f"{n}" * 100, "Port": n, "Default": n == 1} for n in range(1, 65)]
     headers = {"Authorization": ["Bearer " + "x" * 4_000]}
     page = {
@@ -105,9 +98,9 @@ async def test_names_and_texts_are_as_long_and_as_many_as_a_request(there: Mount
         "Notes": "n" * 5_000,
     }
     body = {"Name": "w" * 2_000, "Ports": ports, "Checks": [{"TTL": "1h"}, page]}
-    await put(there, f"{REGISTER}?node={'m' * 250}", body)
+    await put(server, f"{REGISTER}?node={'m' * 250}", body)
 
-    (entry,) = (await there.ask(f"/v1/health/service/{'w' * 2_000}")).json()
+    (entry,) = (await server.ask(f"/v1/health/service/{'w' * 2_000}")).json()
     assert entry["Service"]["Ports"] == ports
     assert {check["Name"] for check in entry["Checks"][1:]} == {f"Service '{'w' * 2_000}' check"}
 
@@ -122,29 +115,26 @@ async def test_names_and_texts_are_as_long_and_as_many_as_a_request(there: Mount
         [{"Name": "a", "Port": 80, "Default": True}, {"Name": "b", "Port": 81, "Default": True}],
     ],
 )
-@served
 async def test_ports_that_name_no_one_default_are_refused(
-    there: Mounted, ports: list[dict[str, object]]
+    server: Mounted, ports: list[dict[str, object]]
 ) -> None:
-    assert "Default" in await put(there, REGISTER, {"Name": "web", "Ports": ports}, 400)
+    assert "Default" in await put(server, REGISTER, {"Name": "web", "Ports": ports}, 400)
 
 
-@served
-async def test_a_locality_s_zone_is_the_instance_s(there: Mounted) -> None:
+async def test_a_locality_s_zone_is_the_instance_s(server: Mounted) -> None:
     locality = {"Region": "eu-west-1", "Zone": "eu-west-1a"}
-    await put(there, REGISTER, {"Name": "web", "Port": 80, "Locality": locality})
+    await put(server, REGISTER, {"Name": "web", "Port": 80, "Locality": locality})
 
-    (instance,) = (await there.ask("/api/v1/services/web?zone=eu-west-1a")).json()["instances"]
+    (instance,) = (await server.ask("/api/v1/services/web?zone=eu-west-1a")).json()["instances"]
     assert instance["zone"] == "eu-west-1a"
-    (flat,) = (await there.ask("/v1/catalog/service/web")).json()
+    (flat,) = (await server.ask("/v1/catalog/service/web")).json()
     assert flat["ServiceLocality"] == locality
 
 
-@served
-async def test_a_socket_s_path_is_kept(there: Mounted) -> None:
-    await put(there, REGISTER, {"Name": "sock", "SocketPath": "/run/x.sock"})
+async def test_a_socket_s_path_is_kept(server: Mounted) -> None:
+    await put(server, REGISTER, {"Name": "sock", "SocketPath": "/run/x.sock"})
 
-    (flat,) = (await there.ask("/v1/catalog/service/sock")).json()
+    (flat,) = (await server.ask("/v1/catalog/service/sock")).json()
     assert (flat["ServiceSocketPath"], flat["ServicePort"]) == ("/run/x.sock", 0)
 
 
@@ -162,48 +152,42 @@ async def test_a_socket_s_path_is_kept(there: Mounted) -> None:
         "peerings",
     ],
 )
-@served
-async def test_a_list_of_what_there_is_none_of_is_empty(there: Mounted, path: str) -> None:
-    answer = await there.ask(f"/v1/{path}")
+async def test_a_list_of_what_there_is_none_of_is_empty(server: Mounted, path: str) -> None:
+    answer = await server.ask(f"/v1/{path}")
 
     assert answer.json() == []
     assert int(answer.headers["x-consul-index"]) > 0
 
 
 @pytest.mark.parametrize("path", ["catalog/services", "health/service/web", "kv/a"])
-@served
 async def test_namespaces_and_partitions_are_refused_as_consul_does(
-    there: Mounted, path: str
+    server: Mounted, path: str
 ) -> None:
     for name, feature in (("ns", "Namespaces"), ("partition", "Partitions")):
-        answer = await there.ask(f"/v1/{path}?{name}=default", 400)
+        answer = await server.ask(f"/v1/{path}?{name}=default", 400)
         assert answer.text == (
             f'Invalid query parameter: "{name}" - {feature} are a Consul Enterprise feature'
         )
 
 
-@served
-async def test_what_the_agent_does_not_have_is_critical_in_json(there: Mounted) -> None:
-    by_id = await there.ask("/v1/agent/health/service/id/nobody", 404)
+async def test_what_the_agent_does_not_have_is_critical_in_json(server: Mounted) -> None:
+    by_id = await server.ask("/v1/agent/health/service/id/nobody", 404)
     assert by_id.json() == {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-    assert (await there.ask("/v1/agent/health/service/name/nobody", 404)).json() == []
+    assert (await server.ask("/v1/agent/health/service/name/nobody", 404)).json() == []
 
 
-def test_the_datacenter_has_the_name_that_it_was_given() -> None:
-    async def story() -> None:
-        async with mounted(datacenter="eu1") as there:
-            await put(there, REGISTER, {"Name": "web", "Port": 80})
+async def test_the_datacenter_has_the_name_that_it_was_given() -> None:
+    async with mounted(datacenter="eu1") as server:
+        await put(server, REGISTER, {"Name": "web", "Port": 80})
 
-            assert (await there.ask("/v1/catalog/datacenters")).json() == ["eu1"]
-            (entry,) = (await there.ask("/v1/health/service/web?dc=eu1")).json()
-            assert entry["Node"]["Datacenter"] == "eu1"
-            config = (await there.ask("/v1/agent/self")).json()["Config"]
-            assert config["Datacenter"] == "eu1"
-            await there.ask("/v1/health/service/web?dc=dc1", 500)
-            await put(
-                there,
-                "/v1/catalog/register",
-                {"Datacenter": "eu1", "Node": "m1", "Address": "10.0.0.1"},
-            )
-
-    asyncio.run(story())
+        assert (await server.ask("/v1/catalog/datacenters")).json() == ["eu1"]
+        (entry,) = (await server.ask("/v1/health/service/web?dc=eu1")).json()
+        assert entry["Node"]["Datacenter"] == "eu1"
+        config = (await server.ask("/v1/agent/self")).json()["Config"]
+        assert config["Datacenter"] == "eu1"
+        await server.ask("/v1/health/service/web?dc=dc1", 500)
+        await put(
+            server,
+            "/v1/catalog/register",
+            {"Datacenter": "eu1", "Node": "m1", "Address": "10.0.0.1"},
+        )

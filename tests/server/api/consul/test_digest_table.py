@@ -3,29 +3,28 @@
 import asyncio
 
 import pytest
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._server.api.consul.blocking_queries import DigestTable, tags_digest
 from waypost._server.registry import chunking
 
 
-@served
 async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_told(
-    there: Mounted, monkeypatch: pytest.MonkeyPatch
+    server: Mounted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chunking, "PIECE_S", -1)
     names = [f"s{n}" for n in range(100)]
-    await asyncio.gather(*(there.register(name, "i") for name in names))
-    table = DigestTable(there.registry, tags_digest, lambda: 0)
+    await asyncio.gather(*(server.register(name, "i") for name in names))
+    table = DigestTable(server.registry, tags_digest, lambda: 0)
     refreshing = asyncio.create_task(table.refresh())
     await asyncio.sleep(0)
     (passed,) = table.rows
-    await there.register(passed, "i", tags=("new",))
-    await asyncio.gather(*(there.register(n, "i", tags=("x",)) for n in names if n != passed))
+    await server.register(passed, "i", tags=("new",))
+    await asyncio.gather(*(server.register(n, "i", tags=("x",)) for n in names if n != passed))
     await refreshing
     told = table.index()
     assert table.rows[passed] == (passed, ())
-    assert told < (there.registry.catalog.service_revision(passed) or 0)
+    assert told < (server.registry.catalog.service_revision(passed) or 0)
 
     await table.refresh()
 

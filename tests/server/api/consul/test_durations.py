@@ -1,7 +1,7 @@
 """Durations as Go's, wherever a client gives one."""
 
 import pytest
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._protocol.durations import format_duration, parse_go_duration
 from waypost._server.api.consul.bodies import read_ns
@@ -74,27 +74,25 @@ def test_datacenter_goes_before_dc() -> None:
 @pytest.mark.parametrize(
     "given", ["1m", "60s", "0.5m30s", "60000ms", "+60s", "60000000000ns", 60 * 10**9, 6e10]
 )
-@served
-async def test_every_field_takes_every_form(there: Mounted, given: str | float) -> None:
+async def test_every_field_takes_every_form(server: Mounted, given: str | float) -> None:
     probed = {"CheckID": "probed", "TCP": "127.0.0.1:1", "Interval": given, "Timeout": given}
     told = {"CheckID": "told", "TTL": given, "DeregisterCriticalServiceAfter": given}
     body = {"Name": "web", "Port": 80, "Checks": [probed, told]}
-    await there.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.ask("/v1/agent/service/register", method="PUT", json=body)
     session = {"LockDelay": given, "TTL": given if isinstance(given, str) else f"{given:.0f}ns"}
-    await there.ask("/v1/session/create", method="PUT", json=session)
+    await server.ask("/v1/session/create", method="PUT", json=session)
 
-    checks = (await there.ask("/v1/agent/checks")).json()
+    checks = (await server.ask("/v1/agent/checks")).json()
     assert (checks["probed"]["Interval"], checks["probed"]["Timeout"]) == ("1m0s", "1m0s")
     spans = {"TTL": "1m0s", "DeregisterCriticalServiceAfter": "1m0s"}
     assert checks["told"]["Definition"] == spans
-    (opened,) = (await there.ask("/v1/session/list")).json()
+    (opened,) = (await server.ask("/v1/session/list")).json()
     assert (opened["LockDelay"], opened["TTL"]) == (60 * 10**9, "1m0s")
 
 
-@served
-async def test_a_check_of_no_time_is_none(there: Mounted) -> None:
+async def test_a_check_of_no_time_is_none(server: Mounted) -> None:
     nothing = [{"TTL": "0s"}, {"TTL": 0}, {"Interval": "0s", "Timeout": "0s"}, {}]
     body = {"Name": "web", "Port": 80, "Checks": nothing}
-    await there.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.ask("/v1/agent/service/register", method="PUT", json=body)
 
-    assert (await there.ask("/v1/agent/checks")).json() == {}
+    assert (await server.ask("/v1/agent/checks")).json() == {}

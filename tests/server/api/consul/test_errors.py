@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 REGISTER = "/v1/agent/service/register"
 CHECK = "/v1/agent/check/register"
@@ -51,13 +51,14 @@ CHECK = "/v1/agent/check/register"
         ("/v1/catalog/deregister", {"Node": "n", "Datacenter": "dc9"}, 500, "No path to"),
     ],
 )
-@served
-async def test_a_wrong_write(there: Mounted, path: str, body: Any, status: int, words: str) -> None:
-    answer = await there.ask(path, status, method="PUT", json=body)
+async def test_a_wrong_write(
+    server: Mounted, path: str, body: Any, status: int, words: str
+) -> None:
+    answer = await server.ask(path, status, method="PUT", json=body)
 
     assert words in answer.text
     assert answer.headers["content-type"].startswith("text/plain")
-    assert there.registry.catalog.services.instance_count == 0
+    assert server.registry.catalog.services.instance_count == 0
 
 
 @pytest.mark.parametrize(
@@ -76,49 +77,43 @@ async def test_a_wrong_write(there: Mounted, path: str, body: Any, status: int, 
         ("filter=Service.ID ==", 400, "Failed to create boolean expression evaluator"),
     ],
 )
-@served
-async def test_a_wrong_read(there: Mounted, query: str, status: int, words: str) -> None:
-    assert words in (await there.ask(f"/v1/health/service/web?{query}", status)).text
+async def test_a_wrong_read(server: Mounted, query: str, status: int, words: str) -> None:
+    assert words in (await server.ask(f"/v1/health/service/web?{query}", status)).text
 
 
-@served
-async def test_a_wrong_cache_control_is_refused_and_a_right_one_read(there: Mounted) -> None:
+async def test_a_wrong_cache_control_is_refused_and_a_right_one_read(server: Mounted) -> None:
     path = "/v1/health/service/web?cached"
 
-    await there.ask(path, 400, headers={"cache-control": "max-age=old"})
-    answer = await there.ask(path, headers={"cache-control": "max-age=5, must-revalidate"})
+    await server.ask(path, 400, headers={"cache-control": "max-age=old"})
+    answer = await server.ask(path, headers={"cache-control": "max-age=5, must-revalidate"})
     assert (answer.headers["x-cache"], answer.headers["age"]) == ("HIT", "0")
 
 
-@served
-async def test_a_check_that_is_not_told_cannot_be_told(there: Mounted) -> None:
+async def test_a_check_that_is_not_told_cannot_be_told(server: Mounted) -> None:
     check = {"Name": "x", "TCP": "127.0.0.1:1", "Interval": "1h"}
-    await there.ask(CHECK, method="PUT", json=check)
+    await server.ask(CHECK, method="PUT", json=check)
 
-    answer = await there.ask("/v1/agent/check/pass/x", 500, method="PUT")
+    answer = await server.ask("/v1/agent/check/pass/x", 500, method="PUT")
 
     assert answer.text == 'CheckID "x" does not have associated TTL'
 
 
-@served
-async def test_a_token_is_taken_wherever_it_is_given(there: Mounted) -> None:
+async def test_a_token_is_taken_wherever_it_is_given(server: Mounted) -> None:
     for options in (
         {"headers": {"x-consul-token": "t"}},
         {"headers": {"authorization": "Bearer t"}},
         {"params": {"token": "t"}},
     ):
-        await there.ask("/v1/catalog/services", **options)
+        await server.ask("/v1/catalog/services", **options)
 
 
-@served
-async def test_a_page_of_another_site_changes_nothing(there: Mounted) -> None:
+async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:
     headers = {"origin": "http://evil.example"}
 
-    await there.ask(REGISTER, 403, method="PUT", json={"Name": "x"}, headers=headers)
+    await server.ask(REGISTER, 403, method="PUT", json={"Name": "x"}, headers=headers)
 
 
-@served
-async def test_names_are_read_in_any_case_and_unknown_ones_are_ignored(there: Mounted) -> None:
+async def test_names_are_read_in_any_case_and_unknown_ones_are_ignored(server: Mounted) -> None:
     body = {
         "name": "web",
         "enable_tag_override": True,
@@ -128,11 +123,11 @@ async def test_names_are_read_in_any_case_and_unknown_ones_are_ignored(there: Mo
         "meta": {"Some_Key": "v"},
         "check": {"ttl": 10_000_000_000, "deregister_critical_service_after": "1m30s"},
     }
-    await there.ask(REGISTER, method="PUT", json=body)
+    await server.ask(REGISTER, method="PUT", json=body)
 
-    shown = (await there.ask("/v1/agent/services")).json()["web"]
+    shown = (await server.ask("/v1/agent/services")).json()["web"]
     assert shown["EnableTagOverride"] is True
     assert shown["TaggedAddresses"] == {"Lan": {"Address": "10.0.0.9", "Port": 9}}
     assert shown["Meta"] == {"Some_Key": "v"}
-    check = (await there.ask("/v1/agent/checks")).json()["service:web"]
+    check = (await server.ask("/v1/agent/checks")).json()["service:web"]
     assert check["Definition"] == {"TTL": "10s", "DeregisterCriticalServiceAfter": "1m30s"}

@@ -1,49 +1,42 @@
 """What holds for every endpoint: routes, methods, errors, headers."""
 
-import asyncio
-
-from tests.server.api.mounted import Mounted, mounted, served
+from tests.server.api.mounted import Mounted, mounted
 
 
-@served
-async def test_status_names_the_leader_as_a_json_string(there: Mounted) -> None:
-    answer = await there.ask("/v1/status/leader")
+async def test_status_names_the_leader_as_a_json_string(server: Mounted) -> None:
+    answer = await server.ask("/v1/status/leader")
 
-    assert answer.json() == there.standalone.native_address
+    assert answer.json() == server.standalone.native_address
     assert answer.headers["content-type"] == "application/json"
     assert "x-consul-index" not in answer.headers
-    assert (await there.ask("/v1/status/peers")).json() == [there.standalone.native_address]
+    assert (await server.ask("/v1/status/peers")).json() == [server.standalone.native_address]
 
 
-@served
-async def test_an_unknown_path_is_404_in_plain_text(there: Mounted) -> None:
-    answer = await there.ask("/v1/nothing", 404)
+async def test_an_unknown_path_is_404_in_plain_text(server: Mounted) -> None:
+    answer = await server.ask("/v1/nothing", 404)
 
     assert answer.text == "Invalid URL path: /v1/nothing"
     assert answer.headers["content-type"].startswith("text/plain")
 
 
-@served
-async def test_what_is_not_supported_says_why(there: Mounted) -> None:
-    assert (await there.ask("/v1/acl/tokens", 401)).text == "ACL support disabled"
-    assert (await there.ask("/v1/agent/token/x", 401, method="PUT")).text == "ACL support disabled"
-    assert "no service mesh" in (await there.ask("/v1/connect/ca/roots", 404)).text
-    assert "prepared queries" in (await there.ask("/v1/query", 404, method="POST")).text
-    assert "SIGTERM" in (await there.ask("/v1/agent/leave", 404, method="PUT")).text
+async def test_what_is_not_supported_says_why(server: Mounted) -> None:
+    assert (await server.ask("/v1/acl/tokens", 401)).text == "ACL support disabled"
+    assert (await server.ask("/v1/agent/token/x", 401, method="PUT")).text == "ACL support disabled"
+    assert "no service mesh" in (await server.ask("/v1/connect/ca/roots", 404)).text
+    assert "prepared queries" in (await server.ask("/v1/query", 404, method="POST")).text
+    assert "SIGTERM" in (await server.ask("/v1/agent/leave", 404, method="PUT")).text
 
 
-@served
-async def test_a_wrong_method_is_405_and_names_the_right_ones(there: Mounted) -> None:
-    answer = await there.ask("/v1/status/leader", 405, method="DELETE")
+async def test_a_wrong_method_is_405_and_names_the_right_ones(server: Mounted) -> None:
+    answer = await server.ask("/v1/status/leader", 405, method="DELETE")
 
     assert answer.headers["allow"] == "OPTIONS,GET"
-    options = await there.ask("/v1/status/leader", 200, method="OPTIONS")
+    options = await server.ask("/v1/status/leader", 200, method="OPTIONS")
     assert options.headers["allow"] == "OPTIONS,GET"
     assert options.content == b""
 
 
-@served
-async def test_a_path_with_empty_parts_leads_to_the_one_without(there: Mounted) -> None:
+async def test_a_path_with_empty_parts_leads_to_the_one_without(server: Mounted) -> None:
     """Many put a slash between an address and a path that have one already."""
     for path, location in (
         ("//v1/status/leader", "/v1/status/leader"),
@@ -51,21 +44,17 @@ async def test_a_path_with_empty_parts_leads_to_the_one_without(there: Mounted) 
         ("/v1/kv/%2Fa", "/v1/kv/a"),
     ):
         for method in ("GET", "PUT"):
-            url = f"http://{there.standalone.http_address}{path}"
-            answer = await there.ask(url, 301, method=method)
+            url = f"http://{server.standalone.http_address}{path}"
+            answer = await server.ask(url, 301, method=method)
             assert answer.headers["location"] == location
-    assert (await there.ask("/v1/kv/?keys")).json() == []
+    assert (await server.ask("/v1/kv/?keys")).json() == []
 
 
-@served
-async def test_pretty_is_indented(there: Mounted) -> None:
-    assert (await there.ask("/v1/status/peers?pretty")).text.startswith("[\n    ")
+async def test_pretty_is_indented(server: Mounted) -> None:
+    assert (await server.ask("/v1/status/peers?pretty")).text.startswith("[\n    ")
 
 
-def test_a_door_that_is_left_out_is_not_there() -> None:
-    async def main() -> None:
-        async with mounted(without={"consul"}) as there:
-            answer = await there.ask("/v1/status/leader", 404)
-            assert answer.headers["content-type"] == "application/problem+json"
-
-    asyncio.run(main())
+async def test_a_door_that_is_left_out_is_not_there() -> None:
+    async with mounted(without={"consul"}) as server:
+        answer = await server.ask("/v1/status/leader", 404)
+        assert answer.headers["content-type"] == "application/problem+json"

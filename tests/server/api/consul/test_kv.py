@@ -5,17 +5,17 @@ import base64
 import functools
 
 from msgspec.structs import replace
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 
-async def put(there: Mounted, path: str, value: bytes = b"v", **params: str) -> bool:
-    answer = await there.ask(f"/v1/kv/{path}", method="PUT", content=value, params=params)
+async def put(server: Mounted, path: str, value: bytes = b"v", **params: str) -> bool:
+    answer = await server.ask(f"/v1/kv/{path}", method="PUT", content=value, params=params)
     assert answer.headers["content-type"] == "application/json"
     return bool(answer.json())
 
 
-async def session(there: Mounted, **fields: object) -> str:
-    answer = await there.ask("/v1/session/create", method="PUT", json=fields)
+async def session(server: Mounted, **fields: object) -> str:
+    answer = await server.ask("/v1/session/create", method="PUT", json=fields)
     return str(answer.json()["ID"])
 
 
@@ -23,11 +23,10 @@ def index_of(answer: object) -> int:
     return int(answer.headers["x-consul-index"])  # type: ignore[attr-defined]
 
 
-@served
-async def test_a_key_is_shown_with_every_field(there: Mounted) -> None:
-    assert await put(there, "a/b", b"value", flags=str(2**64 - 1))
+async def test_a_key_is_shown_with_every_field(server: Mounted) -> None:
+    assert await put(server, "a/b", b"value", flags=str(2**64 - 1))
 
-    answer = await there.ask("/v1/kv/a/b")
+    answer = await server.ask("/v1/kv/a/b")
 
     (entry,) = answer.json()
     assert entry == {
@@ -43,32 +42,29 @@ async def test_a_key_is_shown_with_every_field(there: Mounted) -> None:
     assert int(answer.headers["x-consul-lastcontact"]) == 0
 
 
-@served
-async def test_an_empty_value_is_null(there: Mounted) -> None:
-    await put(there, "empty", b"")
+async def test_an_empty_value_is_null(server: Mounted) -> None:
+    await put(server, "empty", b"")
 
-    assert (await there.ask("/v1/kv/empty")).json()[0]["Value"] is None
-    assert (await there.ask("/v1/kv/empty?raw")).content == b""
+    assert (await server.ask("/v1/kv/empty")).json()[0]["Value"] is None
+    assert (await server.ask("/v1/kv/empty?raw")).content == b""
 
 
-@served
-async def test_a_missing_key_is_404_with_nothing_but_its_index(there: Mounted) -> None:
+async def test_a_missing_key_is_404_with_nothing_but_its_index(server: Mounted) -> None:
     for path in ("none", "none?raw", "none?recurse", "none?keys", "?recurse"):
-        answer = await there.ask(f"/v1/kv/{path}", 404)
+        answer = await server.ask(f"/v1/kv/{path}", 404)
         assert answer.content == b""
         assert index_of(answer) == 1
 
-    await put(there, "other")
-    await put(there, "another")
-    assert index_of(await there.ask("/v1/kv/none", 404)) == there.registry.revision > 1
-    assert (await there.ask("/v1/kv/", 400)).text == "Missing key name"
+    await put(server, "other")
+    await put(server, "another")
+    assert index_of(await server.ask("/v1/kv/none", 404)) == server.registry.revision > 1
+    assert (await server.ask("/v1/kv/", 400)).text == "Missing key name"
 
 
-@served
-async def test_raw_is_the_bytes_and_no_browser_runs_them(there: Mounted) -> None:
-    await put(there, "page", b"<script>\x00\xff")
+async def test_raw_is_the_bytes_and_no_browser_runs_them(server: Mounted) -> None:
+    await put(server, "page", b"<script>\x00\xff")
 
-    answer = await there.ask("/v1/kv/page?raw")
+    answer = await server.ask("/v1/kv/page?raw")
 
     assert answer.content == b"<script>\x00\xff"
     assert answer.headers["content-type"] == "text/plain"
@@ -77,8 +73,7 @@ async def test_raw_is_the_bytes_and_no_browser_runs_them(there: Mounted) -> None
     assert index_of(answer) > 0
 
 
-@served
-async def test_keys_may_be_any_text(there: Mounted) -> None:
+async def test_keys_may_be_any_text(server: Mounted) -> None:
     for path, key in (
         ("a%20b%23c%3Fd", "a b#c?d"),
         ("dir/", "dir/"),
@@ -86,30 +81,28 @@ async def test_keys_may_be_any_text(there: Mounted) -> None:
         ("a%2Fb", "a/b"),
         ("100%25", "100%"),
     ):
-        assert await put(there, path)
-        assert (await there.ask(f"/v1/kv/{path}")).json()[0]["Key"] == key
+        assert await put(server, path)
+        assert (await server.ask(f"/v1/kv/{path}")).json()[0]["Key"] == key
 
 
-@served
-async def test_recurse_lists_all_under_a_prefix_by_key(there: Mounted) -> None:
+async def test_recurse_lists_all_under_a_prefix_by_key(server: Mounted) -> None:
     for key in ("app/b", "app/a", "apple", "app", "other", "app/a/x"):
-        await put(there, key)
+        await put(server, key)
 
-    listed = (await there.ask("/v1/kv/app?recurse")).json()
+    listed = (await server.ask("/v1/kv/app?recurse")).json()
     assert [entry["Key"] for entry in listed] == ["app", "app/a", "app/a/x", "app/b", "apple"]
-    listed = (await there.ask("/v1/kv/app/?recurse=")).json()
+    listed = (await server.ask("/v1/kv/app/?recurse=")).json()
     assert [entry["Key"] for entry in listed] == ["app/a", "app/a/x", "app/b"]
-    assert len((await there.ask("/v1/kv/?recurse")).json()) == 6
+    assert len((await server.ask("/v1/kv/?recurse")).json()) == 6
 
 
-@served
-async def test_keys_are_names_up_to_the_separator(there: Mounted) -> None:
-    assert (await there.ask("/v1/kv/?keys")).json() == []
+async def test_keys_are_names_up_to_the_separator(server: Mounted) -> None:
+    assert (await server.ask("/v1/kv/?keys")).json() == []
     for key in ("web/a", "web/b/1", "web/b/2", "web/bc", "x"):
-        await put(there, key)
+        await put(server, key)
 
     async def names(path: str) -> object:
-        return (await there.ask(f"/v1/kv/{path}")).json()
+        return (await server.ask(f"/v1/kv/{path}")).json()
 
     assert await names("web/?keys") == ["web/a", "web/b/1", "web/b/2", "web/bc"]
     assert await names("web/?keys&separator=/") == ["web/a", "web/b/", "web/bc"]
@@ -117,103 +110,97 @@ async def test_keys_are_names_up_to_the_separator(there: Mounted) -> None:
     assert await names("web/b?keys&separator=/") == ["web/b/", "web/bc"]
 
 
-@served
-async def test_cas_sets_what_it_says_and_nothing_else(there: Mounted) -> None:
-    assert not await put(there, "k", cas="7")
-    assert await put(there, "k", b"1", cas="0")
-    assert not await put(there, "k", b"2", cas="0")
-    modified = (await there.ask("/v1/kv/k")).json()[0]["ModifyIndex"]
-    assert not await put(there, "k", b"2", cas=str(modified + 1))
-    assert await put(there, "k", b"2", cas=str(modified))
+async def test_cas_sets_what_it_says_and_nothing_else(server: Mounted) -> None:
+    assert not await put(server, "k", cas="7")
+    assert await put(server, "k", b"1", cas="0")
+    assert not await put(server, "k", b"2", cas="0")
+    modified = (await server.ask("/v1/kv/k")).json()[0]["ModifyIndex"]
+    assert not await put(server, "k", b"2", cas=str(modified + 1))
+    assert await put(server, "k", b"2", cas=str(modified))
 
-    stale = await there.ask(f"/v1/kv/k?cas={modified}", method="DELETE")
+    stale = await server.ask(f"/v1/kv/k?cas={modified}", method="DELETE")
     assert stale.json() is False
-    modified = (await there.ask("/v1/kv/k")).json()[0]["ModifyIndex"]
-    assert (await there.ask(f"/v1/kv/k?cas={modified}", method="DELETE")).json() is True
-    assert (await there.ask("/v1/kv/k?cas=3", method="DELETE")).json() is True  # it is gone
-    await there.ask("/v1/kv/k", 404)
+    modified = (await server.ask("/v1/kv/k")).json()[0]["ModifyIndex"]
+    assert (await server.ask(f"/v1/kv/k?cas={modified}", method="DELETE")).json() is True
+    assert (await server.ask("/v1/kv/k?cas=3", method="DELETE")).json() is True  # it is gone
+    await server.ask("/v1/kv/k", 404)
 
 
-@served
-async def test_delete_answers_true_and_takes_a_tree_with_recurse(there: Mounted) -> None:
+async def test_delete_answers_true_and_takes_a_tree_with_recurse(server: Mounted) -> None:
     for key in ("a/1", "a/2", "ab", "b"):
-        await put(there, key)
+        await put(server, key)
 
-    assert (await there.ask("/v1/kv/none", method="DELETE")).json() is True
-    assert (await there.ask("/v1/kv/a/1", method="DELETE")).json() is True
-    assert (await there.ask("/v1/kv/a?recurse", method="DELETE")).json() is True
-    assert (await there.ask("/v1/kv/?keys")).json() == ["b"]
-    assert (await there.ask("/v1/kv/", 400, method="DELETE")).text == "Missing key name"
-    assert (await there.ask("/v1/kv/?recurse", method="DELETE")).json() is True
-    assert (await there.ask("/v1/kv/?keys")).json() == []
+    assert (await server.ask("/v1/kv/none", method="DELETE")).json() is True
+    assert (await server.ask("/v1/kv/a/1", method="DELETE")).json() is True
+    assert (await server.ask("/v1/kv/a?recurse", method="DELETE")).json() is True
+    assert (await server.ask("/v1/kv/?keys")).json() == ["b"]
+    assert (await server.ask("/v1/kv/", 400, method="DELETE")).text == "Missing key name"
+    assert (await server.ask("/v1/kv/?recurse", method="DELETE")).json() is True
+    assert (await server.ask("/v1/kv/?keys")).json() == []
 
 
-@served
-async def test_what_cannot_be_combined_or_read_is_400(there: Mounted) -> None:
+async def test_what_cannot_be_combined_or_read_is_400(server: Mounted) -> None:
     for path in ("k?cas=0&acquire=x", "k?acquire=x&release=x", "k?cas=1&release=x"):
-        answer = await there.ask(f"/v1/kv/{path}", 400, method="PUT")
+        answer = await server.ask(f"/v1/kv/{path}", 400, method="PUT")
         assert answer.text.startswith("Conflicting flags: ")
-    await there.ask("/v1/kv/k?recurse&cas=1", 400, method="DELETE")
+    await server.ask("/v1/kv/k?recurse&cas=1", 400, method="DELETE")
     for path in ("k?flags=-1", "k?flags=x", f"k?flags={2**64}", "k?cas="):
-        assert "ParseUint" in (await there.ask(f"/v1/kv/{path}", 400, method="PUT")).text
-    assert (await there.ask("/v1/kv/", 400, method="PUT")).text == "Missing key name"
-    await there.ask("/v1/kv/k", 404)
+        assert "ParseUint" in (await server.ask(f"/v1/kv/{path}", 400, method="PUT")).text
+    assert (await server.ask("/v1/kv/", 400, method="PUT")).text == "Missing key name"
+    await server.ask("/v1/kv/k", 404)
 
 
-@served
-async def test_a_value_over_512_kib_is_413(there: Mounted) -> None:
-    assert await put(there, "k", bytes(512 * 1024))
+async def test_a_value_over_512_kib_is_413(server: Mounted) -> None:
+    assert await put(server, "k", bytes(512 * 1024))
 
-    too_large = await there.ask("/v1/kv/k", 413, method="PUT", content=bytes(512 * 1024 + 1))
+    too_large = await server.ask("/v1/kv/k", 413, method="PUT", content=bytes(512 * 1024 + 1))
     assert "max size: 524288 bytes" in too_large.text
-    await there.ask("/v1/kv/k", 413, method="PUT", content=bytes(3 << 20))
+    await server.ask("/v1/kv/k", 413, method="PUT", content=bytes(3 << 20))
 
 
-@served
-async def test_keys_take_no_more_than_they_may(there: Mounted) -> None:
-    node = there.standalone.node
-    await put(there, "old", bytes(2_000))
+async def test_keys_take_no_more_than_they_may(server: Mounted) -> None:
+    node = server.standalone.node
+    await put(server, "old", bytes(2_000))
     node.settings = replace(node.settings, keys_bytes_max=node.catalog.keys.size + 1_000)
 
-    refused = await there.ask("/v1/kv/k", 500, method="PUT", content=bytes(2_000))
+    refused = await server.ask("/v1/kv/k", 500, method="PUT", content=bytes(2_000))
 
     assert "--keys-max" in refused.text
-    assert await put(there, "old", bytes(1_999))  # what shrinks always goes through
+    assert await put(server, "old", bytes(1_999))  # what shrinks always goes through
     body = [{"KV": {"Verb": "set", "Key": f"k{number}", "Value": ""}} for number in range(4)]
-    assert "--keys-max" in (await there.ask("/v1/txn", 500, method="PUT", json=body)).text
-    await there.ask("/v1/kv/old", method="DELETE")
-    assert await put(there, "k", bytes(2_000))
+    assert "--keys-max" in (await server.ask("/v1/txn", 500, method="PUT", json=body)).text
+    await server.ask("/v1/kv/old", method="DELETE")
+    assert await put(server, "k", bytes(2_000))
 
 
-@served
-async def test_one_session_holds_a_lock(there: Mounted) -> None:
-    one, two = await session(there, LockDelay=0), await session(there, LockDelay="0s")
+async def test_one_session_holds_a_lock(server: Mounted) -> None:
+    one, two = await session(server, LockDelay=0), await session(server, LockDelay="0s")
 
-    assert await put(there, "lock", b"one", acquire=one)
-    assert not await put(there, "lock", b"two", acquire=two)
-    (entry,) = (await there.ask("/v1/kv/lock")).json()
+    assert await put(server, "lock", b"one", acquire=one)
+    assert not await put(server, "lock", b"two", acquire=two)
+    (entry,) = (await server.ask("/v1/kv/lock")).json()
     assert (entry["Session"], entry["LockIndex"]) == (one, 1)
-    assert not await put(there, "lock", b"", release=two)
-    assert await put(there, "lock", b"", release=one)
-    (entry,) = (await there.ask("/v1/kv/lock")).json()
+    assert not await put(server, "lock", b"", release=two)
+    assert await put(server, "lock", b"", release=one)
+    (entry,) = (await server.ask("/v1/kv/lock")).json()
     assert "Session" not in entry
-    assert await put(there, "lock", b"two", acquire=two)
-    assert (await there.ask("/v1/kv/lock")).json()[0]["LockIndex"] == 2
+    assert await put(server, "lock", b"two", acquire=two)
+    assert (await server.ask("/v1/kv/lock")).json()[0]["LockIndex"] == 2
 
-    answer = await there.ask("/v1/kv/lock?acquire=nobody", 500, method="PUT")
+    answer = await server.ask("/v1/kv/lock?acquire=nobody", 500, method="PUT")
     assert answer.text == 'invalid session "nobody"'
-    await there.ask("/v1/kv/lock?acquire=", 500, method="PUT")
+    await server.ask("/v1/kv/lock?acquire=", 500, method="PUT")
 
 
 # Blocking queries
 
 
-async def blocked(there: Mounted, path: str, index: int) -> "asyncio.Task[object]":
+async def blocked(server: Mounted, path: str, index: int) -> "asyncio.Task[object]":
     """Begin a blocking query, and return when it waits."""
-    door_waits = there.standalone.node.key_waits
+    door_waits = server.standalone.node.key_waits
     before = len(door_waits._by_key) + len(door_waits._by_prefix) + len(door_waits._by_topic)
     task = asyncio.ensure_future(
-        there.client.get(f"/v1/{path}{'&' if '?' in path else '?'}index={index}&wait=60s")
+        server.client.get(f"/v1/{path}{'&' if '?' in path else '?'}index={index}&wait=60s")
     )
     while (
         len(door_waits._by_key) + len(door_waits._by_prefix) + len(door_waits._by_topic) == before
@@ -223,47 +210,44 @@ async def blocked(there: Mounted, path: str, index: int) -> "asyncio.Task[object
     return task
 
 
-@served
-async def test_a_blocking_query_wakes_for_its_own_key_alone(there: Mounted) -> None:
-    await put(there, "a", b"1")
-    index = index_of(await there.ask("/v1/kv/a"))
-    waiting = await blocked(there, "kv/a", index)
+async def test_a_blocking_query_wakes_for_its_own_key_alone(server: Mounted) -> None:
+    await put(server, "a", b"1")
+    index = index_of(await server.ask("/v1/kv/a"))
+    waiting = await blocked(server, "kv/a", index)
 
-    await put(there, "b", b"1")
-    await put(there, "a", b"1")  # changes nothing
-    await put(there, "ab", b"1")
+    await put(server, "b", b"1")
+    await put(server, "a", b"1")  # changes nothing
+    await put(server, "ab", b"1")
     await asyncio.sleep(0.02)
     assert not waiting.done()
-    await put(there, "a", b"2")
+    await put(server, "a", b"2")
 
     answer = await waiting
     assert answer.json()[0]["Value"] == base64.b64encode(b"2").decode()  # type: ignore[attr-defined]
     assert index_of(answer) > index
 
 
-@served
-async def test_a_query_on_a_missing_key_waits_until_it_is_there(there: Mounted) -> None:
-    await put(there, "other")
-    index = index_of(await there.ask("/v1/kv/new", 404))
-    waiting = await blocked(there, "kv/new", index)
+async def test_a_query_on_a_missing_key_waits_until_it_is_there(server: Mounted) -> None:
+    await put(server, "other")
+    index = index_of(await server.ask("/v1/kv/new", 404))
+    waiting = await blocked(server, "kv/new", index)
 
-    await put(there, "another")
+    await put(server, "another")
     await asyncio.sleep(0.02)
     assert not waiting.done()
-    await put(there, "new", b"1")
+    await put(server, "new", b"1")
 
     assert (await waiting).json()[0]["Key"] == "new"  # type: ignore[attr-defined]
 
 
-@served
-async def test_a_removal_wakes_who_waits_and_is_seen_by_who_comes_later(there: Mounted) -> None:
-    await put(there, "dir/a")
-    index = index_of(await there.ask("/v1/kv/dir/a"))
-    listed = index_of(await there.ask("/v1/kv/dir/?recurse"))
-    single = await blocked(there, "kv/dir/a", index)
-    tree = await blocked(there, "kv/dir/?recurse", listed)
+async def test_a_removal_wakes_who_waits_and_is_seen_by_who_comes_later(server: Mounted) -> None:
+    await put(server, "dir/a")
+    index = index_of(await server.ask("/v1/kv/dir/a"))
+    listed = index_of(await server.ask("/v1/kv/dir/?recurse"))
+    single = await blocked(server, "kv/dir/a", index)
+    tree = await blocked(server, "kv/dir/?recurse", listed)
 
-    await there.ask("/v1/kv/dir?recurse", method="DELETE")
+    await server.ask("/v1/kv/dir?recurse", method="DELETE")
 
     for waiting, path, before in (
         (single, "kv/dir/a?", index),
@@ -272,66 +256,62 @@ async def test_a_removal_wakes_who_waits_and_is_seen_by_who_comes_later(there: M
         answer = await waiting
         assert answer.status_code == 404  # type: ignore[attr-defined]
         assert index_of(answer) > before
-        later = await there.client.get(f"/v1/{path}index={before}&wait=60s")
+        later = await server.client.get(f"/v1/{path}index={before}&wait=60s")
         assert later.status_code == 404
         assert index_of(later) >= index_of(answer)
 
 
-@served
-async def test_a_prefix_wakes_for_what_is_under_it_alone(there: Mounted) -> None:
-    await put(there, "p/a")
-    index = index_of(await there.ask("/v1/kv/p/?keys"))
-    waiting = await blocked(there, "kv/p/?keys", index)
+async def test_a_prefix_wakes_for_what_is_under_it_alone(server: Mounted) -> None:
+    await put(server, "p/a")
+    index = index_of(await server.ask("/v1/kv/p/?keys"))
+    waiting = await blocked(server, "kv/p/?keys", index)
 
-    await put(there, "p")
-    await put(there, "q/a")
+    await put(server, "p")
+    await put(server, "q/a")
     await asyncio.sleep(0.02)
     assert not waiting.done()
-    await put(there, "p/b")
+    await put(server, "p/b")
 
     assert (await waiting).json() == ["p/a", "p/b"]  # type: ignore[attr-defined]
 
 
-@served
 async def test_who_asks_for_several_prefixes_in_turn_does_not_sleep_on_an_empty_one(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
     """As Spring does: for the configuration of all programs, and then for its own."""
-    await put(there, "config/shop/color", b"red")
-    await put(there, "config/gone/color")
-    await there.ask("/v1/kv/config/gone/color", method="DELETE")
+    await put(server, "config/shop/color", b"red")
+    await put(server, "config/gone/color")
+    await server.ask("/v1/kv/config/gone/color", method="DELETE")
     for empty in ("config/application/", "config/gone/", "config/shop/color/", "zebra/"):
-        index = index_of(await there.ask(f"/v1/kv/{empty}?recurse", 404))
-        waiting = await blocked(there, f"kv/{empty}?recurse", index)
+        index = index_of(await server.ask(f"/v1/kv/{empty}?recurse", 404))
+        waiting = await blocked(server, f"kv/{empty}?recurse", index)
         if empty == "zebra/":
-            await put(there, "elsewhere", b"1")
+            await put(server, "elsewhere", b"1")
         else:
-            await put(there, "config/shop/color", f"before {empty}".encode())
+            await put(server, "config/shop/color", f"before {empty}".encode())
 
         assert index_of(await waiting) > index
 
-        later = await there.client.get(f"/v1/kv/{empty}?recurse&index={index}&wait=60s")
+        later = await server.client.get(f"/v1/kv/{empty}?recurse&index={index}&wait=60s")
         assert later.status_code == 404
         assert index_of(later) > index
 
 
-@served
 async def test_who_comes_back_to_a_missing_key_is_answered_if_any_key_changed_meanwhile(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
-    await put(there, "a")
-    index = index_of(await there.ask("/v1/kv/none", 404))
-    await put(there, "a", b"other")
+    await put(server, "a")
+    index = index_of(await server.ask("/v1/kv/none", 404))
+    await put(server, "a", b"other")
 
-    answer = await there.client.get(f"/v1/kv/none?index={index}&wait=60s")
+    answer = await server.client.get(f"/v1/kv/none?index={index}&wait=60s")
 
     assert (answer.status_code, index_of(answer) > index) == (404, True)
 
 
-@served
-async def test_who_gives_up_waiting_leaves_nothing_behind(there: Mounted) -> None:
-    waits = there.standalone.node.key_waits
-    tasks = [await blocked(there, path, 1) for path in ("kv/a", "kv/b?recurse", "session/list")]
+async def test_who_gives_up_waiting_leaves_nothing_behind(server: Mounted) -> None:
+    waits = server.standalone.node.key_waits
+    tasks = [await blocked(server, path, 1) for path in ("kv/a", "kv/b?recurse", "session/list")]
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
@@ -340,15 +320,14 @@ async def test_who_gives_up_waiting_leaves_nothing_behind(there: Mounted) -> Non
         await asyncio.sleep(0.002)
 
 
-@served
-async def test_no_wake_up_is_lost_between_an_answer_and_the_next_question(there: Mounted) -> None:
+async def test_no_wake_up_is_lost_between_an_answer_and_the_next_question(server: Mounted) -> None:
     """Watchers that follow by index alone see the last of many changes."""
     last, keys = 200, ("w/a", "w/b", "v/c")
 
     async def follow(path: str, is_last: "functools.partial[bool]") -> int:
         index, seen = 0, 0
         while True:
-            answer = await there.client.get(f"/v1/kv/{path}index={index}&wait=10s")
+            answer = await server.client.get(f"/v1/kv/{path}index={index}&wait=10s")
             assert index_of(answer) >= index
             index, seen = index_of(answer), seen + 1
             if is_last(answer):
@@ -359,7 +338,7 @@ async def test_no_wake_up_is_lost_between_an_answer_and_the_next_question(there:
         return b"%d" % value in values
 
     for key in keys:
-        await put(there, key, b"0")
+        await put(server, key, b"0")
     is_last = functools.partial(has_value, last)
     followers = [asyncio.ensure_future(follow(f"{key}?", is_last)) for key in keys]  # type: ignore[arg-type]
     followers += [
@@ -368,7 +347,7 @@ async def test_no_wake_up_is_lost_between_an_answer_and_the_next_question(there:
     ]
     for value in range(1, last + 1):
         for key in keys:
-            await put(there, key, b"%d" % value)
+            await put(server, key, b"%d" % value)
 
     async with asyncio.timeout(20):
         await asyncio.gather(*followers)

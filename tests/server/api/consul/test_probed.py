@@ -2,13 +2,11 @@
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import msgspec
 import pytest
-import uvloop
-from tests.server.api.mounted import Mounted, mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._protocol.commands import PutCheck
 from waypost._protocol.health_checks import Check, validate_check
@@ -17,65 +15,62 @@ from waypost.errors import Invalid
 REGISTER = "/v1/agent/service/register"
 
 
-async def until_status(there: Mounted, check_id: str, status: str) -> dict[str, Any]:
+async def until_status(server: Mounted, check_id: str, status: str) -> dict[str, Any]:
     async with asyncio.timeout(20):
         while True:
-            shown: dict[str, Any] = (await there.ask("/v1/agent/checks")).json()[check_id]
+            shown: dict[str, Any] = (await server.ask("/v1/agent/checks")).json()[check_id]
             if shown["Status"] == status:
                 return shown
             await asyncio.sleep(0.02)
 
 
-@served
-async def test_a_ttl_that_nobody_renews_runs_out(there: Mounted) -> None:
+async def test_a_ttl_that_nobody_renews_runs_out(server: Mounted) -> None:
     body = {"Name": "web", "Port": 80, "Check": {"TTL": "100ms", "Status": "passing"}}
-    await there.ask(REGISTER, method="PUT", json=body)
+    await server.ask(REGISTER, method="PUT", json=body)
 
-    shown = await until_status(there, "service:web", "critical")
+    shown = await until_status(server, "service:web", "critical")
 
     assert shown["Output"].startswith("TTL expired")
-    assert (await there.ask("/v1/health/service/web?passing")).json() == []
-    await there.ask("/v1/agent/check/pass/service:web", method="PUT")
-    await until_status(there, "service:web", "passing")
+    assert (await server.ask("/v1/health/service/web?passing")).json() == []
+    await server.ask("/v1/agent/check/pass/service:web", method="PUT")
+    await until_status(server, "service:web", "passing")
 
 
-@served
-async def test_an_http_check_is_made(there: Mounted) -> None:
-    url = f"http://{there.standalone.http_address}/"
+async def test_an_http_check_is_made(server: Mounted) -> None:
+    url = f"http://{server.standalone.http_address}/"
     body = {
         "Name": "web",
         "Port": 80,
         "Checks": [
             {"CheckID": "page", "HTTP": url, "Interval": "1s", "Timeout": "5s"},
             {"CheckID": "none", "HTTP": f"{url}nothing", "Interval": "1s", "Timeout": "5s"},
-            {"CheckID": "port", "TCP": there.standalone.http_address, "Interval": "1s"},
+            {"CheckID": "port", "TCP": server.standalone.http_address, "Interval": "1s"},
         ],
     }
-    await there.ask(REGISTER, method="PUT", json=body)
+    await server.ask(REGISTER, method="PUT", json=body)
 
-    shown = await until_status(there, "page", "passing")
+    shown = await until_status(server, "page", "passing")
     assert "200" in shown["Output"]
-    await until_status(there, "port", "passing")
+    await until_status(server, "port", "passing")
     async with asyncio.timeout(20):
-        while "404" not in (await until_status(there, "none", "critical"))["Output"]:
+        while "404" not in (await until_status(server, "none", "critical"))["Output"]:
             await asyncio.sleep(0.05)
 
 
-@served
-async def test_an_alias_is_as_the_service_that_it_names(there: Mounted) -> None:
+async def test_an_alias_is_as_the_service_that_it_names(server: Mounted) -> None:
     web = {"Name": "web", "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}}
-    await there.ask(REGISTER, method="PUT", json=web)
+    await server.ask(REGISTER, method="PUT", json=web)
     side = {"Name": "side", "Port": 81, "Check": {"CheckID": "as-web", "AliasService": "web"}}
-    await there.ask(REGISTER, method="PUT", json=side)
+    await server.ask(REGISTER, method="PUT", json=side)
 
-    await until_status(there, "as-web", "passing")
-    await there.ask("/v1/agent/check/fail/service:web", method="PUT")
-    await until_status(there, "as-web", "critical")
-    await there.ask("/v1/agent/check/pass/service:web", method="PUT")
-    await until_status(there, "as-web", "passing")
-    await there.ask("/v1/agent/maintenance?enable=true", method="PUT")
-    await there.ask("/v1/agent/check/warn/service:web", method="PUT")
-    await until_status(there, "as-web", "warning")  # the node's own check counts for both
+    await until_status(server, "as-web", "passing")
+    await server.ask("/v1/agent/check/fail/service:web", method="PUT")
+    await until_status(server, "as-web", "critical")
+    await server.ask("/v1/agent/check/pass/service:web", method="PUT")
+    await until_status(server, "as-web", "passing")
+    await server.ask("/v1/agent/maintenance?enable=true", method="PUT")
+    await server.ask("/v1/agent/check/warn/service:web", method="PUT")
+    await until_status(server, "as-web", "warning")  # the node's own check counts for both
 
 
 SCRIPT = {
@@ -84,32 +79,20 @@ SCRIPT = {
 }
 
 
-def serving_scripts(test: Callable[[Mounted], Awaitable[None]]) -> Callable[[], None]:
-    def run() -> None:
-        async def main() -> None:
-            async with mounted(check_scripts=True) as there:
-                await test(there)
+@pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+async def test_a_script_is_run_where_the_node_was_told_to(server: Mounted) -> None:
+    await server.ask(REGISTER, method="PUT", json=SCRIPT)
 
-        uvloop.run(main())
-
-    run.__name__ = test.__name__
-    return run
-
-
-@serving_scripts
-async def test_a_script_is_run_where_the_node_was_told_to(there: Mounted) -> None:
-    await there.ask(REGISTER, method="PUT", json=SCRIPT)
-
-    shown = await until_status(there, "c", "passing")
+    shown = await until_status(server, "c", "passing")
     assert (shown["Type"], shown["Interval"], shown["Output"]) == ("script", "1s", "7\n")
     assert "sh" not in str(shown["Definition"])
     by_name = {"ID": "d", "Name": "d", "ScriptArgs": ["sh", "-c", "exit 1"], "Interval": "1s"}
-    await there.ask("/v1/agent/check/register", method="PUT", json=by_name)
-    await until_status(there, "d", "warning")
+    await server.ask("/v1/agent/check/register", method="PUT", json=by_name)
+    await until_status(server, "d", "warning")
 
 
-@serving_scripts
-async def test_a_script_needs_an_interval_and_a_program(there: Mounted) -> None:
+@pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None:
     for check, says in (
         ({"Args": ["true"]}, "Interval must be > 0"),
         ({"Args": [""], "Interval": "1s"}, "check.args"),
@@ -118,26 +101,26 @@ async def test_a_script_needs_an_interval_and_a_program(there: Mounted) -> None:
         ({"Script": "true", "Interval": "1s"}, "use Args"),
     ):
         body = {"Name": "job", "Check": check}
-        answer = await there.ask(REGISTER, 400, method="PUT", json=body)
+        answer = await server.ask(REGISTER, 400, method="PUT", json=body)
         assert says in answer.text
 
 
-@serving_scripts
-async def test_a_script_is_taken_from_nobody_but_programs_on_the_machine(there: Mounted) -> None:
+@pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+async def test_a_script_is_taken_from_nobody_but_programs_on_the_machine(server: Mounted) -> None:
     for header in (
-        {"Origin": f"http://{there.standalone.http_address}"},  # a page, perhaps by rebinding
+        {"Origin": f"http://{server.standalone.http_address}"},  # a page, perhaps by rebinding
         {"X-Forwarded-For": "10.0.0.7"},
         {"Forwarded": "for=10.0.0.7"},
         {"Via": "1.1 proxy"},
     ):
-        answer = await there.ask(REGISTER, 400, method="PUT", json=SCRIPT, headers=header)
+        answer = await server.ask(REGISTER, 400, method="PUT", json=SCRIPT, headers=header)
         assert "--check-scripts" in answer.text
-    assert (await there.ask("/v1/agent/services")).json() == {}
+    assert (await server.ask("/v1/agent/services")).json() == {}
 
 
-@serving_scripts
-async def test_no_probe_of_the_registry_itself_brings_it_a_script(there: Mounted) -> None:
-    url = f"http://{there.standalone.http_address}{REGISTER}"
+@pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+async def test_no_probe_of_the_registry_itself_brings_it_a_script(server: Mounted) -> None:
+    url = f"http://{server.standalone.http_address}{REGISTER}"
     probe = {
         "CheckID": "probe",
         "HTTP": url,
@@ -146,129 +129,123 @@ async def test_no_probe_of_the_registry_itself_brings_it_a_script(there: Mounted
         "Header": {"Waypost-Probe": [""]},
         "Interval": "1s",
     }
-    await there.ask(REGISTER, method="PUT", json={"Name": "web", "Port": 80, "Check": probe})
+    await server.ask(REGISTER, method="PUT", json={"Name": "web", "Port": 80, "Check": probe})
 
     async with asyncio.timeout(20):
-        while "--check-scripts" not in (await until_status(there, "probe", "critical"))["Output"]:
+        while "--check-scripts" not in (await until_status(server, "probe", "critical"))["Output"]:
             await asyncio.sleep(0.05)
-    assert list((await there.ask("/v1/agent/services")).json()) == ["web"]
+    assert list((await server.ask("/v1/agent/services")).json()) == ["web"]
     for name in ("Transfer-Encoding", "content-length", "Connection"):
         probe["Header"] = {name: ["chunked"]}  # with a second request in the body
         body = {"Name": "web", "Port": 80, "Check": probe}
-        await there.ask(REGISTER, method="PUT", json=body)
-        (state,) = there.registry.checks("web", "web")
+        await server.ask(REGISTER, method="PUT", json=body)
+        (state,) = server.registry.checks("web", "web")
         assert state.check.headers == {}, "how long a request is, the prober says"
 
 
-@serving_scripts
-async def test_no_other_door_takes_a_script(there: Mounted) -> None:
-    await there.register("job", "job")
-    path, name = "/api/v1/services/job/instances/job/checks/c", there.registry.name
-    answer = await there.ask(path, 400, method="PUT", json={"kind": "script"})
+@pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+async def test_no_other_door_takes_a_script(server: Mounted) -> None:
+    await server.register("job", "job")
+    path, name = "/api/v1/services/job/instances/job/checks/c", server.registry.name
+    answer = await server.ask(path, 400, method="PUT", json={"kind": "script"})
     assert "kind" in answer.text
     check = Check("c", kind="script", args=("true",), runs_on=name)
     with pytest.raises(Invalid, match="by the Consul door alone"):
-        await there.registry.put_check("job", "job", check)
+        await server.registry.put_check("job", "job", check)
     with pytest.raises(Invalid, match="by the Consul door alone"):
         validate_check(msgspec.structs.replace(check, kind="ttl", ttl_ms=1_000))
 
 
-@serving_scripts
-async def test_a_script_of_another_node_is_left_to_that_one(there: Mounted) -> None:
-    await there.register("job", "job", node=there.registry.name)
+@pytest.mark.parametrize("server_options", [{"check_scripts": True}])
+async def test_a_script_of_another_node_is_left_to_that_one(server: Mounted) -> None:
+    await server.register("job", "job", node=server.registry.name)
     theirs = Check("c", kind="script", args=("true",), runs_on="elsewhere", interval_ms=1_000)
-    own = msgspec.structs.replace(theirs, id="own", runs_on=there.registry.name)
-    await there.registry.write([PutCheck("job", "job", "", each) for each in (theirs, own)])
+    own = msgspec.structs.replace(theirs, id="own", runs_on=server.registry.name)
+    await server.registry.write([PutCheck("job", "job", "", each) for each in (theirs, own)])
 
-    await until_status(there, "own", "passing")
+    await until_status(server, "own", "passing")
     await asyncio.sleep(1.2)  # longer than the interval
-    shown = await until_status(there, "c", "critical")
+    shown = await until_status(server, "c", "critical")
     assert shown["Output"] == ""
 
 
-@served
-async def test_a_node_that_was_not_told_to_takes_no_script(there: Mounted) -> None:
-    answer = await there.ask(REGISTER, 400, method="PUT", json=SCRIPT)
+async def test_a_node_that_was_not_told_to_takes_no_script(server: Mounted) -> None:
+    answer = await server.ask(REGISTER, 400, method="PUT", json=SCRIPT)
 
     assert "started with --check-scripts" in answer.text
 
 
-async def passing(there: Mounted, service: str) -> list[str]:
-    entries = (await there.ask(f"/v1/health/service/{service}?passing")).json()
+async def passing(server: Mounted, service: str) -> list[str]:
+    entries = (await server.ask(f"/v1/health/service/{service}?passing")).json()
     return [entry["Service"]["ID"] for entry in entries]
 
 
-@served
-async def test_a_check_that_is_registered_again_keeps_how_it_is(there: Mounted) -> None:
+async def test_a_check_that_is_registered_again_keeps_how_it_is(server: Mounted) -> None:
     """Configuration management does so every few minutes, with the ``Status`` of the first day."""
     for path, service in ((REGISTER, {}), ("/v1/agent/check/register", {"ServiceID": "web"})):
-        await there.ask(REGISTER, method="PUT", json={"Name": "web", "Port": 80})
+        await server.ask(REGISTER, method="PUT", json={"Name": "web", "Port": 80})
         check = {"ID": "beat", "Name": "beat", "TTL": "1h", "Status": "critical", **service}
         body = check if service else {"Name": "web", "Port": 80, "Check": check}
-        await there.ask(path, method="PUT", json=body)
-        assert await passing(there, "web") == []
-        await there.ask("/v1/agent/check/pass/beat?note=fine", method="PUT")
+        await server.ask(path, method="PUT", json=body)
+        assert await passing(server, "web") == []
+        await server.ask("/v1/agent/check/pass/beat?note=fine", method="PUT")
 
-        await there.ask(path, method="PUT", json=body)
+        await server.ask(path, method="PUT", json=body)
 
-        assert await passing(there, "web") == ["web"]
-        shown = (await there.ask("/v1/agent/checks")).json()["beat"]
+        assert await passing(server, "web") == ["web"]
+        shown = (await server.ask("/v1/agent/checks")).json()["beat"]
         assert (shown["Status"], shown["Output"]) == ("passing", "fine")
-        await there.ask("/v1/agent/check/fail/beat", method="PUT")
+        await server.ask("/v1/agent/check/fail/beat", method="PUT")
         check["Status"] = "passing"
-        await there.ask(path, method="PUT", json=body)
-        assert await passing(there, "web") == [], "a dead one does not come back to life"
-        await there.ask("/v1/agent/service/deregister/web", method="PUT")
+        await server.ask(path, method="PUT", json=body)
+        assert await passing(server, "web") == [], "a dead one does not come back to life"
+        await server.ask("/v1/agent/service/deregister/web", method="PUT")
 
 
-@served
 async def test_of_several_services_with_one_check_id_the_last_has_it_and_each_gets_healthy(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
     for number in range(1, 4):
         check = {"CheckID": "alive", "TTL": "1h"}
         body = {"Name": "worker", "ID": f"w-{number}", "Port": 80, "Checks": [check, check]}
-        await there.ask(REGISTER, method="PUT", json=body)
-        await there.ask("/v1/agent/check/pass/alive", method="PUT")
+        await server.ask(REGISTER, method="PUT", json=body)
+        await server.ask("/v1/agent/check/pass/alive", method="PUT")
 
-    assert await passing(there, "worker") == ["w-1", "w-2", "w-3"]
-    assert (await there.ask("/v1/agent/checks")).json()["alive"]["ServiceID"] == "w-3"
+    assert await passing(server, "worker") == ["w-1", "w-2", "w-3"]
+    assert (await server.ask("/v1/agent/checks")).json()["alive"]["ServiceID"] == "w-3"
     of_node = {"ID": "alive", "Name": "alive", "TTL": "1h"}
-    await there.ask("/v1/agent/check/register", method="PUT", json=of_node)
-    shown = (await there.ask("/v1/agent/checks")).json()["alive"]
+    await server.ask("/v1/agent/check/register", method="PUT", json=of_node)
+    shown = (await server.ask("/v1/agent/checks")).json()["alive"]
     assert (shown["ServiceID"], shown["Status"]) == ("", "passing")
 
 
-@served
-async def test_a_check_id_is_one_check_of_its_node_in_the_catalog_too(there: Mounted) -> None:
+async def test_a_check_id_is_one_check_of_its_node_in_the_catalog_too(server: Mounted) -> None:
     node = {"Node": "m1", "Address": "10.0.0.1"}
     alive = {"CheckID": "alive", "Name": "alive", "Status": "critical"}
     for number in (1, 2):
         service = {"ID": f"w-{number}", "Service": "worker"}
         body = {**node, "Service": service, "Check": {**alive, "ServiceID": f"w-{number}"}}
-        await there.ask("/v1/catalog/register", method="PUT", json=body)
-    assert await passing(there, "worker") == ["w-1"]
+        await server.ask("/v1/catalog/register", method="PUT", json=body)
+    assert await passing(server, "worker") == ["w-1"]
 
     body = {**node, "Check": {**alive, "Status": "passing"}}
-    await there.ask("/v1/catalog/register", method="PUT", json=body)
-    assert await passing(there, "worker") == ["w-1", "w-2"]
+    await server.ask("/v1/catalog/register", method="PUT", json=body)
+    assert await passing(server, "worker") == ["w-1", "w-2"]
 
 
-@served
-async def test_a_service_that_gets_another_name_keeps_its_named_check(there: Mounted) -> None:
+async def test_a_service_that_gets_another_name_keeps_its_named_check(server: Mounted) -> None:
     for name in ("old", "new"):
         check = {"CheckID": "c", "TTL": "1h"}
         body = {"Name": name, "ID": "one", "Port": 80, "Check": check}
-        await there.ask(REGISTER, method="PUT", json=body)
+        await server.ask(REGISTER, method="PUT", json=body)
         if name == "old":
-            await there.ask("/v1/agent/check/pass/c", method="PUT")
+            await server.ask("/v1/agent/check/pass/c", method="PUT")
 
-    assert await passing(there, "new") == ["one"]
-    assert await passing(there, "old") == []
+    assert await passing(server, "new") == ["one"]
+    assert await passing(server, "old") == []
 
 
-@served
-async def test_a_service_is_registered_though_its_check_can_never_pass(there: Mounted) -> None:
+async def test_a_service_is_registered_though_its_check_can_never_pass(server: Mounted) -> None:
     """As in Consul, where such a check is critical, and says why."""
     for check in (
         {"HTTP": "localhost:8080/health", "Status": "passing"},
@@ -279,19 +256,18 @@ async def test_a_service_is_registered_though_its_check_can_never_pass(there: Mo
     ):
         body = {"Name": "web", "Port": 80, "Check": {"Interval": "10s", **check}}
         for _ in range(2):
-            await there.ask(REGISTER, method="PUT", json=body)
-            shown = (await there.ask("/v1/agent/checks")).json()["service:web"]
+            await server.ask(REGISTER, method="PUT", json=body)
+            shown = (await server.ask("/v1/agent/checks")).json()["service:web"]
             assert (shown["Status"], shown["Interval"]) == ("critical", "10s")
             assert shown["Output"].startswith("check.target")
-    body["Check"] = {"HTTP": f"http://{there.standalone.http_address}/", "Interval": "10s"}
-    await there.ask(REGISTER, method="PUT", json=body)
-    await until_status(there, "service:web", "passing")
+    body["Check"] = {"HTTP": f"http://{server.standalone.http_address}/", "Interval": "10s"}
+    await server.ask(REGISTER, method="PUT", json=body)
+    await until_status(server, "service:web", "passing")
 
 
-@served
-async def test_an_alias_may_name_a_service_that_is_still_to_come(there: Mounted) -> None:
+async def test_an_alias_may_name_a_service_that_is_still_to_come(server: Mounted) -> None:
     side = {"Name": "side", "Port": 81, "Check": {"CheckID": "as-web", "AliasService": "web"}}
-    await there.ask(REGISTER, method="PUT", json=side)
-    await until_status(there, "as-web", "critical")
-    await there.ask(REGISTER, method="PUT", json={"Name": "web", "Port": 80})
-    await until_status(there, "as-web", "passing")
+    await server.ask(REGISTER, method="PUT", json=side)
+    await until_status(server, "as-web", "critical")
+    await server.ask(REGISTER, method="PUT", json={"Name": "web", "Port": 80})
+    await until_status(server, "as-web", "passing")

@@ -8,7 +8,7 @@ them by their checks.
 import asyncio
 from typing import Any
 
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 HEADERS = {
     "accept-encoding": "gzip",
@@ -20,9 +20,9 @@ ALL_SERVICES = "/v1/catalog/services?stale=&wait=120000ms"
 SERVICE = "/v1/health/service/web?stale=&tag=a&wait=120000ms"
 
 
-async def sent(there: Mounted, path: str, index: int = 0) -> tuple[Any, int]:
+async def sent(server: Mounted, path: str, index: int = 0) -> tuple[Any, int]:
     at = f"&index={index}" if index else ""
-    answer = await there.ask(path + at, headers=HEADERS)
+    answer = await server.ask(path + at, headers=HEADERS)
     assert answer.headers["content-type"] == "application/json"
     assert answer.headers["x-consul-knownleader"] == "true"
     assert int(answer.headers["x-consul-lastcontact"]) >= 0
@@ -30,34 +30,31 @@ async def sent(there: Mounted, path: str, index: int = 0) -> tuple[Any, int]:
     return answer.json(), int(answer.headers["x-consul-index"])
 
 
-@served
-async def test_it_finds_the_datacenter(there: Mounted) -> None:
-    answer = await there.ask("/v1/agent/self", headers=HEADERS)
+async def test_it_finds_the_datacenter(server: Mounted) -> None:
+    answer = await server.ask("/v1/agent/self", headers=HEADERS)
 
     assert answer.json()["Config"]["Datacenter"] == "dc1"
 
 
-@served
-async def test_it_finds_services_and_follows_their_list(there: Mounted) -> None:
-    found, index = await sent(there, ALL_SERVICES)
+async def test_it_finds_services_and_follows_their_list(server: Mounted) -> None:
+    found, index = await sent(server, ALL_SERVICES)
     assert found == {"consul": []}
     assert index > 0
 
-    waiting = asyncio.create_task(sent(there, ALL_SERVICES, index))
+    waiting = asyncio.create_task(sent(server, ALL_SERVICES, index))
     await asyncio.sleep(0.05)
-    await there.register("web", "w-1", tags=("a", "b"))
+    await server.register("web", "w-1", tags=("a", "b"))
 
     found, later = await asyncio.wait_for(waiting, 5)
     assert found == {"consul": [], "web": ["a", "b"]}
     assert later > index
 
 
-@served
-async def test_it_finds_instances_with_what_its_labels_are_made_of(there: Mounted) -> None:
-    await there.register("web", "w-1", tags=("a", "b"), meta={"team": "x"}, port=9100)
-    await there.register("web", "w-2", tags=("b",))
+async def test_it_finds_instances_with_what_its_labels_are_made_of(server: Mounted) -> None:
+    await server.register("web", "w-1", tags=("a", "b"), meta={"team": "x"}, port=9100)
+    await server.register("web", "w-2", tags=("b",))
 
-    (entry,), index = await sent(there, SERVICE)
+    (entry,), index = await sent(server, SERVICE)
 
     node, service = entry["Node"], entry["Service"]
     assert (node["Node"], node["Address"], node["Datacenter"]) == ("10.0.0.1", "10.0.0.1", "dc1")
@@ -66,16 +63,15 @@ async def test_it_finds_instances_with_what_its_labels_are_made_of(there: Mounte
     assert (service["ID"], service["Address"], service["Port"]) == ("w-1", "10.0.0.1", 9100)
     assert (service["Tags"], service["Meta"]) == (["a", "b"], {"team": "x"})
     assert {each["Status"] for each in entry["Checks"]} == {"passing"}
-    waiting = asyncio.create_task(sent(there, SERVICE, index))
+    waiting = asyncio.create_task(sent(server, SERVICE, index))
     await asyncio.sleep(0.05)
-    await there.registry.set_health("web", "w-1", "critical")
+    await server.registry.set_health("web", "w-1", "critical")
     (entry,), later = await asyncio.wait_for(waiting, 5)
     assert "critical" in {each["Status"] for each in entry["Checks"]}
     assert later > index
 
 
-@served
-async def test_it_chooses_by_node_meta_and_by_filter(there: Mounted) -> None:
+async def test_it_chooses_by_node_meta_and_by_filter(server: Mounted) -> None:
     for name, rack in (("web", "r1"), ("db", "r2")):
         body = {
             "Node": f"node-{rack}",
@@ -83,10 +79,10 @@ async def test_it_chooses_by_node_meta_and_by_filter(there: Mounted) -> None:
             "NodeMeta": {"rack": rack},
             "Service": {"Service": name, "Tags": ["a"], "Port": 80},
         }
-        await there.ask("/v1/catalog/register", method="PUT", json=body)
+        await server.ask("/v1/catalog/register", method="PUT", json=body)
 
-    assert (await sent(there, SERVICES))[0] == {"web": ["a"]}
+    assert (await sent(server, SERVICES))[0] == {"web": ["a"]}
     chosen = "&filter=NodeMeta.rack+%3D%3D+%22r2%22"
-    assert (await sent(there, ALL_SERVICES + chosen))[0] == {"db": ["a"]}
+    assert (await sent(server, ALL_SERVICES + chosen))[0] == {"db": ["a"]}
     chosen = "&filter=Service.Tags+contains+%22z%22"
-    assert (await sent(there, SERVICE + chosen))[0] == []
+    assert (await sent(server, SERVICE + chosen))[0] == []

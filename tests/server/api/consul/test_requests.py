@@ -64,29 +64,26 @@ async def door() -> AsyncIterator[Caller]:
         await node.stop()
 
 
-def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() -> None:
-    async def main() -> None:
-        async with door() as caller:
-            body = json.dumps({"Name": "web", "Port": 80}).encode()
-            path = "/v1/agent/service/register"
-            for host in ("10.0.0.9", "127.0.0.1", "::1", "::ffff:10.0.0.7", "2001:db8::1"):
-                assert await caller.ask("PUT", path, body=body, host=host) == (200, b"")
-            await caller.ask("PUT", path, body=body, headers={"x-waypost-node": "m1"})
-            _, told = await caller.ask("GET", "/v1/health/service/web")
-            nodes = {each["Node"]["Node"]: each["Node"]["Address"] for each in json.loads(told)}
-            assert nodes == {
-                "10.0.0.9": "10.0.0.9",
-                "local": "10.0.0.1",
-                "::ffff:10.0.0.7": "::ffff:10.0.0.7",
-                "2001:db8::1": "2001:db8::1",
-                "m1": "10.0.0.9",
-            }
-            _, told = await caller.ask("GET", "/v1/agent/services", host="127.0.0.2")
-            assert list(json.loads(told)) == ["web"]
-            _, told = await caller.ask("GET", "/v1/agent/services", host="10.0.0.8")
-            assert json.loads(told) == {}
-
-    asyncio.run(main())
+async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() -> None:
+    async with door() as caller:
+        body = json.dumps({"Name": "web", "Port": 80}).encode()
+        path = "/v1/agent/service/register"
+        for host in ("10.0.0.9", "127.0.0.1", "::1", "::ffff:10.0.0.7", "2001:db8::1"):
+            assert await caller.ask("PUT", path, body=body, host=host) == (200, b"")
+        await caller.ask("PUT", path, body=body, headers={"x-waypost-node": "m1"})
+        _, told = await caller.ask("GET", "/v1/health/service/web")
+        nodes = {each["Node"]["Node"]: each["Node"]["Address"] for each in json.loads(told)}
+        assert nodes == {
+            "10.0.0.9": "10.0.0.9",
+            "local": "10.0.0.1",
+            "::ffff:10.0.0.7": "::ffff:10.0.0.7",
+            "2001:db8::1": "2001:db8::1",
+            "m1": "10.0.0.9",
+        }
+        _, told = await caller.ask("GET", "/v1/agent/services", host="127.0.0.2")
+        assert list(json.loads(told)) == ["web"]
+        _, told = await caller.ask("GET", "/v1/agent/services", host="10.0.0.8")
+        assert json.loads(told) == {}
 
 
 _PATHS = sorted({operation.path for operation in ROUTES})
@@ -129,25 +126,19 @@ _requests = st.tuples(
 
 @settings(max_examples=40)
 @given(st.lists(_requests, min_size=5, max_size=25))
-def test_whatever_is_asked_is_answered_and_no_mistake_of_ours(
+async def test_whatever_is_asked_is_answered_and_no_mistake_of_ours(
     requests: list[tuple[str, str, str, str, bytes]],
 ) -> None:
-    async def main() -> None:
-        async with door() as caller, asyncio.timeout(60):
-            for method, path, rest, query, body in requests:
-                asked = "/v1/" + path.replace("{rest}", rest)
-                status, told = await caller.ask(method, asked, query=query, body=body)
-                assert 200 <= status < 600
-                assert not told.startswith(b"internal error"), (method, asked, query, body)
-
-    asyncio.run(main())
+    async with door() as caller, asyncio.timeout(60):
+        for method, path, rest, query, body in requests:
+            asked = "/v1/" + path.replace("{rest}", rest)
+            status, told = await caller.ask(method, asked, query=query, body=body)
+            assert 200 <= status < 600
+            assert not told.startswith(b"internal error"), (method, asked, query, body)
 
 
-def test_a_body_nested_without_end_is_refused() -> None:
-    async def main() -> None:
-        async with door() as caller:
-            for body in (b"[" * 100_000, b'{"Check":' * 100_000, b'{"Meta":{"a":1}}'):
-                status, told = await caller.ask("PUT", "/v1/agent/service/register", body=body)
-                assert status == 400, told
-
-    asyncio.run(main())
+async def test_a_body_nested_without_end_is_refused() -> None:
+    async with door() as caller:
+        for body in (b"[" * 100_000, b'{"Check":' * 100_000, b'{"Meta":{"a":1}}'):
+            status, told = await caller.ask("PUT", "/v1/agent/service/register", body=body)
+            assert status == 400, told

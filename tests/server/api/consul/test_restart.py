@@ -7,7 +7,7 @@ from pathlib import Path
 
 import httpx2
 
-from waypost._server.app import Standalone, new_event_loop
+from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
 
 PATHS = (
@@ -41,30 +41,26 @@ async def indexes(client: httpx2.AsyncClient) -> dict[str, int]:
     return {path: int((await client.get(path)).headers["x-consul-index"]) for path in PATHS}
 
 
-def test_no_index_is_lower_after_a_restart_and_waiting_goes_on(tmp_path: Path) -> None:
-    async def main() -> None:
-        async with registry(tmp_path) as client:
-            for name in ("web", "gone", "other"):
-                body = {"Name": name, "Port": 80, "Check": {"TTL": "1h"}}
-                (await client.put("agent/service/register", json=body)).raise_for_status()
-            await client.put("agent/check/pass/service:web")
-            await client.put("agent/service/deregister/gone")
-            before = await indexes(client)
-        async with registry(tmp_path) as client:
-            after = await indexes(client)
-            assert all(after[path] >= before[path] for path in PATHS), (before, after)
-            assert after["health/service/web"] == before["health/service/web"]
-            asked = [
-                asyncio.create_task(client.get(path, params={"index": before[path], "wait": "15s"}))
-                for path in ("health/service/web", "health/service/gone")
-            ]
-            await asyncio.sleep(0.1)
-            assert not any(each.done() for each in asked), "nothing has changed"
-            await client.put("agent/check/fail/service:web")
-            await client.put("agent/service/register", json={"Name": "gone", "Port": 80})
-            for each in asked:
-                answer = await asyncio.wait_for(each, 5)
-                assert len(answer.json()) == 1
-
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(main())
+async def test_no_index_is_lower_after_a_restart_and_waiting_goes_on(tmp_path: Path) -> None:
+    async with registry(tmp_path) as client:
+        for name in ("web", "gone", "other"):
+            body = {"Name": name, "Port": 80, "Check": {"TTL": "1h"}}
+            (await client.put("agent/service/register", json=body)).raise_for_status()
+        await client.put("agent/check/pass/service:web")
+        await client.put("agent/service/deregister/gone")
+        before = await indexes(client)
+    async with registry(tmp_path) as client:
+        after = await indexes(client)
+        assert all(after[path] >= before[path] for path in PATHS), (before, after)
+        assert after["health/service/web"] == before["health/service/web"]
+        asked = [
+            asyncio.create_task(client.get(path, params={"index": before[path], "wait": "15s"}))
+            for path in ("health/service/web", "health/service/gone")
+        ]
+        await asyncio.sleep(0.1)
+        assert not any(each.done() for each in asked), "nothing has changed"
+        await client.put("agent/check/fail/service:web")
+        await client.put("agent/service/register", json={"Name": "gone", "Port": 80})
+        for each in asked:
+            answer = await asyncio.wait_for(each, 5)
+            assert len(answer.json()) == 1

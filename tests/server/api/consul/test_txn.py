@@ -3,7 +3,7 @@
 import base64
 from typing import Any
 
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 
 def step(verb: str, key: str, value: bytes | None = None, **fields: object) -> dict[str, Any]:
@@ -11,21 +11,20 @@ def step(verb: str, key: str, value: bytes | None = None, **fields: object) -> d
     return {"KV": {"Verb": verb, "Key": key, "Value": encoded, **fields}}
 
 
-async def transact(there: Mounted, *steps: dict[str, Any], status: int = 200) -> Any:
-    answer = await there.ask("/v1/txn", status, method="PUT", json=list(steps))
+async def transact(server: Mounted, *steps: dict[str, Any], status: int = 200) -> Any:
+    answer = await server.ask("/v1/txn", status, method="PUT", json=list(steps))
     assert answer.headers["content-type"] == "application/json"
     return answer.json()
 
 
-@served
 async def test_what_is_set_is_told_without_its_value_and_what_is_read_with_it(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
-    done = await transact(there, step("set", "a", b"1", Flags=2**64 - 1), step("get", "a"))
+    done = await transact(server, step("set", "a", b"1", Flags=2**64 - 1), step("get", "a"))
 
     assert done["Errors"] is None
     written, read = (each["KV"] for each in done["Results"])
-    index = there.registry.revision
+    index = server.registry.revision
     assert written == {
         "LockIndex": 0,
         "Key": "a",
@@ -37,13 +36,12 @@ async def test_what_is_set_is_told_without_its_value_and_what_is_read_with_it(
     assert read == {**written, "Value": base64.b64encode(b"1").decode()}
 
 
-@served
-async def test_one_that_fails_changes_nothing_and_names_what_failed(there: Mounted) -> None:
-    await transact(there, step("set", "a", b"1"))
-    index = there.registry.revision
+async def test_one_that_fails_changes_nothing_and_names_what_failed(server: Mounted) -> None:
+    await transact(server, step("set", "a", b"1"))
+    index = server.registry.revision
 
     failed = await transact(
-        there,
+        server,
         step("set", "new", b"x"),
         step("cas", "a", b"2", Index=index + 9),
         step("get", "none"),
@@ -80,20 +78,19 @@ async def test_one_that_fails_changes_nothing_and_names_what_failed(there: Mount
             "What": 'failed to unlock key "a", lock isn\'t held, or is held by another session',
         },
     ]
-    assert (await there.ask("/v1/kv/?keys")).json() == ["a"]
+    assert (await server.ask("/v1/kv/?keys")).json() == ["a"]
 
 
-@served
-async def test_every_verb_does_what_it_says(there: Mounted) -> None:
-    session = (await there.ask("/v1/session/create", method="PUT")).json()["ID"]
+async def test_every_verb_does_what_it_says(server: Mounted) -> None:
+    session = (await server.ask("/v1/session/create", method="PUT")).json()["ID"]
     await transact(
-        there,
+        server,
         *[step("set", key, b"v") for key in ("t/1", "t/2", "d", "e", "c", "tree/1", "tree/2")],
     )
-    index = there.registry.revision
+    index = server.registry.revision
 
     done = await transact(
-        there,
+        server,
         step("check-index", "c", Index=index),
         step("check-not-exists", "none"),
         step("cas", "c", b"w", Index=index),
@@ -121,52 +118,48 @@ async def test_every_verb_does_what_it_says(there: Mounted) -> None:
     ]
     assert done["Results"][3]["KV"]["Session"] == session
     assert "Session" not in done["Results"][5]["KV"]
-    assert (await there.ask("/v1/kv/?keys")).json() == ["c", "fresh", "lock", "t/1", "t/2"]
+    assert (await server.ask("/v1/kv/?keys")).json() == ["c", "fresh", "lock", "t/1", "t/2"]
 
 
-@served
-async def test_one_that_only_reads_writes_nothing_and_says_how_fresh_it_is(there: Mounted) -> None:
-    await transact(there, step("set", "a", b"1"))
-    revision = there.registry.revision
+async def test_one_that_only_reads_writes_nothing_and_says_how_fresh_it_is(server: Mounted) -> None:
+    await transact(server, step("set", "a", b"1"))
+    revision = server.registry.revision
 
-    answer = await there.ask("/v1/txn?consistent", method="PUT", json=[step("get", "a")])
+    answer = await server.ask("/v1/txn?consistent", method="PUT", json=[step("get", "a")])
 
     assert answer.json()["Results"][0]["KV"]["Value"] == "MQ=="
     assert answer.headers["x-consul-knownleader"] == "true"
-    assert there.registry.revision == revision
-    failed = await transact(there, step("get", "none"), status=409)
+    assert server.registry.revision == revision
+    failed = await transact(server, step("get", "none"), status=409)
     assert failed["Errors"] == [{"OpIndex": 0, "What": 'key "none" doesn\'t exist'}]
 
 
-@served
-async def test_what_it_does_wakes_who_waits(there: Mounted) -> None:
-    await transact(there, step("set", "a", b"1"))
-    index = there.registry.revision
+async def test_what_it_does_wakes_who_waits(server: Mounted) -> None:
+    await transact(server, step("set", "a", b"1"))
+    index = server.registry.revision
 
-    await transact(there, step("set", "b", b"1"), step("delete", "a"))
+    await transact(server, step("set", "b", b"1"), step("delete", "a"))
 
-    answer = await there.ask(f"/v1/kv/a?index={index}&wait=60s", 404)
+    answer = await server.ask(f"/v1/kv/a?index={index}&wait=60s", 404)
     assert int(answer.headers["x-consul-index"]) > index
 
 
-@served
-async def test_a_key_that_is_held_back_cannot_be_locked(there: Mounted) -> None:
-    one = (await there.ask("/v1/session/create", method="PUT")).json()["ID"]
-    two = (await there.ask("/v1/session/create", method="PUT")).json()["ID"]
-    await transact(there, step("lock", "k", b"", Session=one))
-    held = await transact(there, step("lock", "k", b"", Session=two), status=409)
+async def test_a_key_that_is_held_back_cannot_be_locked(server: Mounted) -> None:
+    one = (await server.ask("/v1/session/create", method="PUT")).json()["ID"]
+    two = (await server.ask("/v1/session/create", method="PUT")).json()["ID"]
+    await transact(server, step("lock", "k", b"", Session=one))
+    held = await transact(server, step("lock", "k", b"", Session=two), status=409)
     assert held["Errors"][0]["What"] == 'failed to lock key "k", lock is already held'
 
-    await there.ask(f"/v1/session/destroy/{one}", method="PUT")
+    await server.ask(f"/v1/session/destroy/{one}", method="PUT")
 
-    failed = await transact(there, step("lock", "k", b"", Session=two), status=409)
+    failed = await transact(server, step("lock", "k", b"", Session=two), status=409)
     assert failed["Errors"][0]["What"] == 'failed to lock key "k" due to lock delay'
 
 
-@served
-async def test_what_cannot_be_is_refused_whole(there: Mounted) -> None:
+async def test_what_cannot_be_is_refused_whole(server: Mounted) -> None:
     async def refused(steps: object, status: int) -> str:
-        return (await there.ask("/v1/txn", status, method="PUT", json=steps)).text
+        return (await server.ask("/v1/txn", status, method="PUT", json=steps)).text
 
     many = [step("set", f"k{number}", b"") for number in range(129)]
     assert "(129 > 128)" in await refused(many, 413)
@@ -180,17 +173,16 @@ async def test_what_cannot_be_is_refused_whole(there: Mounted) -> None:
         (step("set", "k", b"", Flags=2**64), "Index and Flags must be unsigned numbers of 64 bits"),
         (step("cas", "k", b"", Index=-1), "Index and Flags must be unsigned numbers of 64 bits"),
     ):
-        failed = await transact(there, step("set", "k", b""), wrong, status=409)
+        failed = await transact(server, step("set", "k", b""), wrong, status=409)
         assert failed["Errors"] == [{"OpIndex": 1, "What": what}]
-    assert (await there.ask("/v1/kv/?keys")).json() == []
+    assert (await server.ask("/v1/kv/?keys")).json() == []
 
 
-@served
-async def test_all_that_fails_is_named_also_beside_what_cannot_be_read(there: Mounted) -> None:
-    await transact(there, step("set", "k", b"1"))
+async def test_all_that_fails_is_named_also_beside_what_cannot_be_read(server: Mounted) -> None:
+    await transact(server, step("set", "k", b"1"))
 
     failed = await transact(
-        there,
+        server,
         step("set", "new", b"1"),
         step("explode", "k"),
         step("get", "none"),
@@ -205,4 +197,4 @@ async def test_all_that_fails_is_named_also_beside_what_cannot_be_read(there: Mo
         (3, 'failed to set key "k", index is stale'),
         (4, 'service "s" on node "far" doesn\'t exist'),
     ]
-    await there.ask("/v1/kv/new", 404)
+    await server.ask("/v1/kv/new", 404)

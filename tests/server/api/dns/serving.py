@@ -3,13 +3,13 @@
 import asyncio
 import socket
 import struct
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
 from dnslib import DNSRecord
 
-from waypost._server.app import Standalone, new_event_loop
+from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Instance
 
@@ -53,11 +53,6 @@ async def serving(**options: Any) -> AsyncIterator[World]:
         yield World(standalone)
     finally:
         await standalone.stop()
-
-
-def run(story: Callable[[], Awaitable[None]]) -> None:
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(asyncio.wait_for(story(), 60))
 
 
 def frame(query: bytes) -> bytes:

@@ -1,7 +1,7 @@
 """What a secured registry tells by DNS, which has no place for a token."""
 
 from dnslib import RCODE
-from tests.server.api.dns.serving import World, run, serving
+from tests.server.api.dns.serving import World, serving
 
 from waypost._protocol.identities import DNS, Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
@@ -14,33 +14,30 @@ async def code(world: World, name: str) -> str:
     return str(RCODE[(await world.ask(name)).header.rcode])
 
 
-def test_dns_tells_all_services_until_it_may_tell_only_some() -> None:
-    async def story() -> None:
-        async with serving() as world:
-            await world.register("orders", "o-1", "10.0.0.1")
-            await world.register("pay", "p-1", "10.0.0.2")
-            ask = world.registry.identities.ask
-            await ask(AccessAsk("allow", "ann", Grants(admin=True), TOKEN))
-            CALLER.set(caller_of(world.registry._node, token_of(bytes(32))))
-            await ask(AccessAsk("enforce"))
-            assert await code(world, "orders.service.consul") == "NOERROR"
-            assert await code(world, "pay.service.consul") == "NOERROR"
-            assert await code(world, "1.0.0.10.in-addr.arpa") == "NOERROR"
-            assert await code(world, "gone.service.consul") == "NXDOMAIN"
+async def test_dns_tells_all_services_until_it_may_tell_only_some() -> None:
+    async with serving() as world:
+        await world.register("orders", "o-1", "10.0.0.1")
+        await world.register("pay", "p-1", "10.0.0.2")
+        ask = world.registry.identities.ask
+        await ask(AccessAsk("allow", "ann", Grants(admin=True), TOKEN))
+        CALLER.set(caller_of(world.registry._node, token_of(bytes(32))))
+        await ask(AccessAsk("enforce"))
+        assert await code(world, "orders.service.consul") == "NOERROR"
+        assert await code(world, "pay.service.consul") == "NOERROR"
+        assert await code(world, "1.0.0.10.in-addr.arpa") == "NOERROR"
+        assert await code(world, "gone.service.consul") == "NXDOMAIN"
 
-            await ask(AccessAsk("allow", DNS, Grants(resolve=("pay",)), replaces=True))
-            assert await code(world, "orders.service.consul") == "REFUSED"
-            assert await code(world, "pay.service.consul") == "NOERROR"
-            assert await code(world, "gone.service.consul") == "REFUSED"
-            assert "orders" not in str(await world.ask("1.0.0.10.in-addr.arpa", "PTR"))
-            assert "pay" in str(await world.ask("2.0.0.10.in-addr.arpa", "PTR"))
+        await ask(AccessAsk("allow", DNS, Grants(resolve=("pay",)), replaces=True))
+        assert await code(world, "orders.service.consul") == "REFUSED"
+        assert await code(world, "pay.service.consul") == "NOERROR"
+        assert await code(world, "gone.service.consul") == "REFUSED"
+        assert "orders" not in str(await world.ask("1.0.0.10.in-addr.arpa", "PTR"))
+        assert "pay" in str(await world.ask("2.0.0.10.in-addr.arpa", "PTR"))
 
-            state = await ask(AccessAsk("revoke", DNS))
-            assert state.outcome == 0
-            assert state.identities[0].grants == Grants()
-            assert await code(world, "pay.service.consul") == "REFUSED"
+        state = await ask(AccessAsk("revoke", DNS))
+        assert state.outcome == 0
+        assert state.identities[0].grants == Grants()
+        assert await code(world, "pay.service.consul") == "REFUSED"
 
-            await ask(AccessAsk("open"))
-            assert await code(world, "orders.service.consul") == "NOERROR"
-
-    run(story)
+        await ask(AccessAsk("open"))
+        assert await code(world, "orders.service.consul") == "NOERROR"

@@ -8,7 +8,7 @@ import pytest
 from dnslib import DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.server.api.dns.serving import World, run, serving
+from tests.server.api.dns.serving import World, serving
 from tests.server.api.dns.test_replies import full
 
 from waypost._server.api.dns.message import PAYLOAD_MAX, write_truncated
@@ -107,25 +107,24 @@ def own_address() -> str:
 
 
 @pytest.mark.parametrize("is_everywhere", [True, False])
-def test_a_client_elsewhere_that_asks_too_often_is_told_to_come_by_tcp(is_everywhere: bool) -> None:
+async def test_a_client_elsewhere_that_asks_too_often_is_told_to_come_by_tcp(
+    is_everywhere: bool,
+) -> None:
     here = own_address()
 
-    async def story() -> None:
-        async with serving(host="0.0.0.0" if is_everywhere else here) as world:
-            world.address = (here, world.address[1])
-            for number in range(30):
-                await world.register("web", f"i{number}", f"10.0.0.{number}")
+    async with serving(host="0.0.0.0" if is_everywhere else here) as world:
+        world.address = (here, world.address[1])
+        for number in range(30):
+            await world.register("web", f"i{number}", f"10.0.0.{number}")
 
-            while len(reply := await last_of_many(world)) > len(QUERY):
-                assert len(reply) <= PAYLOAD_MAX
+        while len(reply := await last_of_many(world)) > len(QUERY):
+            assert len(reply) <= PAYLOAD_MAX
 
-            assert DNSRecord.parse(reply).header.tc == 1
-            counted = {
-                each.name: each.samples[0][1] for each in world.registry.metrics() if each.samples
-            }
-            assert counted["waypost_dns_limited_total"] > 0
-
-    run(story)
+        assert DNSRecord.parse(reply).header.tc == 1
+        counted = {
+            each.name: each.samples[0][1] for each in world.registry.metrics() if each.samples
+        }
+        assert counted["waypost_dns_limited_total"] > 0
 
 
 async def last_of_many(world: World) -> bytes:

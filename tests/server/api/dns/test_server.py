@@ -12,7 +12,7 @@ import pytest
 from dnslib import QTYPE, RCODE, RR, A, DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.server.api.dns.serving import frame, read_reply, run, serving
+from tests.server.api.dns.serving import frame, read_reply, serving
 from tests.server.api.dns.world import code, told
 
 from waypost._protocol.health_checks import NodeEntry
@@ -26,128 +26,106 @@ from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.transport.fd_limits import Files
 
 
-def test_it_is_there_only_where_it_was_asked_for() -> None:
-    async def story() -> None:
-        for options in ({"dns_port": None}, {"without": {"dns"}}):
-            standalone = Standalone(
-                NodeConfig(), native_port=0, http_port=None, **{"dns_port": 0, **options}
-            )
-            await standalone.start()
-            assert standalone.dns_address == ""
-            await standalone.stop()
-
-    run(story)
+async def test_it_is_there_only_where_it_was_asked_for() -> None:
+    for options in ({"dns_port": None}, {"without": {"dns"}}):
+        standalone = Standalone(
+            NodeConfig(), native_port=0, http_port=None, **{"dns_port": 0, **options}
+        )
+        await standalone.start()
+        assert standalone.dns_address == ""
+        await standalone.stop()
 
 
-def test_both_transports_are_on_one_port_and_are_free_again_afterwards() -> None:
-    async def story() -> None:
-        async with serving() as world:
-            for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
-                with socket.socket(socket.AF_INET, kind) as other, pytest.raises(OSError):
-                    other.bind(world.address)
-        async with serving(dns_port=world.address[1]) as again:
-            assert again.address == world.address
-
-    run(story)
+async def test_both_transports_are_on_one_port_and_are_free_again_afterwards() -> None:
+    async with serving() as world:
+        for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
+            with socket.socket(socket.AF_INET, kind) as other, pytest.raises(OSError):
+                other.bind(world.address)
+    async with serving(dns_port=world.address[1]) as again:
+        assert again.address == world.address
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_STREAM, socket.SOCK_DGRAM])
-def test_a_port_that_is_taken_for_either_transport_is_an_error(kind: int) -> None:
-    async def story() -> None:
-        with socket.socket(socket.AF_INET, kind) as holder:
-            holder.bind(("127.0.0.1", 0))
-            with pytest.raises(OSError):
-                async with serving(dns_port=holder.getsockname()[1]):
-                    pass
-
-    run(story)
+async def test_a_port_that_is_taken_for_either_transport_is_an_error(kind: int) -> None:
+    with socket.socket(socket.AF_INET, kind) as holder:
+        holder.bind(("127.0.0.1", 0))
+        with pytest.raises(OSError):
+            async with serving(dns_port=holder.getsockname()[1]):
+                pass
 
 
-def test_a_reply_leaves_from_the_address_that_was_asked() -> None:
-    async def story() -> None:
-        async with serving(host="0.0.0.0") as world:
-            await world.register("web", "a", "10.0.0.1")
-            for host in ("127.0.0.1", "127.0.0.77"):
-                # A connected socket takes nothing from any other address.
-                world.address = (host, world.address[1])
-                assert told(await world.ask("web.service.waypost")) == ["10.0.0.1"]
-            assert told(await world.ask("ns.waypost")) == []
-        async with serving(host="::1") as world:
-            world.family = socket.AF_INET6
-            assert told(await world.ask("ns.waypost", "AAAA")) == ["::1"]
-        async with serving(host="::") as world:
-            world.family = socket.AF_INET6
-            world.address = ("::1", world.address[1])
-            assert code(await world.ask("web.service.waypost")) == "NXDOMAIN"
-
-    run(story)
+async def test_a_reply_leaves_from_the_address_that_was_asked() -> None:
+    async with serving(host="0.0.0.0") as world:
+        await world.register("web", "a", "10.0.0.1")
+        for host in ("127.0.0.1", "127.0.0.77"):
+            # A connected socket takes nothing from any other address.
+            world.address = (host, world.address[1])
+            assert told(await world.ask("web.service.waypost")) == ["10.0.0.1"]
+        assert told(await world.ask("ns.waypost")) == []
+    async with serving(host="::1") as world:
+        world.family = socket.AF_INET6
+        assert told(await world.ask("ns.waypost", "AAAA")) == ["::1"]
+    async with serving(host="::") as world:
+        world.family = socket.AF_INET6
+        world.address = ("::1", world.address[1])
+        assert code(await world.ask("web.service.waypost")) == "NXDOMAIN"
 
 
-def test_many_queries_on_one_connection_are_all_answered_however_they_are_cut() -> None:
-    async def story() -> None:
-        async with serving() as world:
-            await world.register("web", "a", "10.0.0.1")
-            reader, writer = await asyncio.open_connection(*world.address)
-            queries = [DNSRecord.question("web.service.waypost") for _ in range(5)]
-            said = b"".join(frame(bytes(query.pack())) for query in queries)
-            for at in range(0, len(said), 7):
-                writer.write(said[at : at + 7])
-                await writer.drain()
-                await asyncio.sleep(0)
-            ids = [(await read_reply(reader)).header.id for _ in queries]
-            assert ids == [query.header.id for query in queries]
-            writer.close()
-
-    run(story)
+async def test_many_queries_on_one_connection_are_all_answered_however_they_are_cut() -> None:
+    async with serving() as world:
+        await world.register("web", "a", "10.0.0.1")
+        reader, writer = await asyncio.open_connection(*world.address)
+        queries = [DNSRecord.question("web.service.waypost") for _ in range(5)]
+        said = b"".join(frame(bytes(query.pack())) for query in queries)
+        for at in range(0, len(said), 7):
+            writer.write(said[at : at + 7])
+            await writer.drain()
+            await asyncio.sleep(0)
+        ids = [(await read_reply(reader)).header.id for _ in queries]
+        assert ids == [query.header.id for query in queries]
+        writer.close()
 
 
-def test_a_connection_that_sends_no_dns_or_nothing_is_closed(
+async def test_a_connection_that_sends_no_dns_or_nothing_is_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(connection, "IDLE_S", 0.1)
 
-    async def story() -> None:
-        async with serving() as world:
-            for said in (b"\x00\x01x", b"", b"\x00\x40half"):
-                reader, writer = await asyncio.open_connection(*world.address)
-                writer.write(said)
-                with contextlib.suppress(ConnectionError):
-                    assert await reader.read() == b""
-                writer.close()
-
-    run(story)
-
-
-def test_connections_beyond_the_limit_are_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
-
-    async def story() -> None:
-        async with serving() as world:
-            await world.register("web", "a", "10.0.0.1")
-            kept = [await asyncio.open_connection(*world.address) for _ in range(2)]
-            for reader, writer in kept:
-                writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
-                assert told(await read_reply(reader)) == ["10.0.0.1"]
+    async with serving() as world:
+        for said in (b"\x00\x01x", b"", b"\x00\x40half"):
             reader, writer = await asyncio.open_connection(*world.address)
+            writer.write(said)
             with contextlib.suppress(ConnectionError):
                 assert await reader.read() == b""
             writer.close()
-            for _, each in kept:
-                each.close()
-
-    run(story)
 
 
-def test_a_connection_for_which_no_file_is_left_is_sent_away_and_datagrams_are_answered() -> None:
-    async def story() -> None:
-        async with serving() as world:
-            world.registry.files.max = 0
-            reader, writer = await asyncio.open_connection(*world.address)
+async def test_connections_beyond_the_limit_are_sent_away(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection, "CONNECTIONS_MAX", 2)
+
+    async with serving() as world:
+        await world.register("web", "a", "10.0.0.1")
+        kept = [await asyncio.open_connection(*world.address) for _ in range(2)]
+        for reader, writer in kept:
+            writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
+            assert told(await read_reply(reader)) == ["10.0.0.1"]
+        reader, writer = await asyncio.open_connection(*world.address)
+        with contextlib.suppress(ConnectionError):
             assert await reader.read() == b""
-            writer.close()
-            assert code(await world.ask("web.service.waypost")) == "NXDOMAIN"
+        writer.close()
+        for _, each in kept:
+            each.close()
 
-    run(story)
+
+async def test_a_connection_for_which_no_file_is_left_is_sent_away_and_datagrams_are_answered() -> (
+    None
+):
+    async with serving() as world:
+        world.registry.files.max = 0
+        reader, writer = await asyncio.open_connection(*world.address)
+        assert await reader.read() == b""
+        writer.close()
+        assert code(await world.ask("web.service.waypost")) == "NXDOMAIN"
 
 
 class Deaf:
@@ -174,57 +152,47 @@ class Deaf:
         self.does_read = True
 
 
-def test_a_client_that_does_not_read_its_answers_gets_no_more_of_them_and_is_not_read() -> None:
-    async def story() -> None:
-        client = DnsConnection(
-            set(), lambda asking, query: asking.send(query), DnsMetrics(), Files()
-        )
-        transport: Any = Deaf()
-        transport.client = client
-        client.connection_made(transport)
-        queries = [bytes([number]) * 12 for number in range(5)]
+async def test_a_client_that_does_not_read_its_answers_gets_no_more_of_them_and_is_not_read() -> (
+    None
+):
+    client = DnsConnection(set(), lambda asking, query: asking.send(query), DnsMetrics(), Files())
+    transport: Any = Deaf()
+    transport.client = client
+    client.connection_made(transport)
+    queries = [bytes([number]) * 12 for number in range(5)]
 
-        client.data_received(b"".join(map(frame, queries)))
+    client.data_received(b"".join(map(frame, queries)))
 
-        for count in range(1, 6):
-            assert transport.written == list(map(frame, queries[:count]))
-            assert not transport.does_read
-            client.resume_writing()
-        assert transport.does_read
-        client.connection_lost(None)
-
-    run(story)
+    for count in range(1, 6):
+        assert transport.written == list(map(frame, queries[:count]))
+        assert not transport.does_read
+        client.resume_writing()
+    assert transport.does_read
+    client.connection_lost(None)
 
 
-def test_nodes_and_addresses_are_found_in_the_registry() -> None:
-    async def story() -> None:
-        async with serving() as world:
-            await world.register("web", "a", "10.0.0.1", node="Rack-1")
-            await world.register("team/orders", "b", "10.0.0.1", node="Rack-1")
-            assert told(await world.ask("rack-1.node.waypost")) == ["10.0.0.1"]
-            assert told(await world.ask("1.0.0.10.in-addr.arpa", "PTR")) == [
-                "orders.team.service.dc1.consul.",
-                "web.service.dc1.consul.",
-            ]
+async def test_nodes_and_addresses_are_found_in_the_registry() -> None:
+    async with serving() as world:
+        await world.register("web", "a", "10.0.0.1", node="Rack-1")
+        await world.register("team/orders", "b", "10.0.0.1", node="Rack-1")
+        assert told(await world.ask("rack-1.node.waypost")) == ["10.0.0.1"]
+        assert told(await world.ask("1.0.0.10.in-addr.arpa", "PTR")) == [
+            "orders.team.service.dc1.consul.",
+            "web.service.dc1.consul.",
+        ]
 
-            await world.registry.put_node(NodeEntry("Rack-1", "10.0.9.9", meta={"room": "b"}))
-            assert told(await world.ask("rack-1.node.waypost")) == ["10.0.9.9"]
-            assert told(await world.ask("rack-1.node.waypost", "TXT")) == ['"room=b"']
+        await world.registry.put_node(NodeEntry("Rack-1", "10.0.9.9", meta={"room": "b"}))
+        assert told(await world.ask("rack-1.node.waypost")) == ["10.0.9.9"]
+        assert told(await world.ask("rack-1.node.waypost", "TXT")) == ['"room=b"']
 
-            await world.register("web", "a", "10.0.0.2", node="Rack-1")
-            await world.register("new", "n", "10.0.0.3")
-            assert told(await world.ask("2.0.0.10.in-addr.arpa", "PTR")) == [
-                "web.service.dc1.consul."
-            ]
-            assert told(await world.ask("3.0.0.10.in-addr.arpa", "PTR")) == [
-                "new.service.dc1.consul."
-            ]
-            await world.registry.set_health("team/orders", "b", "critical")
-            assert code(await world.ask("1.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
-            await world.registry.deregister("new", "n")
-            assert code(await world.ask("3.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
-
-    run(story)
+        await world.register("web", "a", "10.0.0.2", node="Rack-1")
+        await world.register("new", "n", "10.0.0.3")
+        assert told(await world.ask("2.0.0.10.in-addr.arpa", "PTR")) == ["web.service.dc1.consul."]
+        assert told(await world.ask("3.0.0.10.in-addr.arpa", "PTR")) == ["new.service.dc1.consul."]
+        await world.registry.set_health("team/orders", "b", "critical")
+        assert code(await world.ask("1.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
+        await world.registry.deregister("new", "n")
+        assert code(await world.ask("3.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
 
 
 class Upstream(asyncio.DatagramProtocol):
@@ -270,43 +238,37 @@ async def listening(server: Upstream, port: int = 0) -> AsyncIterator[tuple[str,
         transport.close()
 
 
-def test_other_names_are_asked_of_others_if_we_are_told_to_and_ours_never() -> None:
-    async def story() -> None:
-        async with (
-            upstream() as (other, address),
-            serving(dns=DnsSettings(forward=(address,))) as world,
-        ):
-            reply = await world.ask("example.org")
-            assert (told(reply), reply.header.ra, reply.header.aa) == (["192.0.2.1"], 1, 0)
-            assert code(await world.ask("nobody.service.waypost")) == "NXDOMAIN"
-            assert other.asked == ["example.org."]
-            forwarded = {each.name: each.samples for each in world.registry.metrics()}
-            assert forwarded["waypost_dns_forwarded_total"] == [({}, 1)]
+async def test_other_names_are_asked_of_others_if_we_are_told_to_and_ours_never() -> None:
+    async with (
+        upstream() as (other, address),
+        serving(dns=DnsSettings(forward=(address,))) as world,
+    ):
+        reply = await world.ask("example.org")
+        assert (told(reply), reply.header.ra, reply.header.aa) == (["192.0.2.1"], 1, 0)
+        assert code(await world.ask("nobody.service.waypost")) == "NXDOMAIN"
+        assert other.asked == ["example.org."]
+        forwarded = {each.name: each.samples for each in world.registry.metrics()}
+        assert forwarded["waypost_dns_forwarded_total"] == [({}, 1)]
 
-            plain = DNSRecord.question("example.org")
-            plain.header.rd = 0
-            assert code(DNSRecord.parse(await world.send(bytes(plain.pack())))) == "REFUSED"
-
-    run(story)
+        plain = DNSRecord.question("example.org")
+        plain.header.rd = 0
+        assert code(DNSRecord.parse(await world.send(bytes(plain.pack())))) == "REFUSED"
 
 
-def test_an_answer_that_was_not_asked_for_is_none_and_the_next_server_is_asked(
+async def test_an_answer_that_was_not_asked_for_is_none_and_the_next_server_is_asked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("waypost._server.api.dns.forwarder.WAIT_S", 0.2)
 
-    async def story() -> None:
-        async with (
-            upstream(lies=True) as (liar, first),
-            upstream() as (_, second),
-            serving(dns=DnsSettings(forward=(first, second))) as world,
-            serving(dns=DnsSettings(forward=(first,))) as other,
-        ):
-            assert told(await world.ask("example.org")) == ["192.0.2.1"]
-            assert code(await other.ask("example.org")) == "SERVFAIL"
-            assert len(liar.asked) == 2
-
-    run(story)
+    async with (
+        upstream(lies=True) as (liar, first),
+        upstream() as (_, second),
+        serving(dns=DnsSettings(forward=(first, second))) as world,
+        serving(dns=DnsSettings(forward=(first,))) as other,
+    ):
+        assert told(await world.ask("example.org")) == ["192.0.2.1"]
+        assert code(await other.ask("example.org")) == "SERVFAIL"
+        assert len(liar.asked) == 2
 
 
 class Failing(Upstream):
@@ -326,38 +288,32 @@ class Failing(Upstream):
 
 
 @pytest.mark.parametrize("failure", ["SERVFAIL", "REFUSED", "NOTIMP", "FORMERR", "referral"])
-def test_the_next_server_is_asked_when_one_cannot_say(failure: str) -> None:
-    async def story() -> None:
-        failing = Failing(failure)
-        async with (
-            listening(failing) as first,
-            upstream() as (_, second),
-            serving(dns=DnsSettings(forward=(first, second))) as world,
-            serving(dns=DnsSettings(forward=(first,))) as other,
-        ):
-            await world.register("ext", "a", "www.example.org")
-            await other.register("ext", "a", "www.example.org")
+async def test_the_next_server_is_asked_when_one_cannot_say(failure: str) -> None:
+    failing = Failing(failure)
+    async with (
+        listening(failing) as first,
+        upstream() as (_, second),
+        serving(dns=DnsSettings(forward=(first, second))) as world,
+        serving(dns=DnsSettings(forward=(first,))) as other,
+    ):
+        await world.register("ext", "a", "www.example.org")
+        await other.register("ext", "a", "www.example.org")
 
-            assert told(await world.ask("example.org")) == ["192.0.2.1"]
-            assert told(await world.ask("ext.service.waypost")) == ["192.0.2.1", "www.example.org."]
-            assert code(await other.ask("example.org")) == failure.replace("referral", "NOERROR")
-            assert code(await other.ask("ext.service.waypost")) == "SERVFAIL"
-            assert len(failing.asked) == 4
-
-    run(story)
+        assert told(await world.ask("example.org")) == ["192.0.2.1"]
+        assert told(await world.ask("ext.service.waypost")) == ["192.0.2.1", "www.example.org."]
+        assert code(await other.ask("example.org")) == failure.replace("referral", "NOERROR")
+        assert code(await other.ask("ext.service.waypost")) == "SERVFAIL"
+        assert len(failing.asked) == 4
 
 
-def test_that_a_name_does_not_exist_is_an_answer() -> None:
-    async def story() -> None:
-        async with (
-            listening(Failing("NXDOMAIN")) as first,
-            upstream() as (other, second),
-            serving(dns=DnsSettings(forward=(first, second))) as world,
-        ):
-            assert code(await world.ask("example.org")) == "NXDOMAIN"
-            assert other.asked == []
-
-    run(story)
+async def test_that_a_name_does_not_exist_is_an_answer() -> None:
+    async with (
+        listening(Failing("NXDOMAIN")) as first,
+        upstream() as (other, second),
+        serving(dns=DnsSettings(forward=(first, second))) as world,
+    ):
+        assert code(await world.ask("example.org")) == "NXDOMAIN"
+        assert other.asked == []
 
 
 class Cutting(Upstream):
@@ -378,79 +334,74 @@ class Cutting(Upstream):
 
 
 @pytest.mark.parametrize("speaks_tcp", [True, False])
-def test_addresses_that_another_server_cuts_are_fetched_or_told_as_cut(speaks_tcp: bool) -> None:
-    async def story() -> None:
-        cutting = Cutting({})
-        server = await asyncio.start_server(cutting.by_tcp, "127.0.0.1", 0)
-        host, port = server.sockets[0].getsockname()
-        async with (
-            server,
-            listening(cutting, port),
-            serving(dns=DnsSettings(forward=((host, port),))) as world,
-        ):
-            if not speaks_tcp:
-                server.close()
-            await world.register("ext", "a", "www.example.org")
+async def test_addresses_that_another_server_cuts_are_fetched_or_told_as_cut(
+    speaks_tcp: bool,
+) -> None:
+    cutting = Cutting({})
+    server = await asyncio.start_server(cutting.by_tcp, "127.0.0.1", 0)
+    host, port = server.sockets[0].getsockname()
+    async with (
+        server,
+        listening(cutting, port),
+        serving(dns=DnsSettings(forward=((host, port),))) as world,
+    ):
+        if not speaks_tcp:
+            server.close()
+        await world.register("ext", "a", "www.example.org")
 
-            reply = await world.ask("ext.service.waypost")
-            assert reply.header.tc == 1, "100 addresses do not fit into a datagram"
-            reader, writer = await asyncio.open_connection(*world.address)
-            writer.write(frame(bytes(DNSRecord.question("ext.service.waypost").pack())))
-            answer = await read_reply(reader)
-            writer.close()
-            if speaks_tcp:
-                assert (len(answer.rr), answer.header.tc) == (101, 0)
-            else:
-                assert code(answer) == "SERVFAIL"
-
-    run(story)
-
-
-def test_an_answer_of_another_server_that_is_too_long_for_a_datagram_is_fetched_by_tcp() -> None:
-    async def story() -> None:
-        long = "\n".join(f"www.example.org 60 A 192.0.2.{n}" for n in range(100))
-        async with (
-            upstream({"www.example.org.": long}) as (_, address),
-            serving(dns=DnsSettings(forward=(address,))) as world,
-        ):
-            reply = await world.ask("www.example.org")
-
-            assert (reply.header.tc, reply.rr) == (1, [])
-
-    run(story)
+        reply = await world.ask("ext.service.waypost")
+        assert reply.header.tc == 1, "100 addresses do not fit into a datagram"
+        reader, writer = await asyncio.open_connection(*world.address)
+        writer.write(frame(bytes(DNSRecord.question("ext.service.waypost").pack())))
+        answer = await read_reply(reader)
+        writer.close()
+        if speaks_tcp:
+            assert (len(answer.rr), answer.header.tc) == (101, 0)
+        else:
+            assert code(answer) == "SERVFAIL"
 
 
-def test_an_alias_is_followed_for_those_who_have_nobody_else_to_ask() -> None:
-    async def story() -> None:
-        zone = {
-            "www.example.org.": "www.example.org 60 CNAME edge.example.org\n"
-            "edge.example.org 30 A 192.0.2.7\nedge.example.org 30 A 192.0.2.8"
+async def test_an_answer_of_another_server_that_is_too_long_for_a_datagram_is_fetched_by_tcp() -> (
+    None
+):
+    long = "\n".join(f"www.example.org 60 A 192.0.2.{n}" for n in range(100))
+    async with (
+        upstream({"www.example.org.": long}) as (_, address),
+        serving(dns=DnsSettings(forward=(address,))) as world,
+    ):
+        reply = await world.ask("www.example.org")
+
+        assert (reply.header.tc, reply.rr) == (1, [])
+
+
+async def test_an_alias_is_followed_for_those_who_have_nobody_else_to_ask() -> None:
+    zone = {
+        "www.example.org.": "www.example.org 60 CNAME edge.example.org\n"
+        "edge.example.org 30 A 192.0.2.7\nedge.example.org 30 A 192.0.2.8"
+    }
+    async with (
+        upstream(zone) as (other, address),
+        serving(dns=DnsSettings(forward=(address,))) as world,
+        serving() as alone,
+    ):
+        for each in (world, alone):
+            await each.register("ext", "a", "www.example.org")
+            await each.register("own", "a", "ext.service.waypost")
+        chain = ["192.0.2.7", "192.0.2.8", "edge.example.org.", "www.example.org."]
+
+        reply = await world.ask("ext.service.waypost")
+        assert next(str(each.rdata) for each in reply.rr) == "www.example.org."
+        assert (told(reply), code(reply)) == (chain, "NOERROR")
+        assert {str(each.rname) for each in reply.rr[1:]} == {
+            "www.example.org.",
+            "edge.example.org.",
         }
-        async with (
-            upstream(zone) as (other, address),
-            serving(dns=DnsSettings(forward=(address,))) as world,
-            serving() as alone,
-        ):
-            for each in (world, alone):
-                await each.register("ext", "a", "www.example.org")
-                await each.register("own", "a", "ext.service.waypost")
-            chain = ["192.0.2.7", "192.0.2.8", "edge.example.org.", "www.example.org."]
-
-            reply = await world.ask("ext.service.waypost")
-            assert next(str(each.rdata) for each in reply.rr) == "www.example.org."
-            assert (told(reply), code(reply)) == (chain, "NOERROR")
-            assert {str(each.rname) for each in reply.rr[1:]} == {
-                "www.example.org.",
-                "edge.example.org.",
-            }
-            reader, writer = await asyncio.open_connection(*world.address)
-            writer.write(frame(bytes(DNSRecord.question("own.service.waypost").pack())))
-            assert told(await read_reply(reader)) == ["ext.service.waypost."]
-            writer.close()
-            assert other.asked == ["www.example.org."]
-            assert told(await alone.ask("ext.service.waypost")) == ["www.example.org."]
-
-    run(story)
+        reader, writer = await asyncio.open_connection(*world.address)
+        writer.write(frame(bytes(DNSRecord.question("own.service.waypost").pack())))
+        assert told(await read_reply(reader)) == ["ext.service.waypost."]
+        writer.close()
+        assert other.asked == ["www.example.org."]
+        assert told(await alone.ask("ext.service.waypost")) == ["www.example.org."]
 
 
 @given(st.binary(max_size=120), st.integers(0, 3))
@@ -485,28 +436,22 @@ def test_a_pointer_that_leads_forward_or_to_itself_is_no_name() -> None:
         assert read_records(reply, len(question)) == []
 
 
-def test_nothing_but_the_configured_servers_is_ever_asked() -> None:
-    async def story() -> None:
-        async with serving() as world:
-            reply = await world.ask("example.org")
-            assert (code(reply), reply.header.ra) == ("REFUSED", 0)
-
-    run(story)
+async def test_nothing_but_the_configured_servers_is_ever_asked() -> None:
+    async with serving() as world:
+        reply = await world.ask("example.org")
+        assert (code(reply), reply.header.ra) == ("REFUSED", 0)
 
 
-def test_the_registry_is_found_by_its_own_name_and_its_node_by_its_own_address() -> None:
-    async def story() -> None:
-        async with serving() as world:
-            name = world.registry.name
-            port = world.native_address.rpartition(":")[2]
-            await world.register("box", "b", "172.17.0.2", node=name)
+async def test_the_registry_is_found_by_its_own_name_and_its_node_by_its_own_address() -> None:
+    async with serving() as world:
+        name = world.registry.name
+        port = world.native_address.rpartition(":")[2]
+        await world.register("box", "b", "172.17.0.2", node=name)
 
-            assert told(await world.ask("consul.service.consul")) == ["127.0.0.1"]
-            (place,) = told(await world.ask("consul.service.dc1.consul", "SRV"))
-            assert place.split()[2] == port
-            assert told(await world.ask(f"{name}.node.consul")) == ["127.0.0.1"]
-            assert told(await world.ask("1.0.0.127.in-addr.arpa", "PTR")) == [
-                f"{name}.node.dc1.consul."
-            ]
-
-    run(story)
+        assert told(await world.ask("consul.service.consul")) == ["127.0.0.1"]
+        (place,) = told(await world.ask("consul.service.dc1.consul", "SRV"))
+        assert place.split()[2] == port
+        assert told(await world.ask(f"{name}.node.consul")) == ["127.0.0.1"]
+        assert told(await world.ask("1.0.0.127.in-addr.arpa", "PTR")) == [
+            f"{name}.node.dc1.consul."
+        ]

@@ -6,7 +6,7 @@ import xml.etree.ElementTree as ElementTree
 from typing import Any
 
 import pytest
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._protocol.commands import Attach, DropCheck, PutCheck, Register
 from waypost._protocol.health_checks import Check
@@ -39,38 +39,36 @@ def posted(**changes: Any) -> bytes:
     return json.dumps({"instance": {**INSTANCE, **changes}}).encode()
 
 
-async def register(world: Mounted, **changes: Any) -> None:
-    await world.ask("/eureka/apps/ORDERS", 204, method="POST", content=posted(**changes))
+async def register(server: Mounted, **changes: Any) -> None:
+    await server.ask("/eureka/apps/ORDERS", 204, method="POST", content=posted(**changes))
 
 
-async def shown(world: Mounted, path: str = "apps/ORDERS/10.0.0.1:orders:8080") -> Any:
-    return (await world.ask(f"/eureka/{path}", headers=JSON)).json()["instance"]
+async def shown(server: Mounted, path: str = "apps/ORDERS/10.0.0.1:orders:8080") -> Any:
+    return (await server.ask(f"/eureka/{path}", headers=JSON)).json()["instance"]
 
 
-async def status(world: Mounted) -> tuple[str, str]:
-    found = await shown(world)
+async def status(server: Mounted) -> tuple[str, str]:
+    found = await shown(server)
     return found["status"], found["overriddenstatus"]
 
 
-async def applications(world: Mounted, path: str = "apps") -> Any:
-    return (await world.ask(f"/eureka/{path}", headers=JSON)).json()["applications"]
+async def applications(server: Mounted, path: str = "apps") -> Any:
+    return (await server.ask(f"/eureka/{path}", headers=JSON)).json()["applications"]
 
 
 ONE = "/eureka/apps/ORDERS/10.0.0.1:orders:8080"
 
 
-@served
-async def test_a_registration_is_answered_with_204_and_no_body(world: Mounted) -> None:
-    answer = await world.ask("/eureka/apps/ORDERS", 204, method="POST", content=posted())
+async def test_a_registration_is_answered_with_204_and_no_body(server: Mounted) -> None:
+    answer = await server.ask("/eureka/apps/ORDERS", 204, method="POST", content=posted())
 
     assert answer.content == b""
 
 
-@served
-async def test_what_was_registered_is_shown_as_it_was_given(world: Mounted) -> None:
-    await register(world)
+async def test_what_was_registered_is_shown_as_it_was_given(server: Mounted) -> None:
+    await register(server)
 
-    found = await shown(world)
+    found = await shown(server)
     lease = found.pop("leaseInfo")
     assert {key: found[key] for key in INSTANCE if key != "leaseInfo"} == {
         key: value for key, value in INSTANCE.items() if key != "leaseInfo"
@@ -78,11 +76,10 @@ async def test_what_was_registered_is_shown_as_it_was_given(world: Mounted) -> N
     assert (lease["renewalIntervalInSecs"], lease["durationInSecs"]) == (5, 20)
 
 
-@served
-async def test_a_registration_is_an_instance_at_every_other_door(world: Mounted) -> None:
-    await register(world)
+async def test_a_registration_is_an_instance_at_every_other_door(server: Mounted) -> None:
+    await register(server)
 
-    (instance,) = (await world.ask("/api/v1/services/orders")).json()["instances"]
+    (instance,) = (await server.ask("/api/v1/services/orders")).json()["instances"]
     assert instance["id"] == "10.0.0.1:orders:8080"
     assert (instance["host"], instance["port"]) == ("10.0.0.1", 8080)
     assert (instance["zone"], instance["health"]) == ("a", "passing")
@@ -90,9 +87,8 @@ async def test_a_registration_is_an_instance_at_every_other_door(world: Mounted)
     assert instance["meta"]["eureka.hostName"] == "orders.example"
 
 
-@served
-async def test_an_instance_of_another_door_looks_like_one_of_eureka(world: Mounted) -> None:
-    await world.register(
+async def test_an_instance_of_another_door_looks_like_one_of_eureka(server: Mounted) -> None:
+    await server.register(
         "team-a/billing",
         "b-1",
         zone="b",
@@ -104,7 +100,7 @@ async def test_an_instance_of_another_door_looks_like_one_of_eureka(world: Mount
         ports={"secure": 8443, "metrics": 9100},
     )
 
-    found = await shown(world, "apps/BILLING.TEAM-A/b-1")
+    found = await shown(server, "apps/BILLING.TEAM-A/b-1")
     assert found["app"] == "BILLING.TEAM-A"
     assert (found["instanceId"], found["hostName"], found["ipAddr"]) == (
         "b-1",
@@ -129,12 +125,11 @@ async def test_an_instance_of_another_door_looks_like_one_of_eureka(world: Mount
     assert found["leaseInfo"]["durationInSecs"] == 90
 
 
-@served
-async def test_xml_is_the_answer_to_whoever_does_not_ask_for_json(world: Mounted) -> None:
-    await register(world, metadata={"a_b": "1", "management.port": "8081"})
+async def test_xml_is_the_answer_to_whoever_does_not_ask_for_json(server: Mounted) -> None:
+    await register(server, metadata={"a_b": "1", "management.port": "8081"})
 
     for headers in ({}, {"accept": "*/*"}, {"accept": "application/xml"}):
-        answer = await world.ask("/eureka/apps", headers=headers)
+        answer = await server.ask("/eureka/apps", headers=headers)
         assert answer.headers["content-type"].startswith("application/xml")
         root = ElementTree.fromstring(answer.text)
         assert root.tag == "applications"
@@ -150,38 +145,35 @@ async def test_xml_is_the_answer_to_whoever_does_not_ask_for_json(world: Mounted
         assert instance.findtext("metadata/management.port") == "8081"
 
 
-@served
-async def test_an_empty_registry_is_an_empty_list_in_both_forms(world: Mounted) -> None:
-    found = await applications(world)
+async def test_an_empty_registry_is_an_empty_list_in_both_forms(server: Mounted) -> None:
+    found = await applications(server)
     assert found["application"] == []
     assert found["apps__hashcode"] == ""
-    root = ElementTree.fromstring((await world.ask("/eureka/v2/apps/")).text)
+    root = ElementTree.fromstring((await server.ask("/eureka/v2/apps/")).text)
     assert root.findall("application") == []
 
 
-@served
-async def test_xml_registers_as_json_does(world: Mounted) -> None:
-    await register(world)
-    as_xml = (await world.ask(ONE)).text
-    await world.ask(ONE, method="DELETE")
+async def test_xml_registers_as_json_does(server: Mounted) -> None:
+    await register(server)
+    as_xml = (await server.ask(ONE)).text
+    await server.ask(ONE, method="DELETE")
 
-    await world.ask("/eureka/apps/ORDERS", 204, method="POST", content=as_xml)
+    await server.ask("/eureka/apps/ORDERS", 204, method="POST", content=as_xml)
 
-    assert ElementTree.fromstring((await world.ask(ONE)).text).findtext("hostName") == (
+    assert ElementTree.fromstring((await server.ask(ONE)).text).findtext("hostName") == (
         "orders.example"
     )
-    found = await shown(world)
+    found = await shown(server)
     assert found["metadata"] == INSTANCE["metadata"]
     assert found["lastDirtyTimestamp"] == INSTANCE["lastDirtyTimestamp"]
 
 
 @pytest.mark.parametrize("root", ["/eureka", "/eureka/v2"])
 @pytest.mark.parametrize("end", ["", "/"])
-@served
 async def test_every_path_is_served_below_both_roots_and_with_a_slash_at_its_end(
-    world: Mounted, root: str, end: str
+    server: Mounted, root: str, end: str
 ) -> None:
-    await register(world)
+    await register(server)
     for path in (
         "apps",
         "apps/delta",
@@ -191,13 +183,12 @@ async def test_every_path_is_served_below_both_roots_and_with_a_slash_at_its_end
         "vips/shop",
         "svips/orders-tls",
     ):
-        answer = await world.ask(f"{root}/{path}{end}")
+        answer = await server.ask(f"{root}/{path}{end}")
         assert "orders.example" in answer.text
 
 
-@served
-async def test_what_is_not_there_is_404_and_says_so(world: Mounted) -> None:
-    await register(world)
+async def test_what_is_not_there_is_404_and_says_so(server: Mounted) -> None:
+    await register(server)
     for method, path in (
         ("GET", "apps/BILLING"),
         ("GET", "apps/ORDERS/x"),
@@ -210,68 +201,63 @@ async def test_what_is_not_there_is_404_and_says_so(world: Mounted) -> None:
         ("GET", ""),
         ("POST", "peerreplication/batch/"),
     ):
-        answer = await world.ask(f"/eureka/{path}", 404, method=method)
+        answer = await server.ask(f"/eureka/{path}", 404, method=method)
         assert answer.text.strip()
 
 
-@served
 async def test_a_heartbeat_keeps_the_lease_and_says_when_to_register_again(
-    world: Mounted,
+    server: Mounted,
 ) -> None:
-    await register(world)
+    await register(server)
 
-    await world.ask(ONE, method="PUT")
-    await world.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
-    await world.ask(f"{ONE}?lastDirtyTimestamp=1600000000000", method="PUT")
-    await world.ask(f"{ONE}?lastDirtyTimestamp=nonsense", method="PUT")
-    await world.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000001", 404, method="PUT")
+    await server.ask(ONE, method="PUT")
+    await server.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
+    await server.ask(f"{ONE}?lastDirtyTimestamp=1600000000000", method="PUT")
+    await server.ask(f"{ONE}?lastDirtyTimestamp=nonsense", method="PUT")
+    await server.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000001", 404, method="PUT")
 
 
-@served
-async def test_a_heartbeat_of_what_is_unknown_is_404_without_a_body(world: Mounted) -> None:
-    await register(world)
+async def test_a_heartbeat_of_what_is_unknown_is_404_without_a_body(server: Mounted) -> None:
+    await register(server)
     for path in ("apps/ORDERS/x", "apps/BILLING/x?status=UP", "apps/ORDERS/x?lastDirtyTimestamp=9"):
-        answer = await world.ask(f"/eureka/{path}", 404, method="PUT")
+        answer = await server.ask(f"/eureka/{path}", 404, method="PUT")
         assert not answer.content
         assert answer.headers["x-waypost-error"].startswith("unknown-")
 
 
-@served
 async def test_a_copy_that_was_superseded_natively_neither_takes_its_id_back_nor_removes_it(
-    world: Mounted,
+    server: Mounted,
 ) -> None:
-    await register(world)
+    await register(server)
     newer = Instance("orders", "10.0.0.1:orders:8080", "10.0.0.1", 8081)
     commands = [Attach("native", "local", 60_000, 60_000), Register(newer, "native")]
-    await world.registry.write(commands)
+    await server.registry.write(commands)
 
-    await world.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
-    await world.ask(ONE, method="DELETE")
+    await server.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
+    await server.ask(ONE, method="DELETE")
 
-    assert world.registry.record("orders", newer.id).instance.port == 8081
+    assert server.registry.record("orders", newer.id).instance.port == 8081
 
 
-@served
-async def test_without_heartbeats_an_instance_goes(world: Mounted) -> None:
-    await register(world, leaseInfo={"durationInSecs": 1})
+async def test_without_heartbeats_an_instance_goes(server: Mounted) -> None:
+    await register(server, leaseInfo={"durationInSecs": 1})
 
     async with asyncio.timeout(10):
-        while (await applications(world))["application"]:
+        while (await applications(server))["application"]:
             await asyncio.sleep(0.05)
-    await world.ask(ONE, 404, method="PUT")
+    await server.ask(ONE, 404, method="PUT")
 
 
-@served
-async def test_a_lease_ends_after_twice_its_duration(world: Mounted) -> None:
+async def test_a_lease_ends_after_twice_its_duration(server: Mounted) -> None:
     for duration_s in (1, 90, 604_800, 2**31 - 1):
-        await register(world, leaseInfo={"durationInSecs": duration_s})
+        await register(server, leaseInfo={"durationInSecs": duration_s})
 
-        record = world.registry.record("orders", "10.0.0.1:orders:8080")
-        session = world.registry.catalog.sessions.find(record.session)
+        record = server.registry.record("orders", "10.0.0.1:orders:8080")
+        session = server.registry.catalog.sessions.find(record.session)
         assert session is not None
         assert session.ttl_ms == 2_000 * duration_s
-        assert (await shown(world))["leaseInfo"]["durationInSecs"] == duration_s
-        await world.ask(ONE, method="PUT")
+        assert (await shown(server))["leaseInfo"]["durationInSecs"] == duration_s
+        await server.ask(ONE, method="PUT")
 
 
 @pytest.mark.parametrize(
@@ -285,42 +271,38 @@ async def test_a_lease_ends_after_twice_its_duration(world: Mounted) -> None:
         ),
     ],
 )
-@served
 async def test_an_instance_need_not_have_a_port(
-    world: Mounted, ports: dict[str, Any], port: int
+    server: Mounted, ports: dict[str, Any], port: int
 ) -> None:
-    await register(world, **ports)
+    await register(server, **ports)
 
-    found = await shown(world)
+    found = await shown(server)
     assert found["port"]["$"] == 0
-    (instance,) = (await world.ask("/api/v1/services/orders")).json()["instances"]
+    (instance,) = (await server.ask("/api/v1/services/orders")).json()["instances"]
     assert instance["port"] == port
 
 
-@served
-async def test_an_address_that_nobody_has_is_an_empty_list(world: Mounted) -> None:
+async def test_an_address_that_nobody_has_is_an_empty_list(server: Mounted) -> None:
     for path in ("vips/orders", "svips/orders-tls"):
-        await register(world)
-        assert (await applications(world, path))["apps__hashcode"] == "UP_1_"
-        await world.ask(ONE, method="DELETE")
+        await register(server)
+        assert (await applications(server, path))["apps__hashcode"] == "UP_1_"
+        await server.ask(ONE, method="DELETE")
 
-        assert (await applications(world, path))["application"] == []
-        root = ElementTree.fromstring((await world.ask(f"/eureka/{path}")).text)
+        assert (await applications(server, path))["application"] == []
+        root = ElementTree.fromstring((await server.ask(f"/eureka/{path}")).text)
         assert (root.tag, root.findall("application")) == ("applications", [])
 
 
-@served
-async def test_a_cancelled_instance_is_gone(world: Mounted) -> None:
-    await register(world)
+async def test_a_cancelled_instance_is_gone(server: Mounted) -> None:
+    await register(server)
 
-    await world.ask(ONE, method="DELETE")
+    await server.ask(ONE, method="DELETE")
 
-    await world.ask(ONE, 404)
-    await world.ask(ONE, 404, method="DELETE")
+    await server.ask(ONE, 404)
+    await server.ask(ONE, 404, method="DELETE")
 
 
-@served
-async def test_every_status_is_a_health_and_back(world: Mounted) -> None:
+async def test_every_status_is_a_health_and_back(server: Mounted) -> None:
     for given, health in (
         ("DOWN", "critical"),
         ("STARTING", "starting"),
@@ -329,140 +311,131 @@ async def test_every_status_is_a_health_and_back(world: Mounted) -> None:
         ("OUT_OF_SERVICE", "draining"),
         ("UP", "passing"),
     ):
-        await register(world, status=given)
-        assert await status(world) == (given, "UNKNOWN")
-        found = await world.ask("/api/v1/services/orders?health=any")
+        await register(server, status=given)
+        assert await status(server) == (given, "UNKNOWN")
+        found = await server.ask("/api/v1/services/orders?health=any")
         assert found.json()["instances"][0]["health"] == health
 
 
 @pytest.mark.parametrize("override", ["OUT_OF_SERVICE", "DOWN", "STARTING"])
-@served
 async def test_an_override_outlives_heartbeats_and_registrations(
-    world: Mounted, override: str
+    server: Mounted, override: str
 ) -> None:
-    await register(world)
+    await register(server)
 
-    await world.ask(f"{ONE}/status?value={override}&lastDirtyTimestamp=1", method="PUT")
+    await server.ask(f"{ONE}/status?value={override}&lastDirtyTimestamp=1", method="PUT")
 
-    assert await status(world) == (override, override)
-    await world.ask(ONE, method="PUT")
-    assert await status(world) == (override, override)
-    await register(world, lastDirtyTimestamp="1700000000009")
-    assert await status(world) == (override, override)
-    assert (await applications(world))["apps__hashcode"] == f"{override}_1_"
-
-
-@served
-async def test_an_override_to_up_brings_an_instance_back(world: Mounted) -> None:
-    await register(world)
-    await world.ask(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
-
-    await world.ask(f"{ONE}/status?value=UP", method="PUT")
-
-    assert await status(world) == ("UP", "UP")
-    await register(world, status="OUT_OF_SERVICE")
-    assert await status(world) == ("UP", "UP")
-    await register(world, status="DOWN")
-    assert await status(world) == ("DOWN", "UP")
+    assert await status(server) == (override, override)
+    await server.ask(ONE, method="PUT")
+    assert await status(server) == (override, override)
+    await register(server, lastDirtyTimestamp="1700000000009")
+    assert await status(server) == (override, override)
+    assert (await applications(server))["apps__hashcode"] == f"{override}_1_"
 
 
-@served
+async def test_an_override_to_up_brings_an_instance_back(server: Mounted) -> None:
+    await register(server)
+    await server.ask(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
+
+    await server.ask(f"{ONE}/status?value=UP", method="PUT")
+
+    assert await status(server) == ("UP", "UP")
+    await register(server, status="OUT_OF_SERVICE")
+    assert await status(server) == ("UP", "UP")
+    await register(server, status="DOWN")
+    assert await status(server) == ("DOWN", "UP")
+
+
 async def test_without_its_override_an_instance_is_unknown_until_it_registers(
-    world: Mounted,
+    server: Mounted,
 ) -> None:
-    await register(world)
-    await world.ask(f"{ONE}/status?value=DOWN", method="PUT")
+    await register(server)
+    await server.ask(f"{ONE}/status?value=DOWN", method="PUT")
 
-    await world.ask(f"{ONE}/status", method="DELETE")
+    await server.ask(f"{ONE}/status", method="DELETE")
 
-    assert await status(world) == ("UNKNOWN", "UNKNOWN")
-    await world.ask(ONE, 404, method="PUT")
-    await register(world)
-    await world.ask(ONE, method="PUT")
-    assert await status(world) == ("UP", "UNKNOWN")
+    assert await status(server) == ("UNKNOWN", "UNKNOWN")
+    await server.ask(ONE, 404, method="PUT")
+    await register(server)
+    await server.ask(ONE, method="PUT")
+    assert await status(server) == ("UP", "UNKNOWN")
 
 
 @pytest.mark.parametrize("given", ["UP", "STARTING", "OUT_OF_SERVICE"])
 @pytest.mark.parametrize("value", ["", "?value=DOWN"])
-@served
 async def test_to_remove_an_override_that_is_not_there_changes_nothing(
-    world: Mounted, given: str, value: str
+    server: Mounted, given: str, value: str
 ) -> None:
-    await register(world, status=given)
+    await register(server, status=given)
 
-    await world.ask(f"{ONE}/status{value}", method="DELETE")
+    await server.ask(f"{ONE}/status{value}", method="DELETE")
 
-    assert await status(world) == (given, "UNKNOWN")
-    await world.ask(ONE, method="PUT")
-    await world.ask("/eureka/apps/ORDERS/nobody/status", 404, method="DELETE")
-
-
-@served
-async def test_an_override_may_be_removed_for_a_status(world: Mounted) -> None:
-    await register(world)
-    await world.ask(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
-
-    await world.ask(f"{ONE}/status?value=UP", method="DELETE")
-
-    assert await status(world) == ("UP", "UNKNOWN")
-    await world.ask(ONE, method="PUT")
+    assert await status(server) == (given, "UNKNOWN")
+    await server.ask(ONE, method="PUT")
+    await server.ask("/eureka/apps/ORDERS/nobody/status", 404, method="DELETE")
 
 
-@served
-async def test_a_drain_of_another_door_is_an_override_to_out_of_service(world: Mounted) -> None:
-    await register(world)
+async def test_an_override_may_be_removed_for_a_status(server: Mounted) -> None:
+    await register(server)
+    await server.ask(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
 
-    await world.registry.drain("orders", "10.0.0.1:orders:8080", 100)
+    await server.ask(f"{ONE}/status?value=UP", method="DELETE")
 
-    assert await status(world) == ("OUT_OF_SERVICE", "OUT_OF_SERVICE")
-    await register(world)
-    assert await status(world) == ("OUT_OF_SERVICE", "OUT_OF_SERVICE")
+    assert await status(server) == ("UP", "UNKNOWN")
+    await server.ask(ONE, method="PUT")
 
 
-@served
-async def test_a_failing_check_neither_ends_an_override_nor_becomes_one(world: Mounted) -> None:
-    await register(world)
-    await world.ask(f"{ONE}/status?value=STARTING", method="PUT")
+async def test_a_drain_of_another_door_is_an_override_to_out_of_service(server: Mounted) -> None:
+    await register(server)
+
+    await server.registry.drain("orders", "10.0.0.1:orders:8080", 100)
+
+    assert await status(server) == ("OUT_OF_SERVICE", "OUT_OF_SERVICE")
+    await register(server)
+    assert await status(server) == ("OUT_OF_SERVICE", "OUT_OF_SERVICE")
+
+
+async def test_a_failing_check_neither_ends_an_override_nor_becomes_one(server: Mounted) -> None:
+    await register(server)
+    await server.ask(f"{ONE}/status?value=STARTING", method="PUT")
     check = PutCheck("orders", "10.0.0.1:orders:8080", "", Check("c", kind="manual"), "critical")
-    await world.registry.write([check])
+    await server.registry.write([check])
 
-    assert await status(world) == ("DOWN", "STARTING")
-    await register(world)
-    await world.ask(f"{ONE}/metadata?a=b", method="PUT")
-    await world.registry.write([DropCheck("orders", "10.0.0.1:orders:8080", "", "c")])
-    assert await status(world) == ("STARTING", "STARTING")
+    assert await status(server) == ("DOWN", "STARTING")
+    await register(server)
+    await server.ask(f"{ONE}/metadata?a=b", method="PUT")
+    await server.registry.write([DropCheck("orders", "10.0.0.1:orders:8080", "", "c")])
+    assert await status(server) == ("STARTING", "STARTING")
 
 
-@served
-async def test_metadata_is_added_to_what_there_is(world: Mounted) -> None:
-    await register(world)
+async def test_metadata_is_added_to_what_there_is(server: Mounted) -> None:
+    await register(server)
 
-    await world.ask(f"{ONE}/metadata?zone=b&weight=3&eureka.x=1", method="PUT")
+    await server.ask(f"{ONE}/metadata?zone=b&weight=3&eureka.x=1", method="PUT")
 
-    assert (await shown(world))["metadata"] == {
+    assert (await shown(server))["metadata"] == {
         "management.port": "8081",
         "zone": "b",
         "weight": "3",
         "eureka.x": "1",
     }
-    assert (await shown(world))["vipAddress"] == "orders,shop"
-    await world.ask(ONE, method="PUT")
+    assert (await shown(server))["vipAddress"] == "orders,shop"
+    await server.ask(ONE, method="PUT")
 
 
-@served
-async def test_a_delta_tells_what_was_added_modified_and_deleted(world: Mounted) -> None:
+async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted) -> None:
     for name in ("a", "b", "c"):
-        await register(world, instanceId=name)
-    catalog = world.standalone.node.catalog
+        await register(server, instanceId=name)
+    catalog = server.standalone.node.catalog
     catalog.now_ms += 200_000
 
-    await world.ask("/eureka/apps/ORDERS/b/status?value=DOWN", method="PUT")
-    await world.ask("/eureka/apps/ORDERS/c", method="DELETE")
-    await register(world, instanceId="d")
-    await register(world, instanceId="e")
-    await world.ask("/eureka/apps/ORDERS/e", method="DELETE")
+    await server.ask("/eureka/apps/ORDERS/b/status?value=DOWN", method="PUT")
+    await server.ask("/eureka/apps/ORDERS/c", method="DELETE")
+    await register(server, instanceId="d")
+    await register(server, instanceId="e")
+    await server.ask("/eureka/apps/ORDERS/e", method="DELETE")
 
-    found = await applications(world, "apps/delta")
+    found = await applications(server, "apps/delta")
     assert found["apps__hashcode"] == "DOWN_1_UP_2_"
     assert found["versions__delta"] == str(catalog.revision)
     (app,) = found["application"]
@@ -474,63 +447,59 @@ async def test_a_delta_tells_what_was_added_modified_and_deleted(world: Mounted)
     }
 
 
-@served
-async def test_a_delta_without_a_history_adds_everything(world: Mounted) -> None:
-    await register(world, instanceId="a")
-    catalog = world.standalone.node.catalog
+async def test_a_delta_without_a_history_adds_everything(server: Mounted) -> None:
+    await register(server, instanceId="a")
+    catalog = server.standalone.node.catalog
     catalog.history.begin_after(catalog.revision, catalog.now_ms)
 
-    found = await applications(world, "apps/delta")
+    found = await applications(server, "apps/delta")
 
     (app,) = found["application"]
     assert [(one["instanceId"], one["actionType"]) for one in app["instance"]] == [("a", "ADDED")]
     assert found["apps__hashcode"] == "UP_1_"
 
 
-@served
-async def test_a_suspect_is_down_while_there_are_better_ones(world: Mounted) -> None:
-    await world.register("orders", "a")
-    await world.register("orders", "b", weight=0.0)
+async def test_a_suspect_is_down_while_there_are_better_ones(server: Mounted) -> None:
+    await server.register("orders", "a")
+    await server.register("orders", "b", weight=0.0)
 
-    found = {one["instanceId"]: one["status"] for one in await instances(world)}
+    found = {one["instanceId"]: one["status"] for one in await instances(server)}
 
     assert found == {"a": "UP", "b": "OUT_OF_SERVICE"}
 
 
-async def instances(world: Mounted) -> list[Any]:
-    (app,) = (await applications(world))["application"]
+async def instances(server: Mounted) -> list[Any]:
+    (app,) = (await applications(server))["application"]
     return app["instance"]  # type: ignore[no-any-return]
 
 
-@served
-async def test_what_is_asked_for_packed_is_packed(world: Mounted) -> None:
-    await register(world)
-    await register(world, instanceId="a")
-    plain = await applications(world)
+async def test_what_is_asked_for_packed_is_packed(server: Mounted) -> None:
+    await register(server)
+    await register(server, instanceId="a")
+    plain = await applications(server)
 
     for path in ("apps", "apps/delta"):
-        answer = await world.ask(
+        answer = await server.ask(
             f"/eureka/{path}", headers={**JSON, "accept-encoding": "gzip, deflate"}
         )
         assert answer.headers["content-encoding"] == "gzip"
         if path == "apps":
             assert answer.json()["applications"] == plain
-    await register(world, instanceId="b")
-    answer = await world.ask("/eureka/apps", headers={**JSON, "accept-encoding": "gzip"})
+    await register(server, instanceId="b")
+    answer = await server.ask("/eureka/apps", headers={**JSON, "accept-encoding": "gzip"})
     assert answer.json()["applications"]["apps__hashcode"] == "UP_3_"
 
 
-@served
-async def test_a_packed_body_is_read_and_no_bomb_is(world: Mounted) -> None:
+async def test_a_packed_body_is_read_and_no_bomb_is(server: Mounted) -> None:
     headers = {"content-encoding": "gzip"}
     path = "/eureka/apps/ORDERS"
-    await world.ask(path, 204, method="POST", content=gzip.compress(posted()), headers=headers)
+    await server.ask(path, 204, method="POST", content=gzip.compress(posted()), headers=headers)
 
     bomb = gzip.compress(b" " * (8 << 20))
-    await world.ask(path, 413, method="POST", content=bomb, headers=headers)
-    await world.ask(path, 400, method="POST", content=gzip.compress(b"x")[:9], headers=headers)
-    await world.ask(path, 400, method="POST", content=b"no gzip", headers=headers)
-    await world.ask(path, 400, method="POST", content=b"x", headers={"content-encoding": "br"})
+    await server.ask(path, 413, method="POST", content=bomb, headers=headers)
+    await server.ask(path, 400, method="POST", content=gzip.compress(b"x")[:9], headers=headers)
+    await server.ask(path, 400, method="POST", content=b"no gzip", headers=headers)
+    await server.ask(path, 400, method="POST", content=b"x", headers={"content-encoding": "br"})
 
 
 BOMB = b"""<!DOCTYPE x [<!ENTITY a "aaaaaaaaaa"><!ENTITY b "&a;&a;&a;&a;&a;&a;&a;&a;&a;&a;">]>
@@ -584,14 +553,13 @@ FILE = b'<!DOCTYPE x [<!ENTITY a SYSTEM "file:///etc/passwd">]><instance><app>&a
         (posted(countryId=1.5), "countryId"),
     ],
 )
-@served
 async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
-    world: Mounted, body: bytes, said: str
+    server: Mounted, body: bytes, said: str
 ) -> None:
-    answer = await world.ask("/eureka/apps/ORDERS", 400, method="POST", content=body)
+    answer = await server.ask("/eureka/apps/ORDERS", 400, method="POST", content=body)
 
     assert said in answer.text
-    assert (await applications(world))["application"] == []
+    assert (await applications(server))["application"] == []
 
 
 @pytest.mark.parametrize(
@@ -610,20 +578,18 @@ async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
         ("POST", "vips/x", 405, "GET, HEAD"),
     ],
 )
-@served
 async def test_what_cannot_be_asked_is_refused_with_the_reason(
-    world: Mounted, method: str, path: str, status: int, said: str
+    server: Mounted, method: str, path: str, status: int, said: str
 ) -> None:
-    await register(world)
+    await register(server)
 
-    answer = await world.ask(f"/eureka/{path}", status, method=method)
+    answer = await server.ask(f"/eureka/{path}", status, method=method)
 
     assert said in answer.text
 
 
-@served
-async def test_a_page_of_another_site_changes_nothing(world: Mounted) -> None:
-    await world.ask(
+async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:
+    await server.ask(
         "/eureka/apps/ORDERS",
         403,
         method="POST",
@@ -632,8 +598,7 @@ async def test_a_page_of_another_site_changes_nothing(world: Mounted) -> None:
     )
 
 
-@served
-async def test_ids_outside_of_our_alphabet_are_served(world: Mounted) -> None:
+async def test_ids_outside_of_our_alphabet_are_served(server: Mounted) -> None:
     for given, path in (
         ("a/b c", "a%2Fb%20c"),
         ("[::1]:orders:80", "[::1]:orders:80"),
@@ -642,15 +607,14 @@ async def test_ids_outside_of_our_alphabet_are_served(world: Mounted) -> None:
         ("eureka:a@2Fb", "eureka:a@2Fb"),
         ("user@host", "user@host"),
     ):
-        await register(world, instanceId=given)
-        await world.ask(f"/eureka/apps/ORDERS/{path}", method="PUT")
-        assert (await shown(world, f"apps/ORDERS/{path}"))["instanceId"] == given
-        assert (await shown(world, f"instances/{path}"))["instanceId"] == given
-        await world.ask(f"/eureka/apps/ORDERS/{path}", method="DELETE")
+        await register(server, instanceId=given)
+        await server.ask(f"/eureka/apps/ORDERS/{path}", method="PUT")
+        assert (await shown(server, f"apps/ORDERS/{path}"))["instanceId"] == given
+        assert (await shown(server, f"instances/{path}"))["instanceId"] == given
+        await server.ask(f"/eureka/apps/ORDERS/{path}", method="DELETE")
 
 
-@served
-async def test_what_other_doors_write_into_its_meta_breaks_no_list(world: Mounted) -> None:
+async def test_what_other_doors_write_into_its_meta_breaks_no_list(server: Mounted) -> None:
     nonsense = {
         f"eureka.{key}": "nonsense"
         for key in (
@@ -665,18 +629,17 @@ async def test_what_other_doors_write_into_its_meta_breaks_no_list(world: Mounte
             "unknown",
         )
     }
-    await world.register("orders", "a", meta={**nonsense, "x": "\x00\ud7ff\ufffe<&>\r\n"})
-    await world.registry.set_health("orders", "a", "critical", "override: nonsense")
+    await server.register("orders", "a", meta={**nonsense, "x": "\x00\ud7ff\ufffe<&>\r\n"})
+    await server.registry.set_health("orders", "a", "critical", "override: nonsense")
 
-    assert len(await instances(world)) == 1
-    ElementTree.fromstring((await world.ask("/eureka/apps")).text)
-    await world.ask("/eureka/apps/ORDERS/a?lastDirtyTimestamp=5", method="PUT")
+    assert len(await instances(server)) == 1
+    ElementTree.fromstring((await server.ask("/eureka/apps")).text)
+    await server.ask("/eureka/apps/ORDERS/a?lastDirtyTimestamp=5", method="PUT")
 
 
-@served
-async def test_others_have_their_turn_while_a_long_list_is_made(world: Mounted) -> None:
+async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted) -> None:
     for service in range(20):
-        await asyncio.gather(*(world.register(f"s{service}", f"o-{n}") for n in range(20)))
+        await asyncio.gather(*(server.register(f"s{service}", f"o-{n}") for n in range(20)))
     turns = 0
 
     async def other() -> None:
@@ -685,18 +648,17 @@ async def test_others_have_their_turn_while_a_long_list_is_made(world: Mounted) 
             await asyncio.sleep(0)
             turns += 1
 
-    asking = asyncio.create_task(applications(world))
+    asking = asyncio.create_task(applications(server))
     counting = asyncio.create_task(other())
     assert len((await asking)["application"]) == 20
     counting.cancel()
     assert turns > 4
 
 
-@served
-async def test_no_body_however_broken_is_our_own_mistake(world: Mounted) -> None:
+async def test_no_body_however_broken_is_our_own_mistake(server: Mounted) -> None:
     chance = random.Random(4)
-    await register(world)
-    as_xml = (await world.ask(ONE)).content
+    await register(server)
+    as_xml = (await server.ask(ONE)).content
     for _ in range(400):
         body = bytearray(chance.choice((posted(), as_xml)))
         for _ in range(chance.randrange(1, 6)):
@@ -710,8 +672,8 @@ async def test_no_body_however_broken_is_our_own_mistake(world: Mounted) -> None
                     body[at:at] = bytes(body[at : at + 30])
                 case _:
                     body[at:at] = chance.choice((b"null", b"{}", b"[", b"<a>", b"&x;", b"-1", b'"'))
-        answer = await world.client.post("/eureka/apps/ORDERS", content=bytes(body))
+        answer = await server.client.post("/eureka/apps/ORDERS", content=bytes(body))
         assert answer.status_code in (204, 400), (bytes(body), answer.text)
         assert answer.status_code == 204 or answer.text.strip()
-    await applications(world)
-    ElementTree.fromstring((await world.ask("/eureka/apps")).text)
+    await applications(server)
+    ElementTree.fromstring((await server.ask("/eureka/apps")).text)

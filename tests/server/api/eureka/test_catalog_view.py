@@ -7,7 +7,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._protocol.commands import Attach, Register, Suspect
 from waypost._server.api.eureka.catalog_view import WINDOW_MS, CatalogView, Form
@@ -16,64 +16,62 @@ from waypost.model import HEALTHS, Instance
 FORMS: tuple[Form, ...] = ("json", "xml")
 
 
-async def change(world: Mounted, chance: random.Random) -> None:
+async def change(server: Mounted, chance: random.Random) -> None:
     """Anything that may happen to one of a few instances."""
     service, instance_id = f"s{chance.randrange(3)}", f"i{chance.randrange(4)}"
     match chance.randrange(5):
         case 0 | 1:
             meta = {"n": str(chance.randrange(3))}
             weight = chance.choice((None, 0.0, 2.0))
-            await world.register(service, instance_id, meta=meta, weight=weight)
+            await server.register(service, instance_id, meta=meta, weight=weight)
         case 2:
-            known = world.registry.catalog.service(service) or {}
+            known = server.registry.catalog.service(service) or {}
             if instance_id in known:
-                await world.registry.deregister(service, instance_id)
+                await server.registry.deregister(service, instance_id)
         case 3:
-            known = world.registry.catalog.service(service) or {}
+            known = server.registry.catalog.service(service) or {}
             if instance_id in known:
                 health = chance.choice(HEALTHS)
-                await world.registry.set_health(service, instance_id, health, "override: DOWN")
+                await server.registry.set_health(service, instance_id, health, "override: DOWN")
         case _:
-            await suspect(world, service, instance_id)
+            await suspect(server, service, instance_id)
 
 
-async def suspect(world: Mounted, service: str, instance_id: str) -> None:
+async def suspect(server: Mounted, service: str, instance_id: str) -> None:
     """Lose the connection of its session."""
     session = f"of-{service}-{instance_id}"
-    done = await world.registry.write([Attach(session, "elsewhere", 60_000, 60_000)])
+    done = await server.registry.write([Attach(session, "elsewhere", 60_000, 60_000)])
     attachment = done.outcomes[0]
     assert isinstance(attachment, int)
     instance = Instance(service, instance_id, "10.0.0.1", 80)
-    await world.registry.write([Register(instance, session), Suspect(session, attachment)])
+    await server.registry.write([Register(instance, session), Suspect(session, attachment)])
 
 
 @pytest.mark.parametrize("seed", range(3))
-@served
 async def test_a_list_that_was_kept_up_to_date_is_the_same_as_a_new_one(
-    world: Mounted, seed: int
+    server: Mounted, seed: int
 ) -> None:
     chance = random.Random(seed)
-    kept = CatalogView(world.registry)
+    kept = CatalogView(server.registry)
     for _ in range(60):
         for _ in range(chance.randrange(1, 4)):
-            await change(world, chance)
+            await change(server, chance)
         form = chance.choice(FORMS)
         for what in ("all", "delta"):
-            new = CatalogView(world.registry)
+            new = CatalogView(server.registry)
             assert await kept.told(what, form, gzip=False) == await new.told(what, form, gzip=False)
 
 
-@served
 async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
-    world: Mounted,
+    server: Mounted,
 ) -> None:
     for number in range(300):
-        await world.register(f"s{number % 3}", f"i{number}")
-    view = CatalogView(world.registry)
+        await server.register(f"s{number % 3}", f"i{number}")
+    view = CatalogView(server.registry)
 
     async def change_all() -> None:
         for number in range(0, 300, 7):
-            await world.registry.set_health(f"s{number % 3}", f"i{number}", "critical")
+            await server.registry.set_health(f"s{number % 3}", f"i{number}", "critical")
 
     changing = asyncio.create_task(change_all())
     while not changing.done():
@@ -86,20 +84,19 @@ async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
 
 
 @pytest.mark.parametrize("seed", range(3))
-@served
 async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
-    world: Mounted, seed: int
+    server: Mounted, seed: int
 ) -> None:
     chance = random.Random(seed)
-    view = CatalogView(world.registry)
+    view = CatalogView(server.registry)
     for _ in range(20):
-        await change(world, chance)
+        await change(server, chance)
     mine = by_id(json.loads(b"".join(await view.told("all", "json", gzip=False))))
-    catalog = world.registry.catalog
+    catalog = server.registry.catalog
     for _ in range(60):
         # What came before is older than the deltas' window.
         catalog.now_ms += WINDOW_MS + 1
-        await change(world, chance)
+        await change(server, chance)
         delta = json.loads(b"".join(await view.told("delta", "json", gzip=False)))
         for app in delta["applications"]["application"]:
             for one in app["instance"]:

@@ -3,7 +3,7 @@
 import asyncio
 
 from tests.server.api.nacos.peer import Peer
-from tests.server.api.nacos.world import World, in_world, until
+from tests.server.api.nacos.world import World, until
 
 WEB = {"serviceName": "web", "ip": "127.0.0.1", "port": 1}
 
@@ -19,7 +19,6 @@ def weights(world: World) -> list[float | None]:
     return [each.instance.weight for each in world.records("web")]
 
 
-@in_world
 async def test_a_connection_deregisters_only_its_own_claim_to_an_address(world: World):
     old, new = await sharing(world)
     before = world.records("web")
@@ -32,7 +31,6 @@ async def test_a_connection_deregisters_only_its_own_claim_to_an_address(world: 
     assert weights(world) == []
 
 
-@in_world
 async def test_an_address_is_registered_until_its_last_connection_has_left(world: World):
     old, new = await sharing(world)
     await new.deregister("web", 1)
@@ -42,10 +40,9 @@ async def test_an_address_is_registered_until_its_last_connection_has_left(world
     await until(lambda: weights(world) == [1])
     old.transport.abort()
     await until(lambda: weights(world) == [])
-    assert len(world.there.standalone.node.watches) == 0
+    assert len(world.server.standalone.node.watches) == 0
 
 
-@in_world
 async def test_a_batch_also_replaces_what_another_connection_has_taken_over(world: World):
     old, new = await sharing(world)
     await old.ask("BatchInstanceRequest", serviceName="web", instances=[])
@@ -54,16 +51,14 @@ async def test_a_batch_also_replaces_what_another_connection_has_taken_over(worl
     assert weights(world) == []
 
 
-@in_world
 async def test_a_client_deregisters_what_its_former_connection_has_left(world: World):
     _, new = await sharing(world)
-    world.there.standalone.node.move_clients()
+    world.server.standalone.node.move_clients()
     await new.closed.wait()
     await (await world.connect()).deregister("web", 1)
     assert weights(world) == []
 
 
-@in_world
 async def test_the_writes_of_a_connection_take_effect_in_their_order(world: World):
     peer = await world.connect()
     await (await world.connect()).register("web", 9)
@@ -75,7 +70,6 @@ async def test_the_writes_of_a_connection_take_effect_in_their_order(world: Worl
     assert await peer.find("web") == [1, 9]
 
 
-@in_world
 async def test_a_registration_by_http_ends_its_own_drain_but_not_an_operators(world: World):
     peer = await world.connect()
     await peer.register("web", 1)
@@ -85,7 +79,6 @@ async def test_a_registration_by_http_ends_its_own_drain_but_not_an_operators(wo
         assert await peer.find("web") == found
 
 
-@in_world
 async def test_a_write_for_the_other_kind_of_instance_removes_nothing(world: World):
     peer = await world.connect()
     await peer.register("web", 1, ephemeral=False)
@@ -100,10 +93,9 @@ async def test_a_write_for_the_other_kind_of_instance_removes_nothing(world: Wor
     assert await peer.find("web") == [2]
 
 
-@in_world
 async def test_a_living_connection_at_another_node_undoes_a_foreign_deregistration(world: World):
     holder, other = await world.connect(), await world.connect()
     await holder.register("web", 1)
-    world.there.standalone.node.owned = lambda _: None  # as every other node answers
+    world.server.standalone.node.owned = lambda _: None  # as every other node answers
     await other.deregister("web", 1)
     await until(lambda: weights(world) == [1])

@@ -8,17 +8,16 @@ import grpc
 import pytest
 from tests.server.api.mounted import mounted
 from tests.server.api.nacos.peer import UNARY, framed, payload, read
-from tests.server.api.nacos.world import World, in_world, until
+from tests.server.api.nacos.world import World, until
 
 from waypost._cli.demo.ports import free_ports
 from waypost._server.app import StandaloneThread
 from waypost._server.cluster.bootstrap import NodeConfig
 
 
-@in_world
 async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
     def ask() -> None:
-        with grpc.insecure_channel(world.there.standalone.nacos_address) as channel:
+        with grpc.insecure_channel(world.server.standalone.nacos_address) as channel:
             call = channel.unary_unary(UNARY)
             assert read(call(payload("ServerCheckRequest", {})))["connectionId"]
             assert read(call(payload("HealthCheckRequest", {})))["errorCode"] == 301
@@ -29,7 +28,6 @@ async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
     await asyncio.to_thread(ask)
 
 
-@in_world
 async def test_every_damaged_request_gets_an_answer(world: World):
     peer, chance = await world.connect(), Random(1)
     host = {"ip": "::1", "port": 80, "weight": 1e3, "metadata": {"k": "v"}, "clusterName": "c"}
@@ -42,14 +40,12 @@ async def test_every_damaged_request_gets_an_answer(world: World):
     assert codes == {0, 302, 400, 500}
 
 
-@in_world
 async def test_a_wrong_field_is_no_error_response_after_which_java_would_reconnect(world: World):
     answer = await (await world.connect()).ask("InstanceRequest", 400, instance={"ip": None})
     assert answer["kind"] == "InstanceResponse"
     assert "instance.ip" in answer["message"]
 
 
-@in_world
 async def test_answers_that_are_larger_than_every_buffer_all_arrive(world: World):
     peer, content = await world.connect(), "x" * 400_000
     await peer.ask("ConfigPublishRequest", dataId="big", content=content)
@@ -57,7 +53,6 @@ async def test_answers_that_are_larger_than_every_buffer_all_arrive(world: World
     assert {each["content"] for each in await asyncio.gather(*answers)} == {content}
 
 
-@in_world
 async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: World):
     greedy, other = await world.connect(), await world.connect()
     await other.ask("ConfigPublishRequest", dataId="big", content="x" * 400_000)
@@ -67,18 +62,16 @@ async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: Wor
         greedy.send(greedy.open(UNARY), framed(request), ends=True)
     await other.register("web", 1)
 
-    connections = world.there.standalone._nacos.clients
+    connections = world.server.standalone._nacos.clients
     assert 0 < sum(each._http2.queued_body_size() for each in connections) < 1_000_000
 
 
-@in_world
 async def test_an_endless_request_ends_its_connection(world: World):
     peer = await world.connect()
     with pytest.raises(ConnectionResetError):
         await peer.call(bytes(5 << 20))
 
 
-@in_world
 async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
     stranger, frozen = await world.connect(sets_up=False), await world.connect()
     await frozen.subscribe("web")
@@ -88,16 +81,13 @@ async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
     world.ahead_s += 31
 
     await stranger.closed.wait()
-    await until(lambda: not world.records("web") and not world.there.registry.status().watchers)
+    await until(lambda: not world.records("web") and not world.server.registry.status().watchers)
 
 
-def test_the_door_can_be_closed():
-    async def main() -> None:
-        async with mounted(without={"nacos"}) as there:
-            assert not there.standalone.nacos_address
-            await there.ask("/nacos/v1/ns/operator/metrics", 404)
-
-    asyncio.run(main())
+async def test_the_door_can_be_closed():
+    async with mounted(without={"nacos"}) as server:
+        assert not server.standalone.nacos_address
+        await server.ask("/nacos/v1/ns/operator/metrics", 404)
 
 
 def test_a_node_whose_grpc_port_is_taken_starts_and_says_so():

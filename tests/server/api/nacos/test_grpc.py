@@ -7,16 +7,15 @@ from hashlib import md5
 from unittest.mock import patch
 
 from tests.server.api.nacos.peer import ports
-from tests.server.api.nacos.world import World, in_world, until
+from tests.server.api.nacos.world import World, until
 
 from waypost._server.interop.nacos.names import read_name
 
 
-@in_world
 async def test_an_instance_of_another_door_has_its_weight_zone_health_and_meta(world: World):
-    await world.there.register("dev/web", "a", weight=2.5, zone="east", meta={"k": "v"})
-    await world.there.register("dev/web", "b", port=2, health="critical")
-    await world.there.register("dev/web", "c", port=3, health="draining")
+    await world.server.register("dev/web", "a", weight=2.5, zone="east", meta={"k": "v"})
+    await world.server.register("dev/web", "b", port=2, health="critical")
+    await world.server.register("dev/web", "c", port=3, health="draining")
     peer = await world.connect()
 
     answer = await peer.ask("ServiceQueryRequest", namespace="dev", serviceName="web")
@@ -33,7 +32,6 @@ async def test_an_instance_of_another_door_has_its_weight_zone_health_and_meta(w
     assert (await peer.ask("ServiceListRequest", namespace="dev"))["serviceNames"] == ["web"]
 
 
-@in_world
 async def test_names_that_differ_in_capitals_stay_two_also_when_they_come_at_once(world: World):
     first, second = await world.connect(), await world.connect()
     await asyncio.gather(first.register("Shop", 1), second.register("shop", 1))
@@ -44,7 +42,6 @@ async def test_names_that_differ_in_capitals_stay_two_also_when_they_come_at_onc
     assert (await first.ask("ServiceListRequest"))["serviceNames"] == ["Shop", "shop"]
 
 
-@in_world
 async def test_the_second_name_keeps_its_hash_when_the_first_has_left(world: World):
     first, second = await world.connect(), await world.connect()
     await first.register("Shop", 1)
@@ -57,7 +54,6 @@ async def test_the_second_name_keeps_its_hash_when_the_first_has_left(world: Wor
     assert len(world.records(read_name("", "", "shop").hashed)) == 2
 
 
-@in_world
 async def test_a_batch_replaces_only_what_its_connection_has_in_that_service(world: World):
     peer, other = await world.connect(), await world.connect()
     await other.register("web", 9)
@@ -69,7 +65,6 @@ async def test_a_batch_replaces_only_what_its_connection_has_in_that_service(wor
     assert await peer.find("pay") == [8]
 
 
-@in_world
 async def test_all_instances_of_a_closed_connection_go_in_one_change(world: World):
     provider, consumer = await world.connect(), await world.connect()
     for port in range(1, 30):
@@ -82,9 +77,8 @@ async def test_all_instances_of_a_closed_connection_go_in_one_change(world: Worl
         assert ports(await consumer.pushed()) == []
 
 
-@in_world
 async def test_instances_stay_for_15_s_when_the_node_ends_the_connection(world: World):
-    peer, node = await world.connect(), world.there.standalone.node
+    peer, node = await world.connect(), world.server.standalone.node
     await peer.register("web", 1)
     before = world.records("web")
     node.move_clients()
@@ -92,30 +86,28 @@ async def test_instances_stay_for_15_s_when_the_node_ends_the_connection(world: 
 
     world.ahead_s += 13
     node.tick()
-    await world.there.register("other", "after-any-expiry")
+    await world.server.register("other", "after-any-expiry")
     assert world.records("web") == before
     world.ahead_s += 2
     node.tick()
-    await world.there.register("other", "after-the-expiry")
+    await world.server.register("other", "after-the-expiry")
     assert world.records("web") == []
 
 
-@in_world
 async def test_a_client_that_comes_back_keeps_its_incarnation_and_a_drain(world: World):
     old, new = await world.connect(), await world.connect()
     await old.register("web", 1)
     (before,) = world.records("web")
-    await world.there.registry.drain("web", before.instance.id, 0)
+    await world.server.registry.drain("web", before.instance.id, 0)
 
     await new.register("web", 1)
     old.transport.abort()
-    await until(lambda: len(world.there.registry.catalog.sessions) == 1)
+    await until(lambda: len(world.server.registry.catalog.sessions) == 1)
 
     (after,) = world.records("web")
     assert (after.instance, after.health) == (before.instance, "draining")
 
 
-@in_world
 async def test_a_client_can_disable_its_instance_and_enable_it_again(world: World):
     peer = await world.connect()
     for enabled in (False, True, False, True):
@@ -123,10 +115,9 @@ async def test_a_client_can_disable_its_instance_and_enable_it_again(world: Worl
         assert await peer.find("web") == [1] * enabled
 
 
-@in_world
 async def test_a_persistent_instance_outlives_its_client_and_has_its_port_checked(world: World):
     peer = await world.connect()
-    await peer.register("db", world.there.standalone.node.ports["http"], ephemeral=False)
+    await peer.register("db", world.server.standalone.node.ports["http"], ephemeral=False)
     await peer.register("db", 9, ephemeral=False)
     await peer.register("db", 10)
     peer.transport.abort()
@@ -134,12 +125,11 @@ async def test_a_persistent_instance_outlives_its_client_and_has_its_port_checke
     await until(lambda: [each.health for each in world.records("db")] == ["passing", "critical"])
 
 
-@in_world
 async def test_a_push_is_repeated_until_it_is_acknowledged_and_a_drain_waits(world: World):
-    await world.there.register("web", "a")
+    await world.server.register("web", "a")
     peer = await world.connect()
     await peer.subscribe("web")
-    drain = asyncio.create_task(world.there.registry.drain("web", "a", 50_000))
+    drain = asyncio.create_task(world.server.registry.drain("web", "a", 50_000))
 
     await peer.pushed(acknowledges=False)
     world.ahead_s += 3
@@ -151,9 +141,8 @@ async def test_a_push_is_repeated_until_it_is_acknowledged_and_a_drain_waits(wor
     assert (await drain).unseen == 0
 
 
-@in_world
 async def test_each_list_has_a_later_time_since_gos_client_drops_an_equal_one(world: World):
-    world.there.standalone.node.wall_ms = lambda: 1_000
+    world.server.standalone.node.wall_ms = lambda: 1_000
     peer = await world.connect()
     pushes = [await peer.subscribe("web")]
     for port in (1, 2):
@@ -163,7 +152,6 @@ async def test_each_list_has_a_later_time_since_gos_client_drops_an_equal_one(wo
     assert [push["serviceInfo"]["lastRefTime"] for push in pushes] == [1_000, 1_001, 1_002]
 
 
-@in_world
 async def test_one_of_two_who_compare_and_set_wins_and_listeners_are_told(world: World):
     peer, config = await world.connect(), {"dataId": "Hello", "group": "mapping", "tenant": ""}
     listen = {"configListenContexts": [config]}
@@ -179,15 +167,14 @@ async def test_one_of_two_who_compare_and_set_wins_and_listeners_are_told(world:
     await peer.ask("ConfigPublishRequest", **config, content="a,b", casMd5=md5(b"a").hexdigest())
 
     assert (await peer.ask("ConfigQueryRequest", **config))["content"] == "a,b"
-    assert (await world.there.ask("/v1/kv/nacos/public/mapping/Hello?raw")).text == "a,b"
+    assert (await world.server.ask("/v1/kv/nacos/public/mapping/Hello?raw")).text == "a,b"
     assert (await peer.ask("ConfigBatchListenRequest", **listen))["changedConfigs"] == [config]
     await peer.ask("ConfigRemoveRequest", **config)
     await peer.ask("ConfigQueryRequest", 300, **config)
 
 
-@in_world
 async def test_spellings_and_clusters_do_not_fill_the_memory_and_no_push_is_lost(world: World):
-    await world.there.register("orders", "a", meta={f"k{n}": "v" * 500 for n in range(60)})
+    await world.server.register("orders", "a", meta={f"k{n}": "v" * 500 for n in range(60)})
     first, greedy = await world.connect(), await world.connect()
     await first.subscribe("orders")
     with patch("waypost._server.api.nacos.catalog_view.CACHE_BYTES_MAX", 300_000):
@@ -200,5 +187,5 @@ async def test_spellings_and_clusters_do_not_fill_the_memory_and_no_push_is_lost
         finally:
             tracemalloc.stop()
 
-    await world.there.registry.deregister("orders", "a")
+    await world.server.registry.deregister("orders", "a")
     assert ports(await first.pushed()) == []

@@ -2,15 +2,14 @@
 
 import json
 
-from tests.server.api.nacos.world import World, in_world, until
+from tests.server.api.nacos.world import World, until
 
 WEB = {"serviceName": "web", "ip": "127.0.0.1", "port": 80}
 
 
-@in_world
 async def test_a_list_repeats_the_clusters_since_npms_client_finds_listeners_by_them(world: World):
     form = WEB | {"groupName": "G", "clusterName": "a", "weight": "2.5", "metadata": '{"n":1}'}
-    assert (await world.there.ask("/nacos/v1/ns/instance", method="POST", data=form)).text == "ok"
+    assert (await world.server.ask("/nacos/v1/ns/instance", method="POST", data=form)).text == "ok"
 
     found = await world.http("GET /v1/ns/instance/list", serviceName="G@@web", clusters="b,a")
 
@@ -19,19 +18,17 @@ async def test_a_list_repeats_the_clusters_since_npms_client_finds_listeners_by_
     assert (await world.http("GET /v1/ns/service/list", groupName="G"))["doms"] == ["web"]
 
 
-@in_world
 async def test_beats_keep_an_instance_and_one_with_its_data_registers_it(world: World):
     assert (await world.http("PUT /v1/ns/instance/beat", **WEB))["code"] == 20404
     await world.http("PUT /v1/ns/instance/beat", serviceName="web", beat=json.dumps(WEB))
     for _ in range(6):
         world.ahead_s += 6
-        world.there.standalone.node.tick()
+        world.server.standalone.node.tick()
         assert (await world.http("PUT /v1/ns/instance/beat", **WEB))["code"] == 10200
     world.ahead_s += 30
     await until(lambda: not world.records("web"))
 
 
-@in_world
 async def test_version_3_answers_in_envelopes(world: World):
     path, ok = "/v3/client/ns/instance", {"code": 0, "message": "success", "data": "ok"}
     assert (await world.http(f"POST {path}", **WEB, heartBeat=True))["code"] == 21003
@@ -42,7 +39,6 @@ async def test_version_3_answers_in_envelopes(world: World):
     assert not world.records("web")
 
 
-@in_world
 async def test_an_error_names_its_parameter(world: World):
     wrong = {"serviceName": "", "ip": "", "port": "x", "weight": "nan", "metadata": "{"}
     for name, value in wrong.items():
@@ -51,7 +47,6 @@ async def test_an_error_names_its_parameter(world: World):
         assert name in answer["message"]
 
 
-@in_world
 async def test_a_script_drains_a_connected_instance_which_keeps_its_session(world: World):
     peer = await world.connect()
     await peer.register("web", 80, metadata={"k": "v"})
@@ -66,13 +61,12 @@ async def test_a_script_drains_a_connected_instance_which_keeps_its_session(worl
     assert world.records("web")[0].session == before.session
 
 
-@in_world
 async def test_without_beats_an_instance_is_ill_at_one_timeout_and_gone_at_the_other(world: World):
     async def health_after(seconds: int) -> list[bool]:
         for _ in range(seconds):
             world.ahead_s += 1
-            world.there.standalone.node.tick()
-        await world.there.register("other", "after-any-expiry")
+            world.server.standalone.node.tick()
+        await world.server.register("other", "after-any-expiry")
         found = await world.http("GET /v3/admin/ns/instance/list", serviceName="web")
         return [host["healthy"] for host in found["data"]]
 
@@ -85,7 +79,6 @@ async def test_without_beats_an_instance_is_ill_at_one_timeout_and_gone_at_the_o
     assert [await health_after(each) for each in (4, 80, 7)] == [[False], [False], []]
 
 
-@in_world
 async def test_version_3_lists_services_in_pages(world: World):
     for name in ("G@@web-a", "G@@web-b", "G@@pay", "web"):
         await world.http("POST /v1/ns/instance", **WEB | {"serviceName": name})

@@ -3,8 +3,9 @@
 import ssl
 from unittest.mock import patch
 
+import pytest
 from tests.server.api.nacos.peer import Peer
-from tests.server.api.nacos.world import World, in_secured_world, in_world
+from tests.server.api.nacos.world import World
 from tests.system.security.secured import administer, allow, bearer
 
 from waypost._protocol.identities import Grants, sha256_of
@@ -16,14 +17,14 @@ SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}
 
 
 async def logged_in(world: World, name: str, **grants) -> Peer:
-    password = await allow(world.there.standalone, name, **grants)
+    password = await allow(world.server.standalone, name, **grants)
     answer = await world.http("POST /v1/auth/users/login", username=name, password=password)
     peer = await world.connect()
     peer.token = answer["accessToken"]
     return peer
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_a_client_does_what_its_grants_allow_and_no_more(world: World):
     await (await logged_in(world, "vault")).register("vault", 1)
     peer = await logged_in(world, "shop", resolve=(), keys=("nacos/public/mapping/*",))
@@ -39,21 +40,21 @@ async def test_a_client_does_what_its_grants_allow_and_no_more(world: World):
         await peer.ask(f"{kind}Request", 403, **foreign)
     for kind in ("Query", "Publish", "Remove", "BatchListen"):
         await peer.ask(f"Config{kind}Request", 403, **foreign)
-    door = world.there.standalone._http.doors._mounted["nacos"]
+    door = world.server.standalone._http.doors._mounted["nacos"]
     asked = SHOP | {"serviceName": "vault", "accessToken": peer.token}
     for path, routes in door.router.resources.items():
         for method in routes.methods if "/instance" in path else ():
             await world.http(f"{method} {path}", 403, **asked)
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_without_a_login_a_client_sees_what_anyone_may(world: World):
     await (await logged_in(world, "shop")).register("shop", 1)
     peer = await world.connect()
     await peer.ask("ServiceQueryRequest", 403, serviceName="shop")
     await world.http(LIST, 403, **SHOP)
 
-    await administer(world.there.standalone, "allow", "anyone", Grants(resolve=("shop",)))
+    await administer(world.server.standalone, "allow", "anyone", Grants(resolve=("shop",)))
 
     assert await peer.find("shop") == [1]
     assert (await world.http(LIST, **SHOP))["hosts"]
@@ -61,15 +62,15 @@ async def test_without_a_login_a_client_sees_what_anyone_may(world: World):
     assert "log in" in (await peer.ask("ServiceQueryRequest", 403, serviceName="pay"))["message"]
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_a_login_token_works_only_here_only_as_it_is_and_not_for_long(world: World):
-    node, peer = world.there.standalone.node, await logged_in(world, "shop")
-    password = await allow(world.there.standalone, "ann")
+    node, peer = world.server.standalone.node, await logged_in(world, "shop")
+    password = await allow(world.server.standalone, "ann")
     form = SHOP | {"accessToken": peer.token}  # that is where Go's client puts it
-    await world.there.ask("/nacos/v1/ns/instance", method="POST", data=form)
+    await world.server.ask("/nacos/v1/ns/instance", method="POST", data=form)
     assert await peer.find("shop") == [1]
 
-    await world.there.ask("/v1/catalog/services", 401, headers=bearer(peer.token))
+    await world.server.ask("/v1/catalog/services", 401, headers=bearer(peer.token))
     for wrong in (password, peer.token.replace("shop", "ann"), peer.token.replace(".", ".9", 1)):
         await world.http(LIST, 403, **SHOP, accessToken=wrong)
     for wrong in (password, peer.token, ""):
@@ -80,38 +81,38 @@ async def test_a_login_token_works_only_here_only_as_it_is_and_not_for_long(worl
     await peer.ask("ServiceQueryRequest", 403, serviceName="shop")
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_a_revocation_ends_the_connection_the_instances_and_the_login(world: World):
     peer, other = await logged_in(world, "shop"), await logged_in(world, "other")
     await peer.register("shop", 1)
     await other.subscribe("shop")
 
-    await administer(world.there.standalone, "revoke", "shop")
+    await administer(world.server.standalone, "revoke", "shop")
 
     await peer.closed.wait()
     assert await other.find("shop") == []
     await world.http(LIST, 403, **SHOP, accessToken=peer.token)
-    await administer(world.there.standalone, "revoke", "other")
+    await administer(world.server.standalone, "revoke", "other")
     await other.closed.wait()
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_a_grant_for_the_hashed_name_is_not_enough_to_answer_for_a_service(world: World):
     peer = await logged_in(world, "shop")
-    token = await allow(world.there.standalone, "mallory", register=("shop-*",))
+    token = await allow(world.server.standalone, "mallory", register=("shop-*",))
     path = f"/api/v1/services/{read_name('', '', 'shop').hashed}/instances/x"
     for more, status in (({}, 201), ({"nacos.alias": "shop"}, 403)):
         body = {"host": "127.0.0.1", "port": 666, "meta": {"nacos.service": "shop", **more}}
-        await world.there.ask(path, status, method="PUT", json=body, headers=bearer(token))
+        await world.server.ask(path, status, method="PUT", json=body, headers=bearer(token))
 
     await peer.register("shop", 1)
 
     assert await peer.find("shop") == [1]
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_other_machines_are_served_by_tls_alone(world: World):
-    node, plain = world.there.standalone.node, await logged_in(world, "shop")
+    node, plain = world.server.standalone.node, await logged_in(world, "shop")
     for visitor in node.visitors.present:
         visitor.is_exposed = True
     context = ssl.create_default_context(cadata=node.certificate.decode())
@@ -124,19 +125,21 @@ async def test_other_machines_are_served_by_tls_alone(world: World):
     assert f"port {node.ports['https']}" in refusal["message"]
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_a_login_token_may_stand_in_a_header(world: World):
     token = (await logged_in(world, "shop")).token
     for sent, status in ((token, 200), (token.replace(".", ".9", 1), 403)):
         for headers in (bearer(sent), {"accessToken": sent}):
-            await world.there.ask(
+            await world.server.ask(
                 "/nacos/v1/ns/instance/list", status, params=SHOP, headers=headers
             )
 
 
-@in_world
 async def test_a_hash_from_a_backup_makes_no_login_token_even_without_a_secret(world: World):
-    node, proof = world.there.standalone.node, sha256_of(await allow(world.there.standalone, "ann"))
+    node, proof = (
+        world.server.standalone.node,
+        sha256_of(await allow(world.server.standalone, "ann")),
+    )
     with patch.object(logins, "_keys", return_value=[b""]):
         forged = logins.login_token(node, "ann", proof)
 
@@ -144,7 +147,7 @@ async def test_a_hash_from_a_backup_makes_no_login_token_even_without_a_secret(w
     assert logins.proof_of(node, logins.login_token(node, "ann", proof))[0] == proof
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_a_grant_stays_within_its_namespace_even_if_that_is_no_dns_label(world: World):
     peer = await logged_in(world, "shop", register=("shop*", "prod-1-*"))
     for namespace, status in (("prod_1", 200), ("prod_2", 403)):
@@ -152,7 +155,7 @@ async def test_a_grant_stays_within_its_namespace_even_if_that_is_no_dns_label(w
         await world.http("POST /v1/ns/instance", status, **asked)
 
 
-@in_secured_world
+@pytest.mark.parametrize("is_secured", [True])
 async def test_a_grant_to_resolve_a_name_covers_its_second_spelling(world: World):
     provider = await logged_in(world, "vault", register=("vault*",))
     await provider.register("Vault", 1)

@@ -5,13 +5,11 @@ import random
 import socket
 import struct
 import tracemalloc
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 import uvloop
 from tests.server.api.native.peer import Peer, number
-from tests.server.api.native.world import World, native, opened, until
+from tests.server.api.native.world import World, opened, until
 
 from waypost._protocol import wire
 from waypost._protocol.commands import ClientCommand, Register
@@ -46,7 +44,6 @@ async def fill(peer: Peer, instances: int, generation: int = 0) -> int:
 # Frames
 
 
-@native
 async def test_frames_arrive_whole_however_the_network_cuts_them(world: World) -> None:
     peer = await world.connect(hello=False)
     said = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
@@ -67,22 +64,19 @@ async def test_frames_arrive_whole_however_the_network_cuts_them(world: World) -
 
 
 @pytest.mark.parametrize("length", [0, 4, wire.REQUEST_BYTES_MAX + 1, 2**32 - 1])
-def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connection(length: int) -> None:
-    @native
-    async def test(world: World) -> None:
-        peer = await world.connect()
+async def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connection(
+    world: World, length: int
+) -> None:
+    peer = await world.connect()
 
-        peer.raw(length.to_bytes(4, "big"), bytes(MEGABYTE * 2))
+    peer.raw(length.to_bytes(4, "big"), bytes(MEGABYTE * 2))
 
-        fault = await peer.fault(0)
-        assert fault.code == "protocol-violation"
-        assert f"frame length {length} is outside 5 to {wire.REQUEST_BYTES_MAX}" in fault.message
-        assert await peer.hears_the_end()
-
-    test()
+    fault = await peer.fault(0)
+    assert fault.code == "protocol-violation"
+    assert f"frame length {length} is outside 5 to {wire.REQUEST_BYTES_MAX}" in fault.message
+    assert await peer.hears_the_end()
 
 
-@native
 async def test_who_has_not_greeted_makes_the_node_keep_little(world: World) -> None:
     greeted, stranger = await world.connect(), await world.connect(hello=False)
     unfinished = encode_frame(wire.WRITE, 1, bytes(MEGABYTE - 5))[:-1]
@@ -96,7 +90,6 @@ async def test_who_has_not_greeted_makes_the_node_keep_little(world: World) -> N
     assert (await greeted.fault(1)).code == "invalid"
 
 
-@native
 async def test_who_only_talks_is_dropped_when_it_should_have_greeted(world: World) -> None:
     stranger = await world.connect(hello=False)
     hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1, "a slow one")))
@@ -112,7 +105,6 @@ async def test_who_only_talks_is_dropped_when_it_should_have_greeted(world: Worl
     assert await stranger.hears_the_end()
 
 
-@native
 async def test_a_frame_as_large_as_allowed_is_taken(world: World) -> None:
     peer = await world.connect()
     body = b"\xdb" + (wire.REQUEST_BYTES_MAX - 10).to_bytes(4, "big")
@@ -125,7 +117,6 @@ async def test_a_frame_as_large_as_allowed_is_taken(world: World) -> None:
     assert (await peer.fault(7)).field == "session"
 
 
-@native
 async def test_a_client_that_is_hung_up_on_and_stays_is_dropped_soon(world: World) -> None:
     peer = await world.connect()
 
@@ -137,22 +128,20 @@ async def test_a_client_that_is_hung_up_on_and_stays_is_dropped_soon(world: Worl
     assert world.node.revision == 0
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_a_client_that_broke_off_can_be_hung_up_on(run: Callable[[Any], None]) -> None:
-    async def test() -> None:
-        async with opened() as world:
-            with socket.create_connection(world.address) as client:
-                await until(lambda: len(world.server.connections) == 1)
-                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+@pytest.mark.parametrize(
+    "loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
+)
+async def test_a_client_that_broke_off_can_be_hung_up_on() -> None:
+    async with opened() as world:
+        with socket.create_connection(world.address) as client:
+            await until(lambda: len(world.server.connections) == 1)
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
-            world.connection.hang_up(Unavailable("the test is over"))  # it does not know yet
+        world.connection.hang_up(Unavailable("the test is over"))  # it does not know yet
 
-            await until(lambda: not world.server.connections)
-
-    run(test())
+        await until(lambda: not world.server.connections)
 
 
-@native
 async def test_a_client_that_leaves_in_the_middle_of_a_frame_leaves_nothing(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s", grace_ms=0)
@@ -166,7 +155,6 @@ async def test_a_client_that_leaves_in_the_middle_of_a_frame_leaves_nothing(worl
     assert world.node.catalog.services.instance_count == 0
 
 
-@native
 async def test_answers_to_writes_under_way_are_not_waited_for_by_the_log(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
 
@@ -182,7 +170,6 @@ async def test_answers_to_writes_under_way_are_not_waited_for_by_the_log(world: 
 # Clients that do not read
 
 
-@native
 async def test_a_client_that_reads_no_answers_is_not_read_from(world: World) -> None:
     other = await world.connect()
     await fill(other, 400)  # an answer of 800 KB for a question of 17 bytes
@@ -203,7 +190,6 @@ async def test_a_client_that_reads_no_answers_is_not_read_from(world: World) -> 
     assert grown < 16 * MEGABYTE
 
 
-@native
 async def test_a_client_that_reads_again_gets_every_answer_in_order(world: World) -> None:
     other = await world.connect()
     await fill(other, 200)
@@ -218,7 +204,6 @@ async def test_a_client_that_reads_again_gets_every_answer_in_order(world: World
     await peer.hear(wire.PONG, asked[-1])
 
 
-@native
 async def test_a_write_is_answered_though_thousands_are_sent_without_waiting(
     world: World,
 ) -> None:
@@ -234,7 +219,6 @@ async def test_a_write_is_answered_though_thousands_are_sent_without_waiting(
     assert world.record("orders", f"o-{(count - 1) % 50}").instance.version == f"{count - 1}"
 
 
-@native
 async def test_what_waited_for_writes_is_answered_as_of_after_them(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -259,7 +243,6 @@ async def test_what_waited_for_writes_is_answered_as_of_after_them(world: World)
     assert resolved.records == [world.record("orders", "o-1")]
 
 
-@native
 async def test_many_watches_of_a_client_that_does_not_read_wait_for_one_another(
     world: World,
 ) -> None:
@@ -285,7 +268,6 @@ async def test_many_watches_of_a_client_that_does_not_read_wait_for_one_another(
     assert all(len(view) == 400 for view in views.values())
 
 
-@native
 async def test_a_watcher_that_does_not_read_costs_little_and_then_gets_the_latest_state(
     world: World,
 ) -> None:
@@ -334,7 +316,6 @@ async def test_a_watcher_that_does_not_read_costs_little_and_then_gets_the_lates
     assert world.node.watches.coalesced >= 1
 
 
-@native
 async def test_a_client_that_is_reading_a_large_answer_is_not_taken_for_dead(
     world: World,
 ) -> None:
@@ -357,7 +338,6 @@ async def test_a_client_that_is_reading_a_large_answer_is_not_taken_for_dead(
     assert not world.record("slow-link", "l-1").suspect
 
 
-@native
 async def test_a_client_that_stopped_reading_altogether_is_dropped_by_its_silence(
     world: World,
 ) -> None:

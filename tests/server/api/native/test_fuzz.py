@@ -226,24 +226,23 @@ SAID: dict[str, Callable[[random.Random], bytes]] = {
 }
 
 
-@pytest.mark.parametrize("run", [uvloop.run, asyncio.run], ids=["uvloop", "asyncio"])
+@pytest.mark.parametrize(
+    "loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
+)
 @pytest.mark.parametrize("say", SAID.values(), ids=SAID)
 @pytest.mark.parametrize("seed", range(2))
-def test_whatever_a_client_says_the_others_are_served(
-    seed: int, say: Callable[[random.Random], bytes], run: Callable[[Any], None]
+async def test_whatever_a_client_says_the_others_are_served(
+    seed: int, say: Callable[[random.Random], bytes]
 ) -> None:
-    async def test() -> None:
-        draw = random.Random(seed)
-        async with opened() as world, asyncio.timeout(100):
-            good = await world.connect()
-            for n in range(40):
-                hostile = [play(world, draw.random(), say) for _ in range(3)]
-                await asyncio.gather(serve_on(world, good, n), *hostile)
-                await world.advance(draw.choice([0.1, 1, 4]), look=True)
-                await good.fence()
-            await leave_nothing(world, good)
-
-    run(test())
+    draw = random.Random(seed)
+    async with opened() as world, asyncio.timeout(100):
+        good = await world.connect()
+        for n in range(40):
+            hostile = [play(world, draw.random(), say) for _ in range(3)]
+            await asyncio.gather(serve_on(world, good, n), *hostile)
+            await world.advance(draw.choice([0.1, 1, 4]), look=True)
+            await good.fence()
+        await leave_nothing(world, good)
 
 
 ANSWERS = {
@@ -277,53 +276,49 @@ bodies = st.binary(max_size=40) | st.recursive(
 
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from([*REQUESTS, wire.WELCOME, 255]), bodies), max_size=12))
-def test_every_request_has_one_answer_and_it_is_of_its_kind(said: list[tuple[int, bytes]]) -> None:
-    async def test() -> None:
-        async with opened() as world:
-            peer = await world.connect()
-            for n, (kind, body) in enumerate(said, start=1_000):
-                peer.raw(encode_frame(kind, n, body))
-                heard: list[int] = []
-                if kind not in UNANSWERED:
-                    while not heard:
-                        heard_kind, heard_id, _ = await peer.frame()
-                        if (heard_kind, heard_id) == (wire.FAULT, 0):
-                            assert kind == wire.HELLO
-                            assert await peer.hears_the_end()
-                            return
-                        if heard_id == n:
-                            heard.append(heard_kind)
-                heard += [kind for kind, frame_id, _ in await peer.fence() if frame_id == n]
-                allowed = ANSWERS.get(kind, set()) | {wire.FAULT}
-                assert len(heard) <= 1 if kind in UNANSWERED else len(heard) == 1
-                assert set(heard) <= allowed
+async def test_every_request_has_one_answer_and_it_is_of_its_kind(
+    said: list[tuple[int, bytes]],
+) -> None:
+    async with opened() as world:
+        peer = await world.connect()
+        for n, (kind, body) in enumerate(said, start=1_000):
+            peer.raw(encode_frame(kind, n, body))
+            heard: list[int] = []
+            if kind not in UNANSWERED:
+                while not heard:
+                    heard_kind, heard_id, _ = await peer.frame()
+                    if (heard_kind, heard_id) == (wire.FAULT, 0):
+                        assert kind == wire.HELLO
+                        assert await peer.hears_the_end()
+                        return
+                    if heard_id == n:
+                        heard.append(heard_kind)
+            heard += [kind for kind, frame_id, _ in await peer.fence() if frame_id == n]
+            allowed = ANSWERS.get(kind, set()) | {wire.FAULT}
+            assert len(heard) <= 1 if kind in UNANSWERED else len(heard) == 1
+            assert set(heard) <= allowed
 
-    uvloop.run(test())
 
-
-def test_hostile_clients_leave_no_memory_behind() -> None:
-    async def test() -> None:
-        async with opened() as world, asyncio.timeout(100):
-            good = await world.connect()
-            sizes: list[int] = []
-            objects: list[int] = []
-            for _ in range(3):
-                draw = random.Random(3)  # the same each time
-                for n in range(30):
-                    hostile = [play(world, draw.random(), say) for say in SAID.values()]
-                    await asyncio.gather(serve_on(world, good, n), *hostile)
-                    await world.advance(1, look=True)
-                    await good.fence()
-                await leave_nothing(world, good)
-                del world.peers[1:]
-                gc.collect()
-                if not tracemalloc.is_tracing():
-                    tracemalloc.start()  # from the second round on: the first filled every cache
-                else:
-                    sizes.append(tracemalloc.get_traced_memory()[0])
-                objects.append(len(gc.get_objects()))
-            tracemalloc.stop()
-            assert sizes[-1] - sizes[0] < 200_000, sizes
-            assert objects[-1] - objects[-2] < 200, objects
-
-    uvloop.run(test())
+async def test_hostile_clients_leave_no_memory_behind() -> None:
+    async with opened() as world, asyncio.timeout(100):
+        good = await world.connect()
+        sizes: list[int] = []
+        objects: list[int] = []
+        for _ in range(3):
+            draw = random.Random(3)  # the same each time
+            for n in range(30):
+                hostile = [play(world, draw.random(), say) for say in SAID.values()]
+                await asyncio.gather(serve_on(world, good, n), *hostile)
+                await world.advance(1, look=True)
+                await good.fence()
+            await leave_nothing(world, good)
+            del world.peers[1:]
+            gc.collect()
+            if not tracemalloc.is_tracing():
+                tracemalloc.start()  # from the second round on: the first filled every cache
+            else:
+                sizes.append(tracemalloc.get_traced_memory()[0])
+            objects.append(len(gc.get_objects()))
+        tracemalloc.stop()
+        assert sizes[-1] - sizes[0] < 200_000, sizes
+        assert objects[-1] - objects[-2] < 200, objects

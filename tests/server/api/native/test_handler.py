@@ -4,9 +4,8 @@ import asyncio
 
 import msgspec
 import pytest
-import uvloop
 from tests.server.api.native.peer import Peer, number, refusal
-from tests.server.api.native.world import CLUSTER, World, native, opened, until
+from tests.server.api.native.world import CLUSTER, World, opened, until
 
 from waypost._protocol import wire
 from waypost._protocol.commands import (
@@ -27,7 +26,6 @@ ORDERS = Instance("orders", "o-1", "10.0.0.1", 8080)
 # The greeting
 
 
-@native
 async def test_a_hello_is_answered_with_the_version_the_node_and_the_data_set(world: World) -> None:
     peer = await world.connect(hello=False)
 
@@ -38,7 +36,6 @@ async def test_a_hello_is_answered_with_the_version_the_node_and_the_data_set(wo
     )
 
 
-@native
 async def test_a_first_frame_that_is_no_hello_ends_the_connection(world: World) -> None:
     peer = await world.connect(hello=False)
 
@@ -48,7 +45,6 @@ async def test_a_first_frame_that_is_no_hello_ends_the_connection(world: World) 
     assert await peer.hears_the_end()
 
 
-@native
 async def test_a_write_before_the_hello_is_not_carried_out(world: World) -> None:
     peer = await world.connect(hello=False)
 
@@ -59,7 +55,6 @@ async def test_a_write_before_the_hello_is_not_carried_out(world: World) -> None
     assert world.node.revision == 0
 
 
-@native
 async def test_a_version_that_cannot_be_ends_the_connection(world: World) -> None:
     peer = await world.connect(hello=False)
 
@@ -69,7 +64,6 @@ async def test_a_version_that_cannot_be_ends_the_connection(world: World) -> Non
     assert await peer.hears_the_end()
 
 
-@native
 async def test_a_client_from_the_future_is_answered_in_the_version_of_the_node(
     world: World,
 ) -> None:
@@ -80,7 +74,6 @@ async def test_a_client_from_the_future_is_answered_in_the_version_of_the_node(
     assert wire.decode_welcome(await peer.hear(wire.WELCOME, 1)).version == 1
 
 
-@native
 async def test_a_hello_that_cannot_be_read_may_be_sent_again(world: World) -> None:
     peer = await world.connect(hello=False)
 
@@ -93,7 +86,6 @@ async def test_a_hello_that_cannot_be_read_may_be_sent_again(world: World) -> No
 # Bodies
 
 
-@native
 async def test_a_kind_that_does_not_exist_is_refused_and_the_connection_stays_usable(
     world: World,
 ) -> None:
@@ -107,7 +99,6 @@ async def test_a_kind_that_does_not_exist_is_refused_and_the_connection_stays_us
     assert not (await peer.resolve("orders")).known
 
 
-@native
 async def test_an_answer_sent_as_a_request_is_refused(world: World) -> None:
     peer = await world.connect()
 
@@ -133,25 +124,21 @@ BROKEN = {
     "kind",
     [wire.WRITE, wire.ATTACH, wire.DETACH, wire.RESOLVE, wire.WATCH, wire.DRAIN, wire.VERIFY],
 )
-def test_a_body_that_cannot_be_read_is_refused_and_the_connection_stays_usable(
-    kind: int, body: bytes
+async def test_a_body_that_cannot_be_read_is_refused_and_the_connection_stays_usable(
+    world: World, kind: int, body: bytes
 ) -> None:
-    @native
-    async def test(world: World) -> None:
-        peer = await world.connect()
+    peer = await world.connect()
 
-        peer.raw(encode_frame(kind, 7, body))
+    peer.raw(encode_frame(kind, 7, body))
 
-        heard, _, answer = await peer.frame()
-        assert heard == wire.FAULT
-        fault = wire.decode_fault(answer)
-        assert fault.code == "invalid"
-        assert fault.field
-        assert "docs/protocol.md" in fault.message or fault.field != "body"
-        await peer.fence()
-        assert world.node.revision == 0
-
-    test()
+    heard, _, answer = await peer.frame()
+    assert heard == wire.FAULT
+    fault = wire.decode_fault(answer)
+    assert fault.code == "invalid"
+    assert fault.field
+    assert "docs/protocol.md" in fault.message or fault.field != "body"
+    await peer.fence()
+    assert world.node.revision == 0
 
 
 @pytest.mark.parametrize(
@@ -162,23 +149,20 @@ def test_a_body_that_cannot_be_read_is_refused_and_the_connection_stays_usable(
         (wire.HELLO, [1, "", "", "", "DEEP"]),
     ],
 )
-def test_a_body_nested_deeper_than_any_stack_is_refused(kind: int, body: object) -> None:
-    @native
-    async def test(world: World) -> None:
-        peer = await world.connect()
-        deep = wire.encode(body).replace(wire.encode("DEEP"), b"\x91" * 100_000)
+async def test_a_body_nested_deeper_than_any_stack_is_refused(
+    world: World, kind: int, body: object
+) -> None:
+    peer = await world.connect()
+    deep = wire.encode(body).replace(wire.encode("DEEP"), b"\x91" * 100_000)
 
-        peer.raw(encode_frame(kind, 7, deep))
+    peer.raw(encode_frame(kind, 7, deep))
 
-        fault = await peer.fault(7)
-        assert fault.field == "body"
-        assert "recursion" in fault.message
-        await peer.register("orders", "o-1")
-
-    test()
+    fault = await peer.fault(7)
+    assert fault.field == "body"
+    assert "recursion" in fault.message
+    await peer.register("orders", "o-1")
 
 
-@native
 async def test_fields_that_a_newer_client_adds_do_not_reach_the_log(world: World) -> None:
     peer = await world.connect()
     deep = b"\x91" * 500 + b"\xc0"
@@ -194,7 +178,6 @@ async def test_fields_that_a_newer_client_adds_do_not_reach_the_log(world: World
     assert len(world.gate.payloads[0]) < 100
 
 
-@native
 async def test_fields_with_a_default_may_be_left_out_and_an_integer_be_a_float(
     world: World,
 ) -> None:
@@ -210,7 +193,6 @@ async def test_fields_with_a_default_may_be_left_out_and_an_integer_be_a_float(
 # Writes
 
 
-@native
 async def test_a_check_is_put_and_reported_like_any_other_write(world: World) -> None:
     peer = await world.connect()
     check = Check("http", kind="http", target="http://10.0.0.1:8080/health")
@@ -236,7 +218,6 @@ async def test_a_check_is_put_and_reported_like_any_other_write(world: World) ->
     assert (fault.code, fault.field) == ("invalid", "check.target")
 
 
-@native
 async def test_a_registration_with_checks_is_taken_whole_or_not_at_all(world: World) -> None:
     peer = await world.connect()
     check = Check("tcp", kind="tcp", target="127.0.0.1:1")
@@ -260,7 +241,6 @@ async def test_a_registration_with_checks_is_taken_whole_or_not_at_all(world: Wo
     assert checked.count == 1
 
 
-@native
 async def test_a_write_is_answered_in_the_order_of_its_commands(world: World) -> None:
     peer = await world.connect()
 
@@ -292,24 +272,21 @@ FAULTY: dict[str, tuple[object, str]] = {
 
 
 @pytest.mark.parametrize(("commands", "field"), FAULTY.values(), ids=FAULTY)
-def test_nothing_of_a_faulty_write_is_carried_out(commands: object, field: str) -> None:
-    @native
-    async def test(world: World) -> None:
-        peer = await world.connect()
+async def test_nothing_of_a_faulty_write_is_carried_out(
+    world: World, commands: object, field: str
+) -> None:
+    peer = await world.connect()
 
-        peer.say(wire.WRITE, 7, commands)
+    peer.say(wire.WRITE, 7, commands)
 
-        fault = await peer.fault(7)
-        assert (fault.code, fault.field) == ("invalid", field)
-        assert ":" in fault.message
-        await world.idle()
-        assert world.node.revision == 0
-        assert await peer.register("orders", "o-1") == 1
-
-    test()
+    fault = await peer.fault(7)
+    assert (fault.code, fault.field) == ("invalid", field)
+    assert ":" in fault.message
+    await world.idle()
+    assert world.node.revision == 0
+    assert await peer.register("orders", "o-1") == 1
 
 
-@native
 async def test_a_write_of_as_many_commands_as_allowed_is_one_revision(world: World) -> None:
     peer = await world.connect()
     instances = [
@@ -323,7 +300,6 @@ async def test_a_write_of_as_many_commands_as_allowed_is_one_revision(world: Wor
     assert world.node.catalog.services.instance_count == wire.COMMANDS_PER_WRITE_MAX
 
 
-@native
 async def test_requests_that_are_sent_without_waiting_are_carried_out_in_order(
     world: World,
 ) -> None:
@@ -342,7 +318,6 @@ async def test_requests_that_are_sent_without_waiting_are_carried_out_in_order(
     assert world.find("orders", "o-1") is None
 
 
-@native
 async def test_an_id_may_be_used_again_and_even_twice_at_once(world: World) -> None:
     peer = await world.connect()
 
@@ -361,7 +336,6 @@ async def test_an_id_may_be_used_again_and_even_twice_at_once(world: World) -> N
     assert len(world.node.catalog.sessions) == 0
 
 
-@native
 async def test_registering_again_does_not_undo_a_drain_and_a_health_does(world: World) -> None:
     peer = await world.connect()
     life = await peer.register("orders", "o-1")
@@ -377,7 +351,6 @@ async def test_registering_again_does_not_undo_a_drain_and_a_health_does(world: 
 # Reads
 
 
-@native
 async def test_a_resolve_tells_what_a_consumer_should_use_and_how_fresh_it_is(
     world: World,
 ) -> None:
@@ -391,7 +364,6 @@ async def test_a_resolve_tells_what_a_consumer_should_use_and_how_fresh_it_is(
     assert [r.instance.id for r in resolved.records] == ["o-1"]
 
 
-@native
 async def test_an_unknown_service_is_told_apart_from_one_without_a_usable_instance(
     world: World,
 ) -> None:
@@ -404,7 +376,6 @@ async def test_an_unknown_service_is_told_apart_from_one_without_a_usable_instan
     assert (unknown.known, unknown.records) == (False, [])
 
 
-@native
 async def test_every_condition_of_a_query_must_hold(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "a", zone="x", tags=("blue", "new"), meta={"team": "red"})
@@ -418,7 +389,6 @@ async def test_every_condition_of_a_query_must_hold(world: World) -> None:
     assert [r.instance.id for r in answer.records] == ["a"]
 
 
-@native
 async def test_an_answer_older_than_what_the_client_has_seen_is_refused(world: World) -> None:
     peer = await world.connect()
 
@@ -429,7 +399,6 @@ async def test_an_answer_older_than_what_the_client_has_seen_is_refused(world: W
     assert "revision 0, and 5 has been seen elsewhere" in fault.message
 
 
-@native
 async def test_a_linearizable_resolve_sees_every_write_that_was_answered(world: World) -> None:
     writer, reader = await world.connect(), await world.connect()
     for n in range(20):
@@ -441,7 +410,6 @@ async def test_a_linearizable_resolve_sees_every_write_that_was_answered(world: 
         assert len(answer.records) == n + 1
 
 
-@native
 async def test_a_list_tells_each_service_in_numbers(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -457,7 +425,6 @@ async def test_a_list_tells_each_service_in_numbers(world: World) -> None:
     ]
 
 
-@native
 async def test_a_status_counts_what_there_is(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s")
@@ -472,7 +439,6 @@ async def test_a_status_counts_what_there_is(world: World) -> None:
     assert (status.cluster, status.durable, status.writable) == (CLUSTER, False, True)
 
 
-@native
 async def test_a_ping_is_answered_with_its_id(world: World) -> None:
     peer = await world.connect()
 
@@ -484,7 +450,6 @@ async def test_a_ping_is_answered_with_its_id(world: World) -> None:
 # What takes a while
 
 
-@native
 async def test_an_instance_that_listens_is_verified(world: World) -> None:
     peer = await world.connect()
     listener = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
@@ -498,7 +463,6 @@ async def test_an_instance_that_listens_is_verified(world: World) -> None:
     listener.close()
 
 
-@native
 async def test_an_instance_that_does_not_listen_is_told_with_its_remedy(world: World) -> None:
     peer = await world.connect()
     await peer.write(Reg(Instance("orders", "o-1", "127.0.0.1", 1)))
@@ -513,20 +477,15 @@ async def test_an_instance_that_does_not_listen_is_told_with_its_remedy(world: W
 
 @pytest.mark.parametrize("host", ["a..b", "x" * 200, "2001:db8::1%nowhere", "%%%", "-", "."])
 @pytest.mark.blocked_hosts("2001:db8::1%nowhere", "%%%", "-")
-def test_no_advertised_host_is_too_odd_to_verify(host: str) -> None:
-    @native
-    async def test(world: World) -> None:
-        peer = await world.connect()
-        await peer.write(Reg(Instance("orders", "o-1", host, 9)))
+async def test_no_advertised_host_is_too_odd_to_verify(world: World, host: str) -> None:
+    peer = await world.connect()
+    await peer.write(Reg(Instance("orders", "o-1", host, 9)))
 
-        asked = peer.ask(wire.VERIFY, wire.Verify("orders", "o-1"))
+    asked = peer.ask(wire.VERIFY, wire.Verify("orders", "o-1"))
 
-        assert not wire.decode_verified(await peer.hear(wire.VERIFIED, asked)).reachable
-
-    test()
+    assert not wire.decode_verified(await peer.hear(wire.VERIFIED, asked)).reachable
 
 
-@native
 async def test_what_is_not_registered_cannot_be_verified_or_drained(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -541,7 +500,6 @@ async def test_what_is_not_registered_cannot_be_verified_or_drained(world: World
         assert (await peer.fault(asked)).code == code
 
 
-@native
 async def test_a_drain_may_not_wait_for_ever(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -552,7 +510,6 @@ async def test_a_drain_may_not_wait_for_ever(world: World) -> None:
     assert world.record("orders", "o-1").health == "passing"
 
 
-@native
 async def test_a_connection_has_a_bounded_number_of_slow_requests(world: World) -> None:
     peer, watcher = await world.connect(), await world.connect()
     await peer.register("orders", "o-1")
@@ -567,7 +524,6 @@ async def test_a_connection_has_a_bounded_number_of_slow_requests(world: World) 
     await peer.resolve("orders")
 
 
-@native
 async def test_a_client_that_asks_and_leaves_at_once_leaves_no_work_behind(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
     await other.register("orders", "o-1")
@@ -583,24 +539,20 @@ async def test_a_client_that_asks_and_leaves_at_once_leaves_no_work_behind(world
     await until(lambda: asyncio.all_tasks() == before)
 
 
-def test_a_refusal_names_what_is_wrong_and_changes_nothing() -> None:
-    async def run() -> None:
-        async with opened() as world:
-            peer: Peer = await world.connect()
-            first = await peer.register("orders", "o-1")
-            taken = await peer.register("orders", "o-1", incarnation=first + 5)
+async def test_a_refusal_names_what_is_wrong_and_changes_nothing() -> None:
+    async with opened() as world:
+        peer: Peer = await world.connect()
+        first = await peer.register("orders", "o-1")
+        taken = await peer.register("orders", "o-1", incarnation=first + 5)
 
-            again = Reg(Instance("orders", "o-1", "10.0.0.9", 8080, incarnation=first))
-            refused = refusal(await peer.write(again))
+        again = Reg(Instance("orders", "o-1", "10.0.0.9", 8080, incarnation=first))
+        refused = refusal(await peer.write(again))
 
-            assert refused.code == "superseded"
-            assert world.record("orders", "o-1").instance.incarnation == taken
-            assert world.record("orders", "o-1").instance.host == "10.0.0.1"
-
-    uvloop.run(run())
+        assert refused.code == "superseded"
+        assert world.record("orders", "o-1").instance.incarnation == taken
+        assert world.record("orders", "o-1").instance.host == "10.0.0.1"
 
 
-@native
 async def test_a_write_that_comes_again_on_another_connection_is_carried_out_once(
     world: World,
 ) -> None:
@@ -618,7 +570,6 @@ async def test_a_write_that_comes_again_on_another_connection_is_carried_out_onc
     assert world.record("orders", "o-1").revision == wire.decode_outcomes(first).revision
 
 
-@native
 async def test_the_same_id_is_another_write_if_it_comes_from_another_client(world: World) -> None:
     one, two = await world.connect(hello=False), await world.connect()
     await one.hello(client="c1")
@@ -632,7 +583,6 @@ async def test_the_same_id_is_another_write_if_it_comes_from_another_client(worl
     assert revisions == [1, 2, 3]
 
 
-@native
 async def test_a_write_of_a_client_that_names_itself_needs_an_id(world: World) -> None:
     peer = await world.connect(hello=False)
     await peer.hello(client="c1")
@@ -643,7 +593,6 @@ async def test_a_write_of_a_client_that_names_itself_needs_an_id(world: World) -
     assert world.node.revision == 0
 
 
-@native
 async def test_a_client_with_too_long_a_name_is_hung_up_on(world: World) -> None:
     peer = await world.connect(hello=False)
 
@@ -652,7 +601,6 @@ async def test_a_client_with_too_long_a_name_is_hung_up_on(world: World) -> None
     assert (await peer.fault(0)).code == "protocol-violation"
 
 
-@native
 async def test_a_welcome_tells_who_the_members_are_and_who_leads(world: World) -> None:
     world.node.native_addresses = ("10.0.0.1:8300", "10.0.0.2:8300")
     peer = await world.connect(hello=False)

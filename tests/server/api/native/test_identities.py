@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from tests.server.api.native.peer import Peer, number
-from tests.server.api.native.world import World, native, until
+from tests.server.api.native.world import World, until
 from tests.server.catalog.test_permissions import ANYTHING, REQUESTS
 
 from waypost._protocol import wire
@@ -69,23 +69,18 @@ BODIES: dict[int, object] = {
 
 
 @pytest.mark.parametrize("kind", [kind for kind in REQUESTS if ANYTHING not in REQUESTS[kind]])
-def test_the_token_of_one_service_is_refused_for_another(kind: int) -> None:
-    @native
-    async def test(world: World) -> None:
-        admin = await administer(world)
-        orders = await admin.allow("orders")
-        await orders.register("orders", "o-1")
-        pay = await admin.allow("pay", ALONE)
+async def test_the_token_of_one_service_is_refused_for_another(world: World, kind: int) -> None:
+    admin = await administer(world)
+    orders = await admin.allow("orders")
+    await orders.register("orders", "o-1")
+    pay = await admin.allow("pay", ALONE)
 
-        fault = await pay.fault(pay.ask(kind, BODIES[kind]))
+    fault = await pay.fault(pay.ask(kind, BODIES[kind]))
 
-        assert fault.code == "denied"
-        assert world.record("orders", "o-1").health == "passing"
-
-    test()
+    assert fault.code == "denied"
+    assert world.record("orders", "o-1").health == "passing"
 
 
-@native
 async def test_the_token_of_one_service_changes_no_other(world: World) -> None:
     admin = await administer(world)
     orders = await admin.allow("orders")
@@ -107,7 +102,6 @@ async def test_the_token_of_one_service_changes_no_other(world: World) -> None:
     ]
 
 
-@native
 async def test_whoever_lists_the_services_gets_those_that_he_may_see(world: World) -> None:
     admin = await administer(world)
     await admin.peer.register("orders", "o-1")
@@ -119,7 +113,6 @@ async def test_whoever_lists_the_services_gets_those_that_he_may_see(world: Worl
     assert [each.service for each in listed.services] == ["pay"]
 
 
-@native
 async def test_an_enforced_registry_welcomes_nobody_without_a_token(world: World) -> None:
     await administer(world)
 
@@ -129,7 +122,6 @@ async def test_an_enforced_registry_welcomes_nobody_without_a_token(world: World
             await stranger.hello(token=wrong)
 
 
-@native
 async def test_who_has_no_token_may_do_what_anyone_may(world: World) -> None:
     admin = await administer(world)
     await admin.peer.register("orders", "o-1")
@@ -145,7 +137,6 @@ async def test_who_has_no_token_may_do_what_anyone_may(world: World) -> None:
         await stranger.attach("s")
 
 
-@native
 async def test_a_revoked_identity_is_gone_at_once_with_all_that_it_registered(
     world: World,
 ) -> None:
@@ -170,7 +161,6 @@ async def test_a_revoked_identity_is_gone_at_once_with_all_that_it_registered(
         await admin.connect("orders")
 
 
-@native
 async def test_a_write_that_is_under_way_when_its_identity_is_revoked_is_refused(
     world: World,
 ) -> None:
@@ -188,7 +178,6 @@ async def test_a_write_that_is_under_way_when_its_identity_is_revoked_is_refused
     assert world.find("orders", "o-1") is None
 
 
-@native
 async def test_a_write_that_is_under_way_when_its_identity_gets_another_token_succeeds_once(
     world: World,
 ) -> None:
@@ -211,7 +200,6 @@ async def test_a_write_that_is_under_way_when_its_identity_gets_another_token_su
     assert number(first.outcomes[0]) == world.record("orders", "o-1").instance.incarnation
 
 
-@native
 async def test_to_know_the_id_of_a_session_or_of_a_client_is_of_no_use(world: World) -> None:
     admin = await administer(world)
     await admin.allow("orders")
@@ -229,7 +217,6 @@ async def test_to_know_the_id_of_a_session_or_of_a_client_is_of_no_use(world: Wo
     assert not world.record("orders", "o-1").suspect
 
 
-@native
 async def test_a_token_ends_when_its_time_is_over_and_a_newer_one_goes_on(world: World) -> None:
     admin = await administer(world)
     orders = await admin.allow("orders")
@@ -247,7 +234,6 @@ async def test_a_token_ends_when_its_time_is_over_and_a_newer_one_goes_on(world:
     await newer.register("orders", "o-2")
 
 
-@native
 async def test_the_first_admin_is_made_by_anybody_and_all_others_by_admins(world: World) -> None:
     nobody = Holder(world, await world.connect())
     with pytest.raises(Rejected, match="make an admin first"):
@@ -261,7 +247,6 @@ async def test_the_first_admin_is_made_by_anybody_and_all_others_by_admins(world
     await nobody.peer.register("orders", "o-1")
 
 
-@native
 async def test_the_last_admin_of_an_enforced_registry_stays(world: World) -> None:
     admin = await administer(world)
 
@@ -276,7 +261,6 @@ async def test_the_last_admin_of_an_enforced_registry_stays(world: World) -> Non
     assert not world.node.catalog.identities.by_name
 
 
-@native
 async def test_clients_with_tokens_stay_connected_when_grants_are_enforced(world: World) -> None:
     admin = await administer(world, enforces=False)
     orders = await admin.allow("orders")
@@ -289,7 +273,6 @@ async def test_clients_with_tokens_stay_connected_when_grants_are_enforced(world
     assert not world.record("orders", "o-1").suspect
 
 
-@native
 async def test_what_is_watched_ends_when_it_may_not_be_seen_any_more(world: World) -> None:
     admin = await administer(world)
     pay = await admin.allow("pay")

@@ -7,7 +7,7 @@ from typing import cast
 import pytest
 import uvloop
 from tests.server.api.native.test_connection import fill
-from tests.server.api.native.world import World, native, until
+from tests.server.api.native.world import World, opened, until
 
 from waypost._protocol import wire
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
@@ -16,7 +16,6 @@ from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.transport.peer_frames import GENESIS, GENESIS_TOLD
 
 
-@native
 async def test_a_port_of_zero_is_any_that_is_free(world: World) -> None:
     another = NativeServer(world.node, NodeRegistry(world.node), "127.0.0.1", 0)
 
@@ -27,7 +26,6 @@ async def test_a_port_of_zero_is_any_that_is_free(world: World) -> None:
     await another.stop()
 
 
-@native
 async def test_a_port_that_is_taken_is_an_error(world: World) -> None:
     another = NativeServer(world.node, NodeRegistry(world.node), *world.address)
 
@@ -35,7 +33,6 @@ async def test_a_port_that_is_taken_is_an_error(world: World) -> None:
         await another.start()
 
 
-@native
 async def test_a_stop_tells_every_client_to_go_and_then_closes(world: World) -> None:
     peers = [await world.connect() for _ in range(3)]
 
@@ -62,7 +59,6 @@ class Company:
         pass
 
 
-@native
 async def test_a_stop_waits_for_clients_that_are_on_their_way_to_another_node(
     world: World,
 ) -> None:
@@ -78,7 +74,6 @@ async def test_a_stop_waits_for_clients_that_are_on_their_way_to_another_node(
     await stopping
 
 
-@native
 async def test_a_stop_sends_clients_away_one_after_the_other(world: World) -> None:
     world.node.peers = cast("PeerNodes", Company())
     for _ in range(LEAVING_MAX + 5):
@@ -97,7 +92,6 @@ async def test_a_stop_sends_clients_away_one_after_the_other(world: World) -> No
     await stopping
 
 
-@native
 async def test_a_stop_ends_though_a_client_does_not_go(world: World) -> None:
     world.node.peers = cast("PeerNodes", Company())
     peer = await world.connect()
@@ -108,7 +102,6 @@ async def test_a_stop_ends_though_a_client_does_not_go(world: World) -> None:
     assert await peer.hears_the_end()
 
 
-@native
 async def test_clients_that_are_too_many_are_told_once_where_there_are_fewer(world: World) -> None:
     peers = [await world.connect() for _ in range(2)]
 
@@ -120,7 +113,6 @@ async def test_clients_that_are_too_many_are_told_once_where_there_are_fewer(wor
     assert all([await peer.register("orders", "o-1") for peer in peers])
 
 
-@native
 async def test_no_more_clients_are_sent_away_while_as_many_are_still_leaving(world: World) -> None:
     for _ in range(3):
         await world.connect()
@@ -138,7 +130,6 @@ async def test_no_more_clients_are_sent_away_while_as_many_are_still_leaving(wor
     assert told() == 1
 
 
-@native
 async def test_a_client_for_which_no_file_is_left_is_told_to_ask_another_node(world: World) -> None:
     before = await world.connect()
     world.node.files.max = 0
@@ -155,7 +146,6 @@ async def test_a_client_for_which_no_file_is_left_is_told_to_ask_another_node(wo
     assert await before.register("orders", "o-1") == 1
 
 
-@native
 async def test_another_node_is_let_in_when_no_file_is_left_for_clients(world: World) -> None:
     world.node.peers = cast("PeerNodes", Company())
     world.node.files.max = 0
@@ -166,7 +156,6 @@ async def test_another_node_is_let_in_when_no_file_is_left_for_clients(world: Wo
     assert await peer.hear(GENESIS_TOLD, 1) == b"a beginning"
 
 
-@native
 async def test_a_client_is_answered_between_the_news_and_the_end(world: World) -> None:
     peer = await world.connect()
 
@@ -177,7 +166,6 @@ async def test_a_client_is_answered_between_the_news_and_the_end(world: World) -
     await stopping
 
 
-@native
 async def test_a_stop_is_over_as_soon_as_everybody_has_left(world: World) -> None:
     peer = await world.connect()
 
@@ -190,7 +178,6 @@ async def test_a_stop_is_over_as_soon_as_everybody_has_left(world: World) -> Non
     assert world.server.connections == []
 
 
-@native
 async def test_a_stop_does_not_wait_for_a_client_that_does_not_read(world: World) -> None:
     other = await world.connect()
     await fill(other, 2_000)
@@ -204,7 +191,6 @@ async def test_a_stop_does_not_wait_for_a_client_that_does_not_read(world: World
     await until(lambda: not world.server.connections)
 
 
-@native
 async def test_a_stop_suspects_nobody_and_ends_no_session(world: World) -> None:
     patient, hasty = await world.connect(), await world.connect()
     await patient.attach("patient", grace_ms=2_000)
@@ -220,22 +206,17 @@ async def test_a_stop_suspects_nobody_and_ends_no_session(world: World) -> None:
     assert len(world.node.catalog.sessions) == 2
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_silent_client_is_noticed_by_the_door_itself(run: object) -> None:
-    async def test() -> None:
-        from tests.server.api.native.world import opened
+@pytest.mark.parametrize(
+    "loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
+)
+async def test_a_silent_client_is_noticed_by_the_door_itself() -> None:
+    async with opened() as world:
+        peer = await world.connect()
+        world.now_ns += int(2.5e9)
 
-        async with opened() as world:
-            peer = await world.connect()
-            world.now_ns += int(2.5e9)
-
-            assert await peer.hear(wire.PING, 0) == b""
-
-    assert callable(run)
-    run(test())
+        assert await peer.hear(wire.PING, 0) == b""
 
 
-@native
 async def test_a_loop_that_stood_still_closes_nobody(world: World) -> None:
     peer = await world.connect()
     await asyncio.sleep(0.1)

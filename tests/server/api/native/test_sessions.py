@@ -3,7 +3,7 @@
 import contextlib
 
 from tests.server.api.native.peer import refusal
-from tests.server.api.native.world import World, native, until
+from tests.server.api.native.world import World, until
 
 from waypost._protocol import wire
 from waypost._protocol.commands import Attach, Register, RegisterChecked
@@ -19,7 +19,6 @@ def usable(world: World) -> list[str]:
     return sorted(r.instance.id for r in resolvable(records.values()) if not r.suspect)
 
 
-@native
 async def test_a_session_must_have_a_lease_and_a_grace_within_it(world: World) -> None:
     peer = await world.connect()
 
@@ -35,7 +34,6 @@ async def test_a_session_must_have_a_lease_and_a_grace_within_it(world: World) -
     assert world.node.revision == 0
 
 
-@native
 async def test_a_session_has_a_name_that_is_neither_empty_nor_long_nor_a_lease_s(
     world: World,
 ) -> None:
@@ -46,7 +44,6 @@ async def test_a_session_has_a_name_that_is_neither_empty_nor_long_nor_a_lease_s
         assert (await peer.fault(asked)).field == "session"
 
 
-@native
 async def test_a_connection_holds_one_session(world: World) -> None:
     peer = await world.connect()
     await peer.attach("mine")
@@ -56,7 +53,6 @@ async def test_a_connection_holds_one_session(world: World) -> None:
     assert (await peer.fault(asked)).field == "session"
 
 
-@native
 async def test_a_second_session_is_refused_while_the_first_is_being_attached(
     world: World,
 ) -> None:
@@ -69,7 +65,6 @@ async def test_a_second_session_is_refused_while_the_first_is_being_attached(
     await peer.hear(wire.OUTCOMES, 7)
 
 
-@native
 async def test_a_session_attached_again_on_its_connection_has_the_new_lease(world: World) -> None:
     peer = await world.connect()
     first = await peer.attach("s", ttl_ms=3_000)
@@ -83,7 +78,6 @@ async def test_a_session_attached_again_on_its_connection_has_the_new_lease(worl
     assert usable(world) == []
 
 
-@native
 async def test_nobody_registers_for_a_session_of_another_connection(world: World) -> None:
     owner, stranger = await world.connect(), await world.connect()
     await owner.attach("mine")
@@ -95,7 +89,6 @@ async def test_nobody_registers_for_a_session_of_another_connection(world: World
     assert world.find("orders", "o-1") is None
 
 
-@native
 async def test_nobody_detaches_a_session_of_another_connection(world: World) -> None:
     owner, stranger = await world.connect(), await world.connect()
     await owner.attach("mine")
@@ -107,7 +100,6 @@ async def test_nobody_detaches_a_session_of_another_connection(world: World) -> 
     assert usable(world) == ["o-1"]
 
 
-@native
 async def test_what_a_connection_registers_without_a_session_outlives_it(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -119,7 +111,6 @@ async def test_what_a_connection_registers_without_a_session_outlives_it(world: 
     assert usable(world) == ["o-1"]
 
 
-@native
 async def test_a_clean_detach_deregisters_at_once(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s")
@@ -132,7 +123,6 @@ async def test_a_clean_detach_deregisters_at_once(world: World) -> None:
     assert len(world.node.sessions) == 0
 
 
-@native
 async def test_a_connection_may_attach_another_session_after_a_detach(world: World) -> None:
     peer = await world.connect()
     await peer.attach("first")
@@ -143,7 +133,6 @@ async def test_a_connection_may_attach_another_session_after_a_detach(world: Wor
     await peer.register("orders", "o-1", "second")
 
 
-@native
 async def test_a_broken_connection_is_suspect_at_once_and_gone_after_its_grace(
     world: World,
 ) -> None:
@@ -162,7 +151,6 @@ async def test_a_broken_connection_is_suspect_at_once_and_gone_after_its_grace(
     assert world.find("orders", "o-1") is None
 
 
-@native
 async def test_the_last_instance_of_a_service_is_resolved_while_it_is_suspect(
     world: World,
 ) -> None:
@@ -179,7 +167,6 @@ async def test_the_last_instance_of_a_service_is_resolved_while_it_is_suspect(
     ]
 
 
-@native
 async def test_without_a_grace_a_broken_connection_is_gone_at_once(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s", grace_ms=0)
@@ -191,7 +178,6 @@ async def test_without_a_grace_a_broken_connection_is_gone_at_once(world: World)
     assert world.now_ns == 0
 
 
-@native
 async def test_a_session_that_attaches_within_its_grace_was_never_gone(world: World) -> None:
     peer, again = await world.connect(), await world.connect()
     await peer.attach("s", grace_ms=2_000)
@@ -207,7 +193,6 @@ async def test_a_session_that_attaches_within_its_grace_was_never_gone(world: Wo
     assert (record.suspect, record.why, record.instance.incarnation) == (False, "", life)
 
 
-@native
 async def test_an_attach_tells_what_the_session_holds(world: World) -> None:
     old, new = await world.connect(), await world.connect()
     await old.attach("s")
@@ -221,7 +206,6 @@ async def test_an_attach_tells_what_the_session_holds(world: World) -> None:
     assert attached.revision == world.node.revision
 
 
-@native
 async def test_a_session_moves_to_the_connection_that_attached_it_last(world: World) -> None:
     old, new = await world.connect(), await world.connect()
     await old.attach("s")
@@ -240,7 +224,6 @@ async def test_a_session_moves_to_the_connection_that_attached_it_last(world: Wo
     assert not world.record("orders", "o-1").suspect
 
 
-@native
 async def test_who_loses_its_session_to_another_node_is_told_however_much_was_registered_at_once(
     world: World,
 ) -> None:
@@ -256,7 +239,6 @@ async def test_who_loses_its_session_to_another_node_is_told_however_much_was_re
     assert world.node.sessions.find("s") is None
 
 
-@native
 async def test_who_loses_an_instance_to_a_newer_session_is_told_and_touches_it_no_more(
     world: World,
 ) -> None:
@@ -278,7 +260,6 @@ async def test_who_loses_an_instance_to_a_newer_session_is_told_and_touches_it_n
     assert (record.health, record.suspect, record.session) == ("passing", False, "newer")
 
 
-@native
 async def test_who_takes_an_id_over_from_another_address_is_not_judged_by_the_older_one_s_checks(
     world: World,
 ) -> None:
@@ -295,7 +276,6 @@ async def test_who_takes_an_id_over_from_another_address_is_not_judged_by_the_ol
     assert world.node.catalog.checks.own(("orders", "o-1")) == ()
 
 
-@native
 async def test_a_connection_that_breaks_while_it_attaches_leaves_nothing_behind(
     world: World,
 ) -> None:
@@ -317,7 +297,6 @@ async def test_a_connection_that_breaks_while_it_attaches_leaves_nothing_behind(
     assert len(world.node.catalog.sessions) == len(world.node.sessions) == 0
 
 
-@native
 async def test_a_silent_session_is_pinged_and_expires_after_its_lease(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s", ttl_ms=9_000)
@@ -334,7 +313,6 @@ async def test_a_silent_session_is_pinged_and_expires_after_its_lease(world: Wor
     assert world.find("orders", "o-1") is None
 
 
-@native
 async def test_a_silent_session_is_judged_by_its_lease_alone(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s", ttl_ms=60_000)
@@ -347,7 +325,6 @@ async def test_a_silent_session_is_judged_by_its_lease_alone(world: World) -> No
     assert len(world.server.connections) == 1
 
 
-@native
 async def test_any_frame_renews_a_session(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s", ttl_ms=9_000)
@@ -361,7 +338,6 @@ async def test_any_frame_renews_a_session(world: World) -> None:
     assert usable(world) == ["o-1"]
 
 
-@native
 async def test_a_client_that_answers_pings_keeps_its_session_without_a_timer(
     world: World,
 ) -> None:
@@ -382,7 +358,6 @@ async def test_a_client_that_answers_pings_keeps_its_session_without_a_timer(
     assert usable(world) == ["o-1"]
 
 
-@native
 async def test_who_lost_its_session_by_silence_is_told_and_closed(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s", ttl_ms=9_000)
@@ -395,7 +370,6 @@ async def test_who_lost_its_session_by_silence_is_told_and_closed(world: World) 
     assert await peer.hears_the_end()
 
 
-@native
 async def test_a_registration_for_a_session_that_ended_is_refused(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s")
@@ -408,7 +382,6 @@ async def test_a_registration_for_a_session_that_ended_is_refused(world: World) 
     assert refused.code == "unknown-session"
 
 
-@native
 async def test_a_silent_connection_without_a_session_is_pinged_and_then_closed(
     world: World,
 ) -> None:
@@ -423,7 +396,6 @@ async def test_a_silent_connection_without_a_session_is_pinged_and_then_closed(
             assert await peer.hears_the_end()
 
 
-@native
 async def test_a_connection_that_answers_is_never_closed_for_silence(world: World) -> None:
     peer = await world.connect()
 

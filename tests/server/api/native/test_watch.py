@@ -1,9 +1,7 @@
 """A watch is a snapshot and then every change, once, in order."""
 
-import asyncio
-
 from tests.server.api.native.peer import Peer
-from tests.server.api.native.world import World, native, opened, until
+from tests.server.api.native.world import World, opened, until
 
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register, SetHealth
@@ -20,7 +18,6 @@ async def watch(peer: Peer, service: str = "orders", since: int = 0) -> int:
     return peer.ask(wire.WATCH, wire.Watch(service, since))
 
 
-@native
 async def test_a_watch_begins_with_everything_drained_and_suspect_ones_too(world: World) -> None:
     peer, provider = await world.connect(), await world.connect()
     await provider.attach("s")
@@ -35,7 +32,6 @@ async def test_a_watch_begins_with_everything_drained_and_suspect_ones_too(world
     assert snapshot.revision == world.node.revision
 
 
-@native
 async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
     peer = await world.connect()
     count = 2 * wire.RECORDS_PER_SNAPSHOT_MAX + 1
@@ -53,7 +49,6 @@ async def test_a_large_snapshot_comes_in_parts(world: World) -> None:
     assert {r.instance.id for each in parts for r in each.records} == {i.id for i in instances}
 
 
-@native
 async def test_what_changes_between_the_parts_of_a_snapshot_is_told_after_it(world: World) -> None:
     peer = await world.connect()
     for part in range(6):
@@ -70,7 +65,6 @@ async def test_what_changes_between_the_parts_of_a_snapshot_is_told_after_it(wor
     assert told(wire.decode_changes(frames[7][2])) == [("down", "o-5-0")]
 
 
-@native
 async def test_a_watch_tells_every_change_once_and_in_order(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
     watching = await watch(peer)
@@ -89,7 +83,6 @@ async def test_a_watch_tells_every_change_once_and_in_order(world: World) -> Non
     assert heard[2].record.why == "deregistered"
 
 
-@native
 async def test_the_changes_of_one_write_come_together(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
     watching = await watch(peer)
@@ -102,7 +95,6 @@ async def test_the_changes_of_one_write_come_together(world: World) -> None:
     assert told(changes) == [("up", f"o-{n}") for n in range(100)]
 
 
-@native
 async def test_a_watch_of_the_empty_name_tells_of_every_service(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -116,7 +108,6 @@ async def test_a_watch_of_the_empty_name_tells_of_every_service(world: World) ->
     assert sorted(frames) == [(wire.OUTCOMES, asked), (wire.CHANGES, watching)]
 
 
-@native
 async def test_a_watch_of_no_service_name_is_refused(world: World) -> None:
     peer = await world.connect()
 
@@ -124,7 +115,6 @@ async def test_a_watch_of_no_service_name_is_refused(world: World) -> None:
     assert len(world.node.watches) == 0
 
 
-@native
 async def test_a_watch_may_begin_before_the_first_instance(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
     watching = await watch(peer)
@@ -135,7 +125,6 @@ async def test_a_watch_may_begin_before_the_first_instance(world: World) -> None
     assert told(changes) == [("up", "o-1")]
 
 
-@native
 async def test_a_watch_resumes_after_the_revision_that_it_names(world: World) -> None:
     peer = await world.connect()
     for n in range(5):
@@ -147,7 +136,6 @@ async def test_a_watch_resumes_after_the_revision_that_it_names(world: World) ->
     assert changes.revision == 5
 
 
-@native
 async def test_a_resumed_watch_is_told_the_latest_of_each_instance_only(world: World) -> None:
     peer = await world.connect()
     for n in range(5):
@@ -161,7 +149,6 @@ async def test_a_resumed_watch_is_told_the_latest_of_each_instance_only(world: W
     assert changes.changes[0].record.instance.version == "4"
 
 
-@native
 async def test_a_resumed_watch_that_missed_nothing_is_told_so(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -172,23 +159,19 @@ async def test_a_resumed_watch_that_missed_nothing_is_told_so(world: World) -> N
     assert wire.decode_number(body) == 2
 
 
-def test_a_watch_from_before_the_history_begins_with_a_snapshot_again() -> None:
-    async def run() -> None:
-        async with opened(History(changes_max=3)) as world:
-            peer = await world.connect()
-            for n in range(10):
-                await peer.register("orders", f"o-{n}")
+async def test_a_watch_from_before_the_history_begins_with_a_snapshot_again() -> None:
+    async with opened(History(changes_max=3)) as world:
+        peer = await world.connect()
+        for n in range(10):
+            await peer.register("orders", f"o-{n}")
 
-            watching = await watch(peer, since=5)
+        watching = await watch(peer, since=5)
 
-            snapshot = wire.decode_snapshot(await peer.hear(wire.SNAPSHOT, watching))
-            assert len(snapshot.records) == 10
-            assert (await peer.hear(wire.CHANGES, await watch(peer, since=7))) != b""
-
-    asyncio.run(run())
+        snapshot = wire.decode_snapshot(await peer.hear(wire.SNAPSHOT, watching))
+        assert len(snapshot.records) == 10
+        assert (await peer.hear(wire.CHANGES, await watch(peer, since=7))) != b""
 
 
-@native
 async def test_a_watch_from_a_revision_to_come_begins_with_a_snapshot(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -198,7 +181,6 @@ async def test_a_watch_from_a_revision_to_come_begins_with_a_snapshot(world: Wor
     assert (snapshot.revision, len(snapshot.records)) == (1, 1)
 
 
-@native
 async def test_the_id_of_an_open_watch_cannot_be_watched_with(world: World) -> None:
     peer = await world.connect()
     peer.say(wire.WATCH, 7, wire.Watch("orders"))
@@ -210,7 +192,6 @@ async def test_the_id_of_an_open_watch_cannot_be_watched_with(world: World) -> N
     assert len(world.node.watches) == 1
 
 
-@native
 async def test_an_unwatch_is_the_end_of_its_events_and_has_no_answer(world: World) -> None:
     peer = await world.connect()
     peer.say(wire.WATCH, 7, wire.Watch("orders"))
@@ -225,7 +206,6 @@ async def test_an_unwatch_is_the_end_of_its_events_and_has_no_answer(world: Worl
     await peer.hear(wire.SNAPSHOT, 7)
 
 
-@native
 async def test_an_idle_watch_is_told_how_far_it_is_up_to_date(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
     watching = await watch(peer)
@@ -237,7 +217,6 @@ async def test_an_idle_watch_is_told_how_far_it_is_up_to_date(world: World) -> N
     assert wire.decode_number(await peer.hear(wire.BOOKMARK, watching)) == 1
 
 
-@native
 async def test_one_connection_has_many_watches_each_with_its_own_events(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
     for n in range(1_000):
@@ -254,7 +233,6 @@ async def test_one_connection_has_many_watches_each_with_its_own_events(world: W
         assert [c.record.instance.service for c in changes.changes] == [f"service-{n}"]
 
 
-@native
 async def test_a_connection_has_no_more_watches_than_allowed(world: World) -> None:
     peer = await world.connect()
     for n in range(wire.WATCHES_PER_CONNECTION_MAX + 1):
@@ -271,7 +249,6 @@ async def test_a_connection_has_no_more_watches_than_allowed(world: World) -> No
 # The drain barrier
 
 
-@native
 async def test_a_drain_is_answered_when_every_watcher_has_seen_it(world: World) -> None:
     peer, first, second = [await world.connect() for _ in range(3)]
     await peer.register("orders", "o-1")
@@ -292,7 +269,6 @@ async def test_a_drain_is_answered_when_every_watcher_has_seen_it(world: World) 
     assert (await peer.resolve("orders")).records == []
 
 
-@native
 async def test_a_drain_tells_how_many_have_not_confirmed_by_its_deadline(world: World) -> None:
     peer, watcher = await world.connect(), await world.connect()
     await peer.register("orders", "o-1")
@@ -309,7 +285,6 @@ async def test_a_drain_tells_how_many_have_not_confirmed_by_its_deadline(world: 
     assert world.record("orders", "o-1").health == "draining"
 
 
-@native
 async def test_a_drain_without_watchers_is_answered_at_once(world: World) -> None:
     peer = await world.connect()
     await peer.register("orders", "o-1")
@@ -319,7 +294,6 @@ async def test_a_drain_without_watchers_is_answered_at_once(world: World) -> Non
     assert wire.decode_drained(await peer.hear(wire.DRAINED, asked)) == wire.Drained(2, 0, 0)
 
 
-@native
 async def test_nobody_has_seen_what_it_was_not_sent(world: World) -> None:
     peer, watcher = await world.connect(), await world.connect()
     await peer.register("orders", "o-1")
@@ -334,7 +308,6 @@ async def test_nobody_has_seen_what_it_was_not_sent(world: World) -> None:
     assert wire.decode_drained(await peer.hear(wire.DRAINED, asked)).unseen == 1
 
 
-@native
 async def test_a_watcher_that_breaks_holds_up_no_drain(world: World) -> None:
     peer, watcher = await world.connect(), await world.connect()
     await peer.register("orders", "o-1")

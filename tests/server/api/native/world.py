@@ -2,13 +2,10 @@
 
 import asyncio
 import contextlib
-import functools
-import gc
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-import uvloop
 from tests.server.api.native.peer import Peer
 
 from waypost._server.api.native.connection import NativeConnection
@@ -99,14 +96,12 @@ class World:
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []
         self.trouble: list[dict[str, Any]] = []
-        """What reached the event loop that should not have."""
+        """Fatal errors of the engine."""
 
     def clock(self) -> int:
         return self.now_ns
 
     async def start(self) -> None:
-        loop = asyncio.get_running_loop()
-        loop.set_exception_handler(lambda _, context: self.trouble.append(context))
         self.address = await self.server.start()
 
     async def stop(self) -> None:
@@ -115,7 +110,6 @@ class World:
         await self.server.stop()
         await self.node.stop()
         await asyncio.sleep(0)
-        gc.collect()
         assert self.trouble == [], self.trouble
         assert self.server.connections == []
         assert self.node.clients.connections == 0
@@ -168,21 +162,6 @@ async def opened(history: History | None = None) -> AsyncIterator[World]:
         yield world
     finally:
         await world.stop()
-
-
-def native(test: Callable[[World], Awaitable[None]]) -> Callable[[], None]:
-    """Make a test of a coroutine that is given a world, under the loop that a node runs on."""
-
-    async def run() -> None:
-        async with opened() as world, asyncio.timeout(60):
-            await test(world)
-
-    def sync() -> None:
-        uvloop.run(run())
-
-    functools.update_wrapper(sync, test)
-    del sync.__wrapped__  # type: ignore[attr-defined]  # pytest would take its argument for a fixture
-    return sync
 
 
 async def until(condition: Callable[[], bool], seconds: float = 10) -> None:

@@ -2,28 +2,26 @@ import asyncio
 from typing import Any
 
 import pytest
-from tests.server.api.mounted import Mounted, mounted, served
+from tests.server.api.mounted import Mounted, mounted
 
 
-async def groups(world: Mounted, query: str = "") -> list[dict[str, Any]]:
-    answer = await world.ask(f"/prometheus/sd{query}")
+async def groups(server: Mounted, query: str = "") -> list[dict[str, Any]]:
+    answer = await server.ask(f"/prometheus/sd{query}")
     assert answer.headers["content-type"] == "application/json"
     return answer.json()  # type: ignore[no-any-return]
 
 
-async def ids(world: Mounted, query: str = "") -> list[str]:
-    return [group["labels"]["__meta_waypost_id"] for group in await groups(world, query)]
+async def ids(server: Mounted, query: str = "") -> list[str]:
+    return [group["labels"]["__meta_waypost_id"] for group in await groups(server, query)]
 
 
-@served
-async def test_nothing_registered_is_an_empty_list_and_no_error(world: Mounted) -> None:
-    assert (await world.ask("/prometheus/sd")).content == b"[]"
-    assert await groups(world, "?service=orders") == []
+async def test_nothing_registered_is_an_empty_list_and_no_error(server: Mounted) -> None:
+    assert (await server.ask("/prometheus/sd")).content == b"[]"
+    assert await groups(server, "?service=orders") == []
 
 
-@served
-async def test_an_instance_is_a_target_with_all_that_is_known_of_it(world: Mounted) -> None:
-    await world.register(
+async def test_an_instance_is_a_target_with_all_that_is_known_of_it(server: Mounted) -> None:
+    await server.register(
         "team-a/orders",
         "o-1",
         zone="a",
@@ -33,7 +31,7 @@ async def test_an_instance_is_a_target_with_all_that_is_known_of_it(world: Mount
         ports={"admin-http": 9000},
     )
 
-    assert await groups(world) == [
+    assert await groups(server) == [
         {
             "targets": ["10.0.0.1:8000"],
             "labels": {
@@ -56,41 +54,38 @@ async def test_an_instance_is_a_target_with_all_that_is_known_of_it(world: Mount
     ]
 
 
-@served
-async def test_a_port_named_metrics_is_the_one_to_scrape(world: Mounted) -> None:
-    await world.register("orders", "o-1", ports={"metrics": 9100})
-    await world.register("orders", "o-2", host="::1", ports={"metrics": 9100})
+async def test_a_port_named_metrics_is_the_one_to_scrape(server: Mounted) -> None:
+    await server.register("orders", "o-1", ports={"metrics": 9100})
+    await server.register("orders", "o-2", host="::1", ports={"metrics": 9100})
 
-    assert [group["targets"] for group in await groups(world)] == [
+    assert [group["targets"] for group in await groups(server)] == [
         ["10.0.0.1:9100"],
         ["[::1]:9100"],
     ]
 
 
-@served
-async def test_the_ill_are_listed_too_unless_health_asks_for_less(world: Mounted) -> None:
-    await world.register("orders", "a")
-    await world.register("orders", "b", health="critical")
-    await world.register("orders", "c", health="draining")
+async def test_the_ill_are_listed_too_unless_health_asks_for_less(server: Mounted) -> None:
+    await server.register("orders", "a")
+    await server.register("orders", "b", health="critical")
+    await server.register("orders", "c", health="draining")
 
-    assert await ids(world) == ["a", "b", "c"]
-    assert await ids(world, "?health=resolvable") == ["a"]
-    assert await ids(world, "?health=critical") == ["b"]
+    assert await ids(server) == ["a", "b", "c"]
+    assert await ids(server, "?health=resolvable") == ["a"]
+    assert await ids(server, "?health=critical") == ["b"]
 
 
-@served
-async def test_every_condition_must_hold_and_services_may_be_several(world: Mounted) -> None:
-    await world.register("orders", "a", zone="z1", tags=("x", "y"), meta={"k": "v"}, version="1")
-    await world.register("orders", "b", zone="z2", tags=("x",))
-    await world.register("billing", "c", zone="z1")
+async def test_every_condition_must_hold_and_services_may_be_several(server: Mounted) -> None:
+    await server.register("orders", "a", zone="z1", tags=("x", "y"), meta={"k": "v"}, version="1")
+    await server.register("orders", "b", zone="z2", tags=("x",))
+    await server.register("billing", "c", zone="z1")
 
-    assert await ids(world) == ["c", "a", "b"]
-    assert await ids(world, "?service=orders") == ["a", "b"]
-    assert await ids(world, "?service=orders&service=billing") == ["a", "b", "c"]
-    assert await ids(world, "?zone=z1") == ["c", "a"]
-    assert await ids(world, "?tag=x&tag=y") == ["a"]
-    assert await ids(world, "?meta.k=v&version=1") == ["a"]
-    assert await ids(world, "?service=orders&zone=z3") == []
+    assert await ids(server) == ["c", "a", "b"]
+    assert await ids(server, "?service=orders") == ["a", "b"]
+    assert await ids(server, "?service=orders&service=billing") == ["a", "b", "c"]
+    assert await ids(server, "?zone=z1") == ["c", "a"]
+    assert await ids(server, "?tag=x&tag=y") == ["a"]
+    assert await ids(server, "?meta.k=v&version=1") == ["a"]
+    assert await ids(server, "?service=orders&zone=z3") == []
 
 
 @pytest.mark.parametrize(
@@ -106,27 +101,24 @@ async def test_every_condition_must_hold_and_services_may_be_several(world: Moun
         ("POST", "/prometheus/sd", 405, "GET, HEAD"),
     ],
 )
-@served
 async def test_what_cannot_be_answered_is_refused_with_the_reason(
-    world: Mounted, method: str, path: str, status: int, said: str
+    server: Mounted, method: str, path: str, status: int, said: str
 ) -> None:
-    answer = await world.ask(path, status, method=method)
+    answer = await server.ask(path, status, method=method)
 
     assert said in answer.text
     assert answer.headers["content-type"].startswith("text/plain")
 
 
-@served
-async def test_a_head_has_the_headers_and_no_body(world: Mounted) -> None:
-    answer = await world.ask("/prometheus/sd", method="HEAD")
+async def test_a_head_has_the_headers_and_no_body(server: Mounted) -> None:
+    answer = await server.ask("/prometheus/sd", method="HEAD")
 
     assert answer.headers["content-type"] == "application/json"
     assert answer.content == b""
 
 
-@served
-async def test_others_have_their_turn_while_a_long_list_is_made(world: Mounted) -> None:
-    await asyncio.gather(*(world.register("orders", f"o-{n}") for n in range(1_000)))
+async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted) -> None:
+    await asyncio.gather(*(server.register("orders", f"o-{n}") for n in range(1_000)))
     turns = 0
 
     async def other() -> None:
@@ -135,17 +127,14 @@ async def test_others_have_their_turn_while_a_long_list_is_made(world: Mounted) 
             await asyncio.sleep(0)
             turns += 1
 
-    asking = asyncio.create_task(groups(world))
+    asking = asyncio.create_task(groups(server))
     counting = asyncio.create_task(other())
     assert len(await asking) == 1_000
     counting.cancel()
     assert turns > 5
 
 
-def test_a_door_that_is_left_out_answers_nothing() -> None:
-    async def main() -> None:
-        async with mounted(without=("prometheus",)) as world:
-            answer = await world.ask("/prometheus/sd", 404)
-            assert answer.headers["content-type"] == "application/problem+json"
-
-    asyncio.run(main())
+async def test_a_door_that_is_left_out_answers_nothing() -> None:
+    async with mounted(without=("prometheus",)) as world:
+        answer = await world.ask("/prometheus/sd", 404)
+        assert answer.headers["content-type"] == "application/problem+json"

@@ -1,7 +1,7 @@
 import asyncio
 
 import pytest
-from tests.server.api.rest.world import World, served, until
+from tests.server.api.rest.world import World, until
 
 from waypost._consensus.storage.read_only_disk import ReadOnlyDisk
 from waypost._consensus.storage.snapshots import chunks_of, read_snapshot_info
@@ -23,7 +23,6 @@ async def fill(world: World, count: int) -> None:
         await world.registry.write(some)
 
 
-@served
 async def test_it_holds_the_state_of_the_moment_at_which_it_was_asked_for(
     world: World, tmp_path: object
 ) -> None:
@@ -42,7 +41,6 @@ async def test_it_holds_the_state_of_the_moment_at_which_it_was_asked_for(
     assert digest(load(chunks_of(disk, "a.snap"))) == before
 
 
-@served
 async def test_only_so_many_are_read_at_once_and_one_whose_reader_left_ends(world: World) -> None:
     await fill(world, 20_000)  # more than the sockets between hold
     readers = [asyncio.open_connection(world.host, world.port) for _ in range(BACKUPS_MAX)]
@@ -66,13 +64,11 @@ async def test_only_so_many_are_read_at_once_and_one_whose_reader_left_ends(worl
 
 
 @pytest.mark.parametrize("consistency", ["default", "linearizable"])
-@served
 async def test_both_consistencies_are_known(world: World, consistency: str) -> None:
     answer = await world.ask("GET", f"{PATH}?consistency={consistency}", 200)
 
     assert answer.headers["content-type"] == "application/vnd.waypost.snapshot"
 
 
-@served
 async def test_any_other_is_refused(world: World) -> None:
     await world.get(f"{PATH}?consistency=sometimes", 400)

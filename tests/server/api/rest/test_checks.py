@@ -3,7 +3,7 @@
 from typing import Any
 
 import pytest
-from tests.server.api.rest.world import World, of, served
+from tests.server.api.rest.world import World, of
 
 WEB_1 = of("web") + "/instances/web-1"
 HTTP = {
@@ -17,7 +17,6 @@ HTTP = {
 }
 
 
-@served
 async def test_a_check_is_put_shown_listed_reported_and_dropped(world: World) -> None:
     await world.register("web", "web-1", node="m-1")
 
@@ -58,7 +57,6 @@ async def test_a_check_is_put_shown_listed_reported_and_dropped(world: World) ->
     assert (await world.get(f"{WEB_1}/checks"))["checks"] == []
 
 
-@served
 async def test_a_check_in_a_namespace_has_a_path_as_well(world: World) -> None:
     await world.register("team-a/web", "web-1")
     path = of("team-a/web") + "/instances/web-1/checks/c"
@@ -79,17 +77,14 @@ async def test_a_check_in_a_namespace_has_a_path_as_well(world: World) -> None:
         ({"kind": "manual", "args": ["rm"]}, "args"),
     ],
 )
-def test_what_cannot_be_a_check_is_refused_by_field(body: Any, field: str) -> None:
-    @served
-    async def refused(world: World) -> None:
-        await world.register("web", "web-1")
-        problem = await world.put(f"{WEB_1}/checks/c", body, 400)
-        assert problem["field"] == field
-
-    refused()
+async def test_what_cannot_be_a_check_is_refused_by_field(
+    world: World, body: Any, field: str
+) -> None:
+    await world.register("web", "web-1")
+    problem = await world.put(f"{WEB_1}/checks/c", body, 400)
+    assert problem["field"] == field
 
 
-@served
 async def test_what_is_not_there_is_not_found(world: World) -> None:
     await world.put(f"{WEB_1}/checks/c", HTTP, 404)
     await world.register("web", "web-1")
@@ -100,7 +95,6 @@ async def test_what_is_not_there_is_not_found(world: World) -> None:
     assert problem["code"] == "unknown-check"
 
 
-@served
 async def test_a_registration_brings_its_checks_and_another_list_replaces_them(
     world: World,
 ) -> None:
@@ -134,7 +128,6 @@ async def test_a_registration_brings_its_checks_and_another_list_replaces_them(
         ([{"id": str(n), "kind": "manual"} for n in range(65)], "checks"),
     ],
 )
-@served
 async def test_a_registration_with_wrong_checks_registers_nothing(
     world: World, checks: list[Any], field: str
 ) -> None:

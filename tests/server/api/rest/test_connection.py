@@ -4,7 +4,7 @@ import asyncio
 import re
 
 import pytest
-from tests.server.api.rest.world import INSTANCE, World, of, served
+from tests.server.api.rest.world import INSTANCE, World, of
 
 from waypost._server.api.http_server.exchange import head_of
 from waypost._server.registry.node import Node
@@ -18,7 +18,6 @@ def head_and_body(answer: bytes) -> tuple[list[bytes], bytes]:
     return head.split(b"\r\n"), body
 
 
-@served
 async def test_names_of_headers_are_written_as_scripts_look_for_them(world: World) -> None:
     answer = await world.raw(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
 
@@ -28,7 +27,6 @@ async def test_names_of_headers_are_written_as_scripts_look_for_them(world: Worl
     assert body == ALIVE
 
 
-@served
 async def test_requests_that_come_together_are_answered_in_their_order(world: World) -> None:
     await world.register("web", "a")
     paths = ["/healthz", of("web"), of("web") + "?health=any", "/nope", "/healthz"] * 20
@@ -41,7 +39,6 @@ async def test_requests_that_come_together_are_answered_in_their_order(world: Wo
     assert statuses == [200, 200, 200, 404, 200] * 20 + [200]
 
 
-@served
 async def test_a_request_that_is_repeated_has_the_answer_of_this_moment(world: World) -> None:
     ask = f"GET {of('web')} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     reader, writer = await asyncio.open_connection(world.host, world.port)
@@ -61,7 +58,6 @@ async def test_a_request_that_is_repeated_has_the_answer_of_this_moment(world: W
     writer.close()
 
 
-@served
 async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_error(
     world: World,
 ) -> None:
@@ -88,7 +84,6 @@ async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_erro
     writer.close()
 
 
-@served
 async def test_who_reads_no_answer_gets_no_further_one(world: World) -> None:
     for one in range(80):
         await world.register("web", f"{one}", meta={f"{key}": "x" * 500 for key in range(8)})
@@ -109,7 +104,6 @@ async def test_who_reads_no_answer_gets_no_further_one(world: World) -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-@served
 async def test_an_offer_to_speak_http_2_is_passed_over_and_the_body_is_read(
     world: World, method: str
 ) -> None:
@@ -127,7 +121,6 @@ async def test_an_offer_to_speak_http_2_is_passed_over_and_the_body_is_read(
     assert second.endswith(ALIVE)
 
 
-@served
 async def test_a_body_is_asked_for_and_may_come_in_chunks(world: World) -> None:
     reader, writer = await asyncio.open_connection(world.host, world.port)
     writer.write(
@@ -144,7 +137,6 @@ async def test_a_body_is_asked_for_and_may_come_in_chunks(world: World) -> None:
     writer.close()
 
 
-@served
 async def test_who_sends_a_body_that_nobody_wants_has_the_answer_all_the_same(
     world: World,
 ) -> None:
@@ -170,7 +162,6 @@ def test_what_a_client_sent_cannot_become_a_header() -> None:
         b"CONNECT example.org:80 HTTP/1.1\r\nhost: x\r\n\r\n",
     ],
 )
-@served
 async def test_a_request_that_two_servers_could_read_differently_is_refused(
     world: World, request_: bytes
 ) -> None:
@@ -180,7 +171,6 @@ async def test_a_request_that_two_servers_could_read_differently_is_refused(
     assert answer.count(b"HTTP/1.1 4") == 1
 
 
-@served
 async def test_http_1_0_is_answered_and_kept_open_if_asked_for(world: World) -> None:
     await world.put(of("web") + "/instances/a", INSTANCE)
     plain = await world.raw(f"GET {of('web')} HTTP/1.0\r\n\r\n".encode())

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
-from tests.server.api.rest.world import World, served
+from tests.server.api.rest.world import World
 
 from waypost import errors
 from waypost._cli.demo.ports import free_ports
@@ -39,7 +39,6 @@ def pattern_of(expected: str) -> re.Pattern[str]:
 
 
 @pytest.mark.processes  # the examples are curl's
-@served
 async def test_every_example_prints_what_the_page_shows(world: World) -> None:
     assert len(examples()) > 15
     environment = {"PATH": os.environ["PATH"], "no_proxy": "*"}

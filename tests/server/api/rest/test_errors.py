@@ -7,7 +7,7 @@ import math
 from typing import Any
 
 import pytest
-from tests.server.api.rest.world import INSTANCE, World, check_problem, of, served
+from tests.server.api.rest.world import INSTANCE, World, check_problem, of
 
 from waypost._protocol.wire import Resolve, Resolved
 from waypost._server.api.http_server import requests
@@ -81,7 +81,7 @@ class Broken(NodeRegistry):
         raise KeyError("the secret inside")
 
 
-@served(make=Broken)
+@pytest.mark.parametrize("registry_class", [Broken])
 async def test_a_mistake_of_ours_is_logged_and_not_shown(world: World) -> None:
     records: list[logging.LogRecord] = []
     handler = logging.Handler()
@@ -104,7 +104,7 @@ class Stale(NodeRegistry):
         raise TooStale(f"more than {request.max_stale_ms} ms old")
 
 
-@served(make=Stale)
+@pytest.mark.parametrize("registry_class", [Stale])
 async def test_a_bound_on_staleness_reaches_the_registry(world: World) -> None:
     assert "1500 ms" in (await world.get(of("web") + "?max_stale=1.5s", 503))["detail"]
     assert "20 ms" in (await world.get(of("web") + "?max_stale=20ms", 503))["detail"]
@@ -118,7 +118,6 @@ async def test_a_bound_on_staleness_reaches_the_registry(world: World) -> None:
     "path",
     ["/nope", "/api/v1", "/api/v1/services/", "/api/v1/services/a/b/c", "/healthz/", "/%2e"],
 )
-@served
 async def test_nothing_is_served_at_other_paths(world: World, path: str) -> None:
     assert (await world.get(path, 404))["code"] == "not-found"
 
@@ -137,7 +136,6 @@ async def test_nothing_is_served_at_other_paths(world: World, path: str) -> None
         ("BREW", "/", "GET, HEAD"),
     ],
 )
-@served
 async def test_a_path_says_which_methods_it_takes(
     world: World, method: str, path: str, allow: str
 ) -> None:
@@ -178,7 +176,6 @@ async def test_a_path_says_which_methods_it_takes(
         (of("web") + "?zone=%ff", "url"),
     ],
 )
-@served
 async def test_a_wrong_path_or_parameter_is_named(world: World, path: str, field: str) -> None:
     method = "POST" if path.endswith("/renew") else "GET"
     # httpx2 would repair some of these paths.
@@ -192,12 +189,10 @@ async def test_a_wrong_path_or_parameter_is_named(world: World, path: str, field
 
 
 @pytest.mark.parametrize("incarnation", ["-1", "x", "1.0", str(1 << 53)])
-@served
 async def test_a_wrong_incarnation_is_named(world: World, incarnation: str) -> None:
     assert (await world.delete(f"{WEB_1}?incarnation={incarnation}", 400))["field"] == "incarnation"
 
 
-@served
 async def test_a_wrong_last_event_id_is_named(world: World) -> None:
     answer = await world.ask("GET", "/api/v1/watch", 400, headers={"last-event-id": "a"})
 
@@ -259,7 +254,6 @@ async def test_a_wrong_last_event_id_is_named(world: World) -> None:
     ],
     ids=lambda value: str(value)[:60],
 )
-@served
 async def test_a_wrong_body_is_named_and_changes_nothing(
     world: World, body: bytes, field: str
 ) -> None:
@@ -293,7 +287,6 @@ async def test_a_wrong_body_is_named_and_changes_nothing(
         ),
     ],
 )
-@served
 async def test_a_field_that_is_not_known_is_refused_with_those_that_are(
     world: World, path: str, body: object, field: str, known: set[str]
 ) -> None:
@@ -324,13 +317,11 @@ async def test_a_field_that_is_not_known_is_refused_with_those_that_are(
         ({}, "items"),
     ],
 )
-@served
 async def test_a_wrong_item_of_a_batch_is_named(world: World, items: object, field: str) -> None:
     assert (await world.post("/api/v1/batch", {"items": items}, 400))["field"] == field
 
 
 @pytest.mark.parametrize("deadline", [-1, 301, 1e300])
-@served
 async def test_a_deadline_has_limits(world: World, deadline: float) -> None:
     problem = await world.post(WEB_1 + "/drain", {"deadline": deadline}, 400)
 
@@ -341,7 +332,6 @@ async def test_a_deadline_has_limits(world: World, deadline: float) -> None:
 
 
 @pytest.mark.parametrize("told", [True, False])
-@served
 async def test_a_body_has_a_limit_whether_its_length_is_told_or_not(
     world: World, told: bool
 ) -> None:
@@ -356,14 +346,12 @@ async def test_a_body_has_a_limit_whether_its_length_is_told_or_not(
     assert await world.get("/healthz") == {"status": "alive"}
 
 
-@served
 async def test_a_body_may_be_as_large_as_the_limit(world: World) -> None:
     content = json.dumps(INSTANCE).encode().ljust(requests.BODY_BYTES_MAX)
 
     await world.ask("PUT", WEB_1, 201, content=content)
 
 
-@served
 async def test_a_url_has_a_limit(world: World) -> None:
     await world.get(of("web") + "?zone=" + "a" * 8000, 404)
 
@@ -372,14 +360,12 @@ async def test_a_url_has_a_limit(world: World) -> None:
 
 
 @pytest.mark.parametrize("size", [33_000, 60_000])
-@served
 async def test_headers_have_a_limit(world: World, size: int) -> None:
     answer = await world.ask("GET", "/healthz", 431, headers={"x": "a" * size})
 
     assert answer.json()["field"] == "headers"
 
 
-@served
 async def test_headers_without_end_are_cut_off(world: World) -> None:
     reader, writer = await asyncio.open_connection(world.host, world.port)
     writer.write(b"GET / HTTP/1.1\r\nhost: x\r\n")
@@ -400,7 +386,6 @@ async def test_headers_without_end_are_cut_off(world: World) -> None:
     assert await world.get("/healthz") == {"status": "alive"}
 
 
-@served
 async def test_a_body_that_does_not_come_is_not_waited_for(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -414,7 +399,6 @@ async def test_a_body_that_does_not_come_is_not_waited_for(
     await world.get(of("web"), 404)
 
 
-@served
 async def test_a_slow_sender_holds_up_nobody(world: World) -> None:
     writers: list[asyncio.StreamWriter] = []
     for _ in range(100):
@@ -430,7 +414,6 @@ async def test_a_slow_sender_holds_up_nobody(world: World) -> None:
         writer.close()
 
 
-@served
 async def test_a_client_that_hangs_up_within_its_body_is_forgotten(world: World) -> None:
     _, writer = await asyncio.open_connection(world.host, world.port)
     writer.write(f"PUT {WEB_1} HTTP/1.1\r\nhost: x\r\ncontent-length: 40\r\n\r\n{{".encode())
@@ -448,7 +431,6 @@ async def test_a_client_that_hangs_up_within_its_body_is_forgotten(world: World)
         b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     ],
 )
-@served
 async def test_what_is_not_http_is_hung_up_on(world: World, request_: bytes) -> None:
     raw = await world.raw(request_ + b"\r\n" * 2)
 
@@ -459,7 +441,6 @@ async def test_what_is_not_http_is_hung_up_on(world: World, request_: bytes) -> 
 # Pages of other sites
 
 
-@served
 async def test_a_page_of_another_site_may_not_change_anything(world: World) -> None:
     await world.register("web", "web-1")
 
@@ -471,7 +452,6 @@ async def test_a_page_of_another_site_may_not_change_anything(world: World) -> N
     await world.ask("GET", of("web"), 200, headers={"origin": "https://evil.example"})
 
 
-@served
 async def test_problems_have_one_form(world: World) -> None:
     answer = await world.client.request("GET", "/nope")
 

@@ -1,14 +1,10 @@
 """A page whose name points at this machine can neither read nor change what is registered."""
 
-import asyncio
-from typing import Any
-
 import pytest
-from tests.server.api.mounted import Mounted, mounted, served
+from tests.server.api.mounted import Mounted, mounted
 
 from waypost._server.api.http_server.errors import UnknownHost
 from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
-from waypost._server.app import new_event_loop
 
 KNOWN = [
     "localhost",
@@ -96,39 +92,32 @@ def test_of_two_hosts_each_has_to_be_known() -> None:
         Hosts().check({"headers": [(b"host", b"localhost"), (b"host", b"evil.example")]})
 
 
-@served
-async def test_no_door_answers_a_page_whose_name_was_made_to_point_here(there: Mounted) -> None:
-    await there.register("web", "web-1")
-    port = there.standalone.http_address.rpartition(":")[2]
+async def test_no_door_answers_a_page_whose_name_was_made_to_point_here(server: Mounted) -> None:
+    await server.register("web", "web-1")
+    port = server.standalone.http_address.rpartition(":")[2]
     own = {"host": f"evil.example:{port}", "origin": f"http://evil.example:{port}"}
 
     for method, path in PATHS:
-        answer = await there.ask(path, 403, method=method, headers=own)
+        answer = await server.ask(path, 403, method=method, headers=own)
 
         assert "evil.example" in answer.text
         assert "--public-name" in answer.text
         assert "10.0.0.1" not in answer.text
 
 
-def test_a_configured_name_is_answered_and_what_a_proxy_forwards_is_not_believed() -> None:
-    async def main() -> None:
-        async with mounted(public_names=["registry.example.com"]) as there:
-            named = {"host": "registry.example.com"}
-            await there.ask("/api/v1/services", headers=named)
-            await there.ask("/v1/catalog/services", headers=named)
-            forwarded = {"host": "evil.example", "x-forwarded-host": "registry.example.com"}
-            await there.ask("/api/v1/services", 403, headers=forwarded)
-
-    run(main())
+async def test_a_configured_name_is_answered_and_what_a_proxy_forwards_is_not_believed() -> None:
+    async with mounted(public_names=["registry.example.com"]) as server:
+        named = {"host": "registry.example.com"}
+        await server.ask("/api/v1/services", headers=named)
+        await server.ask("/v1/catalog/services", headers=named)
+        forwarded = {"host": "evil.example", "x-forwarded-host": "registry.example.com"}
+        await server.ask("/api/v1/services", 403, headers=forwarded)
 
 
-def test_the_machine_answers_to_its_own_name() -> None:
-    async def main() -> None:
-        async with mounted() as there:
-            for name in names_of_this_machine():
-                await there.ask("/api/v1/services", headers={"host": name})
-
-    run(main())
+async def test_the_machine_answers_to_its_own_name() -> None:
+    async with mounted() as server:
+        for name in names_of_this_machine():
+            await server.ask("/api/v1/services", headers={"host": name})
 
 
 @pytest.mark.parametrize(
@@ -141,28 +130,20 @@ def test_the_machine_answers_to_its_own_name() -> None:
     ],
     ids=str,
 )
-@served
 async def test_no_door_lets_a_page_of_another_site_write(
-    there: Mounted, headers: dict[str, str]
+    server: Mounted, headers: dict[str, str]
 ) -> None:
     for method, path in PATHS:
         if method != "GET":
-            answer = await there.ask(path, 403, method=method, headers=headers, content=b"{}")
+            answer = await server.ask(path, 403, method=method, headers=headers, content=b"{}")
             assert "page of" in answer.text
 
 
-@served
 async def test_the_own_page_may_write_also_behind_a_proxy_that_changes_the_host(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
     own = {"origin": "https://registry.example.com", "sec-fetch-site": "same-origin"}
 
-    await there.ask(
+    await server.ask(
         "/v1/agent/service/register", method="PUT", headers=own, json={"Name": "web", "Port": 80}
     )
-
-
-def run(main: Any) -> None:
-
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(main)

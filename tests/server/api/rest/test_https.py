@@ -16,17 +16,11 @@ from tests.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 from waypost._protocol.identities import sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
 from waypost._server.api.http_server.hosts import addresses_of_this_machine
-from waypost._server.app import new_event_loop
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
 from waypost.errors import Invalid
 
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
-
-
-def run(test: Any) -> None:
-    with asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(asyncio.wait_for(test, 30))
 
 
 @asynccontextmanager
@@ -35,16 +29,16 @@ async def secured(directory: Path, **options: Any) -> AsyncIterator[Mounted]:
     secret = directory / "secret"
     secret.write_text(draw_cluster_secret())
     config = NodeConfig(data_dir=str(directory / "data"), secret_file=str(secret))
-    async with mounted(config, https_port=0, **options) as there:
-        yield there
+    async with mounted(config, https_port=0, **options) as server:
+        yield server
 
 
 def client_of(
-    there: Mounted, certificate: str = "", host: str = "", **more: Any
+    server: Mounted, certificate: str = "", host: str = "", **more: Any
 ) -> httpx2.AsyncClient:
     """A client that comes by TLS, and knows the registry by its certificate."""
-    authority = certificate or there.standalone.node.certificate.decode()
-    port = there.standalone.https_address.rpartition(":")[2]
+    authority = certificate or server.standalone.node.certificate.decode()
+    port = server.standalone.https_address.rpartition(":")[2]
     return httpx2.AsyncClient(
         base_url=f"https://{host or 'localhost'}:{port}",
         verify=ssl.create_default_context(cadata=authority),
@@ -53,70 +47,66 @@ def client_of(
     )
 
 
-def test_every_door_on_the_http_port_is_served_by_tls(tmp_path: Path) -> None:
-    async def test() -> None:
-        async with secured(tmp_path) as there, client_of(there) as client:
-            await there.register("orders", "o-1")
-            paths = ["/api/v1/services/orders", "/v1/catalog/services", "/eureka/apps/orders"]
-            for path in [*paths, "/prometheus/sd", *paths]:
-                answer = await client.get(path)
-                assert answer.status_code == 200, answer.text
-                assert "orders" in answer.text.lower()
-            large = await client.put("/v1/kv/a", content=bytes(2 << 20))
-            assert large.status_code == 413
-            assert "waypost_certificate_left_seconds 777" in (await client.get("/metrics")).text
-
-    run(test())
+async def test_every_door_on_the_http_port_is_served_by_tls(tmp_path: Path) -> None:
+    async with secured(tmp_path) as there, client_of(there) as client:
+        await there.register("orders", "o-1")
+        paths = ["/api/v1/services/orders", "/v1/catalog/services", "/eureka/apps/orders"]
+        for path in [*paths, "/prometheus/sd", *paths]:
+            answer = await client.get(path)
+            assert answer.status_code == 200, answer.text
+            assert "orders" in answer.text.lower()
+        large = await client.put("/v1/kv/a", content=bytes(2 << 20))
+        assert large.status_code == 413
+        assert "waypost_certificate_left_seconds 777" in (await client.get("/metrics")).text
 
 
-def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(tmp_path: Path) -> None:
+async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
+    tmp_path: Path,
+) -> None:
     (address, *_) = addresses_of_this_machine() - {"127.0.0.1"}
     elsewhere = httpx2.AsyncHTTPTransport(local_address=address)
 
-    async def test() -> None:
-        async with secured(tmp_path) as there, client_of(there) as by_tls:
-            url = f"http://{there.standalone.http_address}"
-            async with httpx2.AsyncClient(base_url=url, transport=elsewhere) as plain:
-                assert (await plain.get("/v1/catalog/services")).status_code == 200
-                await enforce(there)
+    async with secured(tmp_path) as there, client_of(there) as by_tls:
+        url = f"http://{there.standalone.http_address}"
+        async with httpx2.AsyncClient(base_url=url, transport=elsewhere) as plain:
+            assert (await plain.get("/v1/catalog/services")).status_code == 200
+            await enforce(there)
 
-                assert (await plain.get("/healthz")).text == "alive\n"
-                assert (await plain.get("/readyz")).text == "ready\n"
-                port = there.standalone.https_address.rpartition(":")[2]
-                for path in ("/", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"):
-                    for method in ("GET", "PUT", "DELETE"):
-                        refused = await plain.request(method, path, headers=BEARER)
-                        assert refused.status_code == 403
-                        assert f"use https and port {port}" in refused.text
-                        assert "location" not in refused.headers
-                unknown = {"X-Consul-Token": "9f86d081884c7d659a2feaa0c55ad015"}
-                assert (await plain.get("/metrics", headers=unknown)).status_code == 403
+            assert (await plain.get("/healthz")).text == "alive\n"
+            assert (await plain.get("/readyz")).text == "ready\n"
+            port = there.standalone.https_address.rpartition(":")[2]
+            for path in ("/", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"):
+                for method in ("GET", "PUT", "DELETE"):
+                    refused = await plain.request(method, path, headers=BEARER)
+                    assert refused.status_code == 403
+                    assert f"use https and port {port}" in refused.text
+                    assert "location" not in refused.headers
+            unknown = {"X-Consul-Token": "9f86d081884c7d659a2feaa0c55ad015"}
+            assert (await plain.get("/metrics", headers=unknown)).status_code == 403
 
-            assert (await by_tls.get("/metrics", headers=BEARER)).status_code == 200
-            (warning,) = (await by_tls.get("/api/v1/status", headers=BEARER)).json()["warnings"]
-            assert f"'ann' was sent in clear by {address}" in warning
-            assert TOKEN not in warning
-            new = sha256_of(token_of(b"n" * 32))
-            await there.registry.identities.ask(AccessAsk("rotate", "ann", sha256=new, ms=1))
-            while there.registry.status().warnings:
-                await asyncio.sleep(0.01)
-
-    run(test())
+        assert (await by_tls.get("/metrics", headers=BEARER)).status_code == 200
+        (warning,) = (await by_tls.get("/api/v1/status", headers=BEARER)).json()["warnings"]
+        assert f"'ann' was sent in clear by {address}" in warning
+        assert TOKEN not in warning
+        new = sha256_of(token_of(b"n" * 32))
+        await there.registry.identities.ask(AccessAsk("rotate", "ann", sha256=new, ms=1))
+        while there.registry.status().warnings:
+            await asyncio.sleep(0.01)
 
 
-def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renewed(
+async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renewed(
     tmp_path: Path,
 ) -> None:
     files = write_own(tmp_path, in_days(60))
     seen: set[bytes] = set()
     is_over = False
 
-    async def ask(there: Mounted) -> int:
+    async def ask(server: Mounted) -> int:
         """Ask with a new connection each time, and with one that stays."""
         count = 0
-        async with client_of(there, AUTHORITY_PEM) as lasting:
+        async with client_of(server, AUTHORITY_PEM) as lasting:
             while not is_over:
-                async with client_of(there, AUTHORITY_PEM) as client:
+                async with client_of(server, AUTHORITY_PEM) as client:
                     for each in (client, lasting):
                         answer = await each.get("/api/v1/services/web")
                         assert answer.status_code == 200
@@ -127,32 +117,29 @@ def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renewed(
 
     async def test() -> None:
         nonlocal is_over
-        async with mounted(https_port=0, tls_files=files) as there:
-            await there.register("web", "w-1")
-            async with client_of(there, AUTHORITY_PEM) as client, asyncio.TaskGroup() as group:
-                asking = [group.create_task(ask(there)) for _ in range(4)]
+        async with mounted(https_port=0, tls_files=files) as server:
+            await server.register("web", "w-1")
+            async with client_of(server, AUTHORITY_PEM) as client, asyncio.TaskGroup() as group:
+                asking = [group.create_task(ask(server)) for _ in range(4)]
                 async with client.stream("GET", "/api/v1/watch") as stream:
                     lines = stream.aiter_lines()
                     await anext(lines)
                     write_own(tmp_path, in_days(90))
                     while len(seen) < 2:
                         await asyncio.sleep(0.01)
-                    await there.register("web", "w-2")
+                    await server.register("web", "w-2")
                     while "w-2" not in await anext(lines):
                         pass
                 is_over = True
             assert sum(task.result() for task in asking) > 10
 
-    run(test())
+    await test()
 
 
 @pytest.mark.parametrize("options", [{"https_port": 0}, {"xds_tls_port": 0}])
-def test_without_a_certificate_there_is_no_tls_and_the_next_step_is_told(
+async def test_without_a_certificate_there_is_no_tls_and_the_next_step_is_told(
     options: dict[str, int],
 ) -> None:
-    async def test() -> None:
+    with pytest.raises(Invalid, match="--secret-file"):
         async with mounted(**options):
             pass
-
-    with pytest.raises(Invalid, match="--secret-file"):
-        run(test())

@@ -1,6 +1,5 @@
 """Metrics are text that Prometheus reads."""
 
-import asyncio
 import math
 import re
 from typing import Final
@@ -8,7 +7,7 @@ from typing import Final
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.server.api.rest.world import World, of, served
+from tests.server.api.rest.world import World, of
 
 from waypost._server.api.rest.metrics import BUCKETS_S, HttpMetrics, exposition
 from waypost._server.registry.metrics import Metric
@@ -60,28 +59,28 @@ def unescaped(text: str) -> str:
     st.text().filter(lambda text: "\r" not in text),
     st.floats(allow_nan=False),
 )
-def test_whatever_a_label_holds_is_read_back(value: str, number: float) -> None:
+async def test_whatever_a_label_holds_is_read_back(value: str, number: float) -> None:
     metric = Metric("m", "gauge", "Help with \\ and\nlines.", [({"l": value}, number)])
 
-    family = parsed(asyncio.run(exposition([metric], ())).decode())["m"]
+    family = parsed((await exposition([metric], ())).decode())["m"]
 
     assert family.samples == {("m", frozenset({("l", value)})): number}
     assert family.kind == "gauge"
     assert family.help == "Help with \\ and\nlines."
 
 
-def test_a_sample_without_labels_has_no_braces() -> None:
-    assert asyncio.run(exposition([Metric("m", "counter", "H.", [({}, 3.0)])], ())) == (
+async def test_a_sample_without_labels_has_no_braces() -> None:
+    assert await exposition([Metric("m", "counter", "H.", [({}, 3.0)])], ()) == (
         b"# HELP m H.\n# TYPE m counter\nm 3\n"
     )
 
 
-def test_latencies_are_a_cumulative_histogram() -> None:
+async def test_latencies_are_a_cumulative_histogram() -> None:
     metrics = HttpMetrics()
     for seconds in (0.0001, 0.0005, 0.02, 3.0, 99.0):
         metrics.observe("/r", "GET", 200, seconds)
 
-    family = parsed(asyncio.run(exposition((), metrics.lines())).decode())[
+    family = parsed((await exposition((), metrics.lines())).decode())[
         "waypost_http_request_seconds"
     ]
     buckets = {
@@ -101,7 +100,6 @@ def test_latencies_are_a_cumulative_histogram() -> None:
     assert family.samples["waypost_http_request_seconds_sum", route] == pytest.approx(102.0206)
 
 
-@served
 async def test_the_node_and_the_door_are_counted(world: World) -> None:
     await world.register("web", "a")
     await world.get(of("web"))

@@ -7,7 +7,7 @@ import jsonschema_rs
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.server.api.rest.world import INSTANCE, World, of, served
+from tests.server.api.rest.world import INSTANCE, World, of
 
 from waypost._server.api.rest.app import JsonDoor
 from waypost._server.api.rest.bodies import ID_SCHEMA, SERVICE_SCHEMA
@@ -16,14 +16,12 @@ from waypost.errors import Invalid
 from waypost.model import validate_instance_id, validate_service
 
 
-@served
 async def test_every_route_is_described_and_nothing_else(world: World) -> None:
     document = await world.get("/openapi.json")
 
     assert document["paths"].keys() == JsonDoor(world.registry).router.resources.keys()
 
 
-@served
 async def test_every_method_is_described_and_nothing_else(world: World) -> None:
     document = await world.get("/openapi.json")
 
@@ -48,7 +46,6 @@ def validator(document: Any, name: str) -> Any:
     )
 
 
-@served
 async def test_answers_are_as_described(world: World) -> None:
     document = await world.get("/openapi.json")
     batch = {"items": [{"op": "register", "service": "a", "id": "b", **INSTANCE}]}
@@ -92,7 +89,6 @@ async def test_answers_are_as_described(world: World) -> None:
         ("unknown", 1),
     ],
 )
-@served
 async def test_what_the_description_rules_out_is_refused(
     world: World, field: str, value: object
 ) -> None:

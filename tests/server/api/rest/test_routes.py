@@ -4,7 +4,7 @@ import asyncio
 import json
 
 import pytest
-from tests.server.api.rest.world import INSTANCE, World, of, served
+from tests.server.api.rest.world import INSTANCE, World, of
 
 from waypost._protocol.wire import Verified
 from waypost._server.registry.operations.services import NodeRegistry
@@ -14,7 +14,6 @@ from waypost.model import Health
 WEB_1 = of("web") + "/instances/web-1"
 
 
-@served
 async def test_what_is_said_of_an_instance_is_resolved(world: World) -> None:
     said = {
         "host": "127.0.0.1",
@@ -52,7 +51,6 @@ async def test_what_is_said_of_an_instance_is_resolved(world: World) -> None:
     }
 
 
-@served
 async def test_a_second_registration_refreshes_the_first(world: World) -> None:
     first = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1}, 201)
     second = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "version": "2"}, 200)
@@ -63,7 +61,6 @@ async def test_a_second_registration_refreshes_the_first(world: World) -> None:
     assert instance["version"] == "2"
 
 
-@served
 async def test_an_older_copy_touches_nothing_of_one_that_took_its_id_over(world: World) -> None:
     old = (await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "ttl": 5}, 201))["incarnation"]
     new = await world.put(WEB_1, {"host": "127.1.0.1", "port": 2, "ttl": 5}, 200)
@@ -90,7 +87,6 @@ async def test_an_older_copy_touches_nothing_of_one_that_took_its_id_over(world:
     assert lease.ttl_ns == 5_000_000_000
 
 
-@served
 async def test_whoever_claims_the_highest_incarnation_keeps_nobody_else_out(world: World) -> None:
     await world.put(WEB_1, {**INSTANCE, "incarnation": 2**53 - 1}, 201)
 
@@ -99,7 +95,6 @@ async def test_whoever_claims_the_highest_incarnation_keeps_nobody_else_out(worl
         await world.put(f"{of('api')}/instances/{port}", INSTANCE, 201)
 
 
-@served
 async def test_a_copy_at_another_address_is_rid_of_the_older_one_s_checks(world: World) -> None:
     page = {"id": "page", "kind": "http", "target": "http://127.1.0.1:1/"}
     await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "checks": [page]}, 201)
@@ -113,7 +108,6 @@ async def test_a_copy_at_another_address_is_rid_of_the_older_one_s_checks(world:
     assert (instance["port"], instance["health"]) == (2, "passing")
 
 
-@served
 async def test_a_lease_is_of_ten_seconds_unless_another_is_asked_for(world: World) -> None:
     plain = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
     short = await world.put(
@@ -125,7 +119,6 @@ async def test_a_lease_is_of_ten_seconds_unless_another_is_asked_for(world: Worl
     assert {held.ttl_ns for held in world.node.sessions} == {10_000_000_000, 500_000_000}
 
 
-@served
 async def test_a_ttl_of_zero_asks_for_no_lease(world: World) -> None:
     registered = await world.put(WEB_1, {"host": "127.1.0.1", "port": 1, "ttl": 0})
 
@@ -135,12 +128,10 @@ async def test_a_ttl_of_zero_asks_for_no_lease(world: World) -> None:
     assert len(world.node.sessions) == 0
 
 
-@served
 async def test_an_address_that_can_be_reached_gives_no_warning(world: World) -> None:
     assert (await world.register("web", "a", port=world.port))["warnings"] == []
 
 
-@served
 async def test_an_address_that_cannot_be_reached_is_registered_with_a_warning(
     world: World,
 ) -> None:
@@ -156,7 +147,7 @@ class SilentAddresses(NodeRegistry):
         return await asyncio.get_running_loop().create_future()
 
 
-@served(make=SilentAddresses)
+@pytest.mark.parametrize("registry_class", [SilentAddresses])
 async def test_a_silent_address_does_not_keep_a_registration_waiting(world: World) -> None:
     async with asyncio.timeout(5):
         registered = await world.register("web", "a")
@@ -164,7 +155,6 @@ async def test_a_silent_address_does_not_keep_a_registration_waiting(world: Worl
     assert registered["warnings"] == ["the advertised address did not answer within 250 ms"]
 
 
-@served
 async def test_a_renewal_keeps_the_lease(world: World) -> None:
     await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
     (held,) = world.node.sessions
@@ -176,7 +166,6 @@ async def test_a_renewal_keeps_the_lease(world: World) -> None:
     assert renewed == {"revision": world.node.revision}
 
 
-@served
 async def test_a_drained_instance_can_be_put_back(world: World) -> None:
     await world.register("web", "web-1")
     await world.post(f"{WEB_1}/drain", None)
@@ -188,7 +177,6 @@ async def test_a_drained_instance_can_be_put_back(world: World) -> None:
     assert back["health"] == "passing"
 
 
-@served
 async def test_what_is_not_registered_cannot_be_changed(world: World) -> None:
     for verb, body in (
         ("renew", None),
@@ -212,7 +200,6 @@ async def test_what_is_not_registered_cannot_be_changed(world: World) -> None:
     assert (await world.delete(WEB_1, 404))["code"] == "unknown-instance"
 
 
-@served
 async def test_a_service_with_no_healthy_instance_is_known_and_empty(world: World) -> None:
     await world.register("web", "web-1")
 
@@ -224,7 +211,6 @@ async def test_a_service_with_no_healthy_instance_is_known_and_empty(world: Worl
     assert (instance["health"], instance["why"]) == ("critical", "disk")
 
 
-@served
 async def test_a_service_that_nobody_registered_is_unknown(world: World) -> None:
     for path in (of("web"), of("web") + "?health=any"):
         problem = await world.get(path, 404)
@@ -232,7 +218,6 @@ async def test_a_service_that_nobody_registered_is_unknown(world: World) -> None
         assert "'web'" in problem["detail"]
 
 
-@served
 async def test_a_drained_instance_leaves_resolution(world: World) -> None:
     await world.register("web", "web-1")
     await world.register("web", "web-2")
@@ -243,14 +228,12 @@ async def test_a_drained_instance_leaves_resolution(world: World) -> None:
     assert [i["id"] for i in (await world.get(of("web")))["instances"]] == ["web-2"]
 
 
-@served
 async def test_a_drain_without_a_body_has_a_deadline_of_its_own(world: World) -> None:
     await world.register("web", "web-1")
 
     assert (await world.post(WEB_1 + "/drain", status=200))["unseen"] == 0
 
 
-@served
 async def test_a_removed_instance_is_gone(world: World) -> None:
     await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
 
@@ -259,7 +242,6 @@ async def test_a_removed_instance_is_gone(world: World) -> None:
     assert len(world.node.sessions) == 0
 
 
-@served
 async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
     old = (await world.register("web", "web-1"))["incarnation"]
     await world.delete(WEB_1, 200)
@@ -308,14 +290,12 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
         ),
     ],
 )
-@served
 async def test_a_wrong_word_is_answered_with_those_that_are_allowed(
     world: World, method: str, path: str, body: object, says: str
 ) -> None:
     assert says in (await world.ask(method, path, 400, json=body)).json()["detail"]
 
 
-@served
 async def test_every_service_is_listed_in_numbers(world: World) -> None:
     await world.register("web", "web-1")
     await world.register("web", "web-2", health="critical")
@@ -337,7 +317,6 @@ async def test_every_service_is_listed_in_numbers(world: World) -> None:
 
 
 @pytest.mark.parametrize("path", ["team-a/orders", "team-a%2Forders", "team-a%2forders"])
-@served
 async def test_a_namespace_is_written_before_a_slash_escaped_or_not(
     world: World, path: str
 ) -> None:
@@ -375,7 +354,6 @@ async def test_a_namespace_is_written_before_a_slash_escaped_or_not(
         ("max_stale=1.5", "abc"),
     ],
 )
-@served
 async def test_every_condition_must_hold(world: World, query: str, ids: str) -> None:
     await world.register("web", "a", zone="x", tags=["red"])
     await world.register(
@@ -390,7 +368,6 @@ async def test_every_condition_must_hold(world: World, query: str, ids: str) -> 
     assert "".join(i["id"] for i in answer["instances"]) == ids
 
 
-@served
 async def test_the_short_way_and_the_long_way_give_the_same_answer(world: World) -> None:
     await world.register("web", "a", meta={"k": 'v"\\\u2028'})
     await world.register("web", "b")
@@ -404,7 +381,6 @@ async def test_the_short_way_and_the_long_way_give_the_same_answer(world: World)
 
 
 @pytest.mark.parametrize("query", ["", "?health=any"])
-@served
 async def test_an_answer_that_the_client_has_already_is_not_sent_again(
     world: World, query: str
 ) -> None:
@@ -435,7 +411,6 @@ async def test_an_answer_that_the_client_has_already_is_not_sent_again(
     ],
 )
 @pytest.mark.parametrize("query", ["", "?health=any"])
-@served
 async def test_a_tag_that_the_client_has_is_found_however_it_is_written(
     world: World, query: str, form: str
 ) -> None:
@@ -451,7 +426,6 @@ async def test_a_tag_that_the_client_has_is_found_however_it_is_written(
         await world.ask("GET", path, 200, headers={"if-none-match": other})
 
 
-@served
 async def test_head_tells_what_get_would(world: World) -> None:
     await world.register("web", "a")
     for path in ("/", "/healthz", "/api/v1/services", of("web")):
@@ -466,7 +440,6 @@ async def test_head_tells_what_get_would(world: World) -> None:
 # Many changes at once
 
 
-@served
 async def test_a_batch_is_one_entry_of_the_log(world: World) -> None:
     await world.register("web", "old")
     await world.put(of("web") + "/instances/leased", {"host": "127.1.0.1", "port": 1})
@@ -493,7 +466,6 @@ async def test_a_batch_is_one_entry_of_the_log(world: World) -> None:
     assert known == {"old": "critical", "leased": "passing", "new": "passing"}
 
 
-@served
 async def test_nothing_of_a_batch_with_an_invalid_item_is_done(world: World) -> None:
     good = {"op": "register", "service": "web", "id": "a", **INSTANCE}
     bad = {"op": "register", "service": "web", "id": "b", **INSTANCE, "port": 0}
@@ -505,7 +477,6 @@ async def test_nothing_of_a_batch_with_an_invalid_item_is_done(world: World) -> 
     await world.get(of("web"), 404)
 
 
-@served
 async def test_an_empty_batch_does_nothing(world: World) -> None:
     await world.register("web", "a")
 
@@ -514,7 +485,6 @@ async def test_an_empty_batch_does_nothing(world: World) -> None:
     assert answer == {"revision": world.node.revision, "results": []}
 
 
-@served
 async def test_a_batch_has_a_limit(world: World) -> None:
     item = {"op": "renew", "service": "web", "id": "a"}
 
@@ -527,7 +497,6 @@ async def test_a_batch_has_a_limit(world: World) -> None:
 # The node
 
 
-@served
 async def test_the_node_says_how_it_is(world: World) -> None:
     await world.register("web", "a")
 
@@ -544,7 +513,7 @@ class Leaderless(NodeRegistry):
         return False, "no leader"
 
 
-@served(make=Leaderless)
+@pytest.mark.parametrize("registry_class", [Leaderless])
 async def test_a_process_may_be_alive_and_not_ready(world: World) -> None:
     assert await world.get("/healthz") == {"status": "alive"}
     problem = await world.get("/readyz", 503)
@@ -553,12 +522,10 @@ async def test_a_process_may_be_alive_and_not_ready(world: World) -> None:
     assert "no leader" in problem["detail"]
 
 
-@served
 async def test_a_node_that_takes_writes_is_ready(world: World) -> None:
     assert await world.get("/readyz") == {"status": "ready"}
 
 
-@served
 async def test_the_page_asks_nothing_of_anybody_else(world: World) -> None:
     page = await world.ask("GET", "/", 200)
 
@@ -571,7 +538,6 @@ async def test_the_page_asks_nothing_of_anybody_else(world: World) -> None:
 
 
 @pytest.mark.parametrize("health", ["starting", "passing", "warning", "critical", "draining"])
-@served
 async def test_every_health_can_be_reported(world: World, health: Health) -> None:
     await world.register("web", "web-1")
 
@@ -581,7 +547,6 @@ async def test_every_health_can_be_reported(world: World, health: Health) -> Non
     assert record.health == health
 
 
-@served
 async def test_answers_are_json_also_to_the_last_byte(world: World) -> None:
     await world.register("web", "a", meta={"k": "\x00\x1f\u2029</script>"})
 

@@ -9,7 +9,7 @@ import hypothesis
 import msgspec
 import pytest
 import schemathesis
-from tests.server.api.rest.world import world
+from tests.server.api.rest.world import opened
 
 from waypost._server.api.rest.openapi import document
 from waypost._server.api.rest.routes import OPERATIONS
@@ -81,8 +81,8 @@ def base_url() -> Iterator[str]:
     stopping = asyncio.Event()
 
     async def serve() -> None:
-        async with world(lambda node: NodeRegistry(node, OfflineDialer())) as there:
-            found.append(f"http://{there.host}:{there.port}")
+        async with opened(lambda node: NodeRegistry(node, OfflineDialer())) as world:
+            found.append(f"http://{world.host}:{world.port}")
             started.set()
             await stopping.wait()
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import httpx2
 import pytest
-from tests.server.api.rest.world import INSTANCE, World, of, served, server_of, world
+from tests.server.api.rest.world import INSTANCE, World, of, opened, server_of
 
 from waypost._protocol.wire import Resolve, Resolved
 from waypost._server.api.http_server import server
@@ -21,36 +21,32 @@ async def alive(host: str, port: int) -> bool:
         return (await client.get(f"http://{host}:{port}/healthz")).status_code == 200
 
 
-@served
-async def test_port_zero_asks_for_any_and_tells_which(there: World) -> None:
-    assert there.port > 0
-    assert await alive(there.host, there.port)
+async def test_port_zero_asks_for_any_and_tells_which(world: World) -> None:
+    assert world.port > 0
+    assert await alive(world.host, world.port)
 
 
-@served
-async def test_a_taken_port_is_an_error_at_once(there: World) -> None:
+async def test_a_taken_port_is_an_error_at_once(world: World) -> None:
     # Also when it is taken by a server like this one: it must not be shared in silence.
     with pytest.raises(OSError, match="already in use"):
-        await server_of(there.registry, there.host, there.port).start()
+        await server_of(world.registry, world.host, world.port).start()
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
         with pytest.raises(OSError, match="already in use"):
-            await server_of(there.registry, "127.0.0.1", other.getsockname()[1]).start()
+            await server_of(world.registry, "127.0.0.1", other.getsockname()[1]).start()
 
-    assert await alive(there.host, there.port)
+    assert await alive(world.host, world.port)
 
 
-@served
-async def test_an_address_of_another_machine_is_an_error_at_once(there: World) -> None:
+async def test_an_address_of_another_machine_is_an_error_at_once(world: World) -> None:
     with pytest.raises(OSError, match="assign requested address"):
-        await server_of(there.registry, "192.0.2.1", 0).start()
+        await server_of(world.registry, "192.0.2.1", 0).start()
 
 
 @pytest.mark.parametrize("host", ["localhost", "::1"])
-@served
-async def test_a_host_may_be_a_name_or_of_ipv6(there: World, host: str) -> None:
-    another = server_of(there.registry, host, 0)
+async def test_a_host_may_be_a_name_or_of_ipv6(world: World, host: str) -> None:
+    another = server_of(world.registry, host, 0)
     try:
         bound, port = await another.start()
     except OSError:
@@ -61,51 +57,47 @@ async def test_a_host_may_be_a_name_or_of_ipv6(there: World, host: str) -> None:
         await another.stop()
 
 
-@served
 async def test_a_connection_for_which_no_file_is_left_is_told_to_try_another_node(
-    there: World,
+    world: World,
 ) -> None:
-    there.registry.files.max = 0
+    world.registry.files.max = 0
 
-    answer = await there.raw(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
+    answer = await world.raw(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
 
     assert answer.startswith(b"HTTP/1.1 503")
     assert b"try another node" in answer
 
 
-@served
-async def test_a_stopped_server_gives_its_port_back(there: World) -> None:
-    assert await alive(there.host, there.port)
-    await there.server.stop()
+async def test_a_stopped_server_gives_its_port_back(world: World) -> None:
+    assert await alive(world.host, world.port)
+    await world.server.stop()
     with pytest.raises(httpx2.ConnectError):
-        await alive(there.host, there.port)
+        await alive(world.host, world.port)
 
-    again = server_of(there.registry, there.host, there.port)
-    assert await again.start() == (there.host, there.port)
-    assert await alive(there.host, there.port)
+    again = server_of(world.registry, world.host, world.port)
+    assert await again.start() == (world.host, world.port)
+    assert await alive(world.host, world.port)
     await again.stop()
 
 
-@served
-async def test_stopping_twice_does_nothing(there: World) -> None:
-    await there.server.stop()
-    await there.server.stop()
-    await server_of(there.registry).stop()
+async def test_stopping_twice_does_nothing(world: World) -> None:
+    await world.server.stop()
+    await world.server.stop()
+    await server_of(world.registry).stop()
 
 
-@served
-async def test_a_server_stops_within_a_second_whatever_clients_do(there: World) -> None:
+async def test_a_server_stops_within_a_second_whatever_clients_do(world: World) -> None:
     loop = asyncio.get_running_loop()
-    idle = await asyncio.open_connection(there.host, there.port)
-    in_head = await asyncio.open_connection(there.host, there.port)
+    idle = await asyncio.open_connection(world.host, world.port)
+    in_head = await asyncio.open_connection(world.host, world.port)
     in_head[1].write(b"GET / HTT")
-    in_body = await asyncio.open_connection(there.host, there.port)
+    in_body = await asyncio.open_connection(world.host, world.port)
     path = of("web") + "/instances/a"
     in_body[1].write(f"PUT {path} HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\n{{".encode())
-    await there.get("/healthz")  # they have arrived
+    await world.get("/healthz")  # they have arrived
 
     started = loop.time()
-    await there.server.stop()
+    await world.server.stop()
 
     assert loop.time() - started < 3
     for _, writer in (idle, in_head, in_body):
@@ -118,17 +110,16 @@ def test_clients_close_their_idle_connections_before_the_server_does() -> None:
     assert max(kept_s.values()) * 1_000 < server.IDLE_MS
 
 
-def test_what_closes_an_idle_connection_is_that_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def main() -> None:
-        async with world() as there:
-            reader, writer = await asyncio.open_connection(there.host, there.port)
-            writer.write(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n")
-            async with asyncio.timeout(10):
-                assert b"alive" in await reader.read()
-            writer.close()
-
+async def test_what_closes_an_idle_connection_is_that_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(server, "IDLE_MS", 200)
-    asyncio.run(main())
+    async with opened() as world:
+        reader, writer = await asyncio.open_connection(world.host, world.port)
+        writer.write(b"GET /healthz HTTP/1.1\r\nhost: x\r\n\r\n")
+        async with asyncio.timeout(10):
+            assert b"alive" in await reader.read()
+        writer.close()
 
 
 class Slow(NodeRegistry):
@@ -140,35 +131,35 @@ class Slow(NodeRegistry):
         return await super().resolve(request)
 
 
-@served(make=Slow)
-async def test_an_answer_that_is_due_goes_out_before_the_server_stops(there: World) -> None:
-    await there.put(of("web") + "/instances/a", INSTANCE)
-    asking = asyncio.create_task(there.get(of("web") + "?health=any"))
+@pytest.mark.parametrize("registry_class", [Slow])
+async def test_an_answer_that_is_due_goes_out_before_the_server_stops(world: World) -> None:
+    await world.put(of("web") + "/instances/a", INSTANCE)
+    asking = asyncio.create_task(world.get(of("web") + "?health=any"))
     async with asyncio.timeout(5):
-        while not there.registry.asked:  # type: ignore[attr-defined]
+        while not world.registry.asked:  # type: ignore[attr-defined]
             await asyncio.sleep(0.001)
 
-    await there.server.stop()
+    await world.server.stop()
 
     assert len((await asking)["instances"]) == 1
 
 
-def test_signals_and_log_handlers_stay_as_they_were(tmp_path: Path) -> None:
+async def test_signals_and_log_handlers_stay_as_they_were(tmp_path: Path) -> None:
     path = tmp_path / "log"
     handler = logging.FileHandler(path)
     logging.getLogger().addHandler(handler)
     signals = [signal.getsignal(s) for s in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
 
     async def main() -> None:
-        async with world() as there:
-            assert await alive(there.host, there.port)
+        async with opened() as world:
+            assert await alive(world.host, world.port)
             now = [signal.getsignal(s) for s in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
             assert now == signals or signal.getsignal(signal.SIGINT) != signals[0]
             assert now[1:] == signals[1:]
             logging.getLogger("somebody").error("still written")
 
     try:
-        asyncio.run(main())
+        await main()
         assert handler in logging.getLogger().handlers
         assert "still written\n" in path.read_text()
     finally:
@@ -176,12 +167,9 @@ def test_signals_and_log_handlers_stay_as_they_were(tmp_path: Path) -> None:
         handler.close()
 
 
-def test_nothing_is_printed(capfd: pytest.CaptureFixture[str]) -> None:
-    async def main() -> None:
-        async with world() as there:
-            assert await alive(there.host, there.port)
-            await there.get("/nope", 404)
-
-    asyncio.run(main())
+async def test_nothing_is_printed(capfd: pytest.CaptureFixture[str]) -> None:
+    async with opened() as world:
+        assert await alive(world.host, world.port)
+        await world.get("/nope", 404)
 
     assert capfd.readouterr() == ("", "")

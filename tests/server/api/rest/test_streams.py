@@ -10,7 +10,7 @@ from typing import Any
 import httpx2
 import msgspec
 import pytest
-from tests.server.api.rest.world import World, of, served, server_of, until
+from tests.server.api.rest.world import World, of, server_of, until
 
 from waypost._server.api.http_server import server
 from waypost._server.api.rest import streams
@@ -77,7 +77,6 @@ async def take(events: AsyncIterator[Event], count: int = 1) -> list[Event]:
         return [await anext(events) for _ in range(count)]
 
 
-@served
 async def test_a_snapshot_comes_first_and_then_every_change_in_order(world: World) -> None:
     await world.register("web", "a")
     async with watching(world, "?service=web") as events:
@@ -103,7 +102,6 @@ async def test_a_snapshot_comes_first_and_then_every_change_in_order(world: Worl
 
 
 @pytest.mark.parametrize("by_header", [True, False])
-@served
 async def test_a_reader_that_comes_back_is_told_what_it_missed_and_no_more(
     world: World, by_header: bool
 ) -> None:
@@ -122,7 +120,6 @@ async def test_a_reader_that_comes_back_is_told_what_it_missed_and_no_more(
     assert fresh.data["instance"]["id"] == "d"
 
 
-@served
 async def test_a_reader_that_missed_nothing_is_told_so(world: World) -> None:
     await world.register("web", "a")
     await world.register("other", "a")
@@ -133,7 +130,6 @@ async def test_a_reader_that_missed_nothing_is_told_so(world: World) -> None:
     assert bookmark == Event("bookmark", "2", {"revision": 2})
 
 
-@served
 async def test_a_cursor_of_another_registry_gets_a_snapshot(world: World) -> None:
     await world.register("web", "a")
 
@@ -143,7 +139,6 @@ async def test_a_cursor_of_another_registry_gets_a_snapshot(world: World) -> Non
     assert (snapshot.kind, snapshot.id) == ("snapshot", "1")
 
 
-@served
 async def test_an_unknown_service_can_be_watched(world: World) -> None:
     async with watching(world, "?service=web") as events:
         (snapshot,) = await take(events)
@@ -154,7 +149,6 @@ async def test_an_unknown_service_can_be_watched(world: World) -> None:
     assert change.data["kind"] == "up"
 
 
-@served
 async def test_several_services_share_one_stream_and_one_order(world: World) -> None:
     await world.register("a", "1")
     await world.register("b", "1")
@@ -175,7 +169,6 @@ async def test_several_services_share_one_stream_and_one_order(world: World) -> 
     assert ids == sorted(set(ids))
 
 
-@served
 async def test_without_a_service_every_one_is_watched(world: World) -> None:
     async with watching(world) as events:
         await take(events)
@@ -186,7 +179,6 @@ async def test_without_a_service_every_one_is_watched(world: World) -> None:
     assert [event.data["instance"]["service"] for event in changes] == ["a", "team/b"]
 
 
-@served
 async def test_only_the_last_change_of_a_revision_can_be_resumed_from(world: World) -> None:
     items = [
         {"op": "register", "service": "web", "id": name, "host": "h", "port": 1, "ttl": 0}
@@ -201,7 +193,6 @@ async def test_only_the_last_change_of_a_revision_can_be_resumed_from(world: Wor
     assert [event.data["revision"] for event in changes] == [1, 1, 1]
 
 
-@served
 async def test_a_bookmark_is_sent_to_a_reader_for_whom_nothing_changes(world: World) -> None:
     async with watching(world, "?service=web") as events:
         await take(events)
@@ -212,7 +203,6 @@ async def test_a_bookmark_is_sent_to_a_reader_for_whom_nothing_changes(world: Wo
     assert bookmark == Event("bookmark", "1", {"revision": 1})
 
 
-@served
 async def test_readers_of_some_services_hear_of_the_revision_while_others_change(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -225,7 +215,6 @@ async def test_readers_of_some_services_hear_of_the_revision_while_others_change
     assert bookmark == Event("bookmark", "1", {"revision": 1})
 
 
-@served
 async def test_a_large_snapshot_arrives_whole(world: World) -> None:
     items = [
         {
@@ -251,7 +240,6 @@ BIG = {f"key-{number}": "x" * 500 for number in range(64)}
 CHANGES = 1000
 
 
-@served
 async def test_a_slow_reader_is_given_the_latest_state_and_not_a_backlog(world: World) -> None:
     await world.register("web", "a", meta=BIG)
     loop = asyncio.get_running_loop()
@@ -274,7 +262,6 @@ async def test_a_slow_reader_is_given_the_latest_state_and_not_a_backlog(world: 
     assert seen == sorted(set(seen))
 
 
-@served
 async def test_streams_are_limited_and_a_place_becomes_free_again(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -291,7 +278,6 @@ async def test_streams_are_limited_and_a_place_becomes_free_again(
             await take(third)
 
 
-@served
 async def test_a_reader_that_leaves_is_forgotten(world: World) -> None:
     async with watching(world) as events:
         await take(events)
@@ -301,7 +287,6 @@ async def test_a_reader_that_leaves_is_forgotten(world: World) -> None:
     assert len(world.node.watches) == 0
 
 
-@served
 async def test_stopping_ends_every_stream_at_once(world: World) -> None:
     loop = asyncio.get_running_loop()
     async with watching(world) as events, watching(world, "?service=a&service=b") as others:
@@ -314,7 +299,6 @@ async def test_stopping_ends_every_stream_at_once(world: World) -> None:
         assert [event async for event in others] == []
 
 
-@served
 async def test_a_reader_that_does_not_read_cannot_keep_the_server_from_stopping(
     world: World,
 ) -> None:
@@ -336,7 +320,6 @@ async def test_a_reader_that_does_not_read_cannot_keep_the_server_from_stopping(
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux has this option")
-@served
 async def test_a_reader_that_never_reads_is_let_go(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -353,7 +336,6 @@ async def test_a_reader_that_never_reads_is_let_go(
     await impatient.stop()
 
 
-@served
 async def test_many_streams_are_told_the_same(world: World) -> None:
     async with AsyncExitStack() as stack:
 

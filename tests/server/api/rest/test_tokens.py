@@ -5,7 +5,7 @@ from base64 import b64encode
 
 import httpx2
 import pytest
-from tests.server.api.mounted import Mounted, served
+from tests.server.api.mounted import Mounted
 
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
@@ -21,30 +21,29 @@ def basic(token: str) -> dict[str, str]:
     return {"Authorization": "Basic " + b64encode(f"ann:{token}".encode()).decode()}
 
 
-async def enforce(there: Mounted) -> None:
-    ask = there.registry.identities.ask
+async def enforce(server: Mounted) -> None:
+    ask = server.registry.identities.ask
     await ask(AccessAsk("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
-    CALLER.set(caller_of(there.standalone.node, TOKEN))
+    CALLER.set(caller_of(server.standalone.node, TOKEN))
     grants = Grants(register=("orders",), resolve=("*",))
     await ask(AccessAsk("allow", "orders", grants, sha256_of(ORDERS)))
     await ask(AccessAsk("enforce"))
 
 
-@served
-async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(there: Mounted) -> None:
-    await there.register("orders", "o-1")
-    await there.ask(PATHS[0])
-    await enforce(there)
+async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(server: Mounted) -> None:
+    await server.register("orders", "o-1")
+    await server.ask(PATHS[0])
+    await enforce(server)
 
     for path in PATHS:
         for method in ("GET", "PUT"):
-            await there.ask(path, 401, method=method)
-            await there.ask(path, 401, method=method, headers={"X-Consul-Token": "unknown"})
-            await there.ask(path, 401, method=method, headers={"Authorization": "Basic %"})
-    await there.ask("/v1/catalog/services", headers=basic(ORDERS))
-    await there.ask("/v1/kv/a", 403, headers=basic(ORDERS))
-    await there.ask("/healthz")
-    await there.ask("/readyz")
+            await server.ask(path, 401, method=method)
+            await server.ask(path, 401, method=method, headers={"X-Consul-Token": "unknown"})
+            await server.ask(path, 401, method=method, headers={"Authorization": "Basic %"})
+    await server.ask("/v1/catalog/services", headers=basic(ORDERS))
+    await server.ask("/v1/kv/a", 403, headers=basic(ORDERS))
+    await server.ask("/healthz")
+    await server.ask("/readyz")
 
 
 @pytest.mark.parametrize(
@@ -52,85 +51,79 @@ async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(there: 
     [{"X-Consul-Token": TOKEN}, {"Authorization": f"Bearer {TOKEN}"}, basic(TOKEN)],
     ids=["consul", "bearer", "basic"],
 )
-def test_an_admin_reads_and_writes_over_http(headers: dict[str, str]) -> None:
-    @served
-    async def test(there: Mounted) -> None:
-        await enforce(there)
+async def test_an_admin_reads_and_writes_over_http(
+    server: Mounted, headers: dict[str, str]
+) -> None:
+    await enforce(server)
 
-        await there.ask("/v1/kv/a", method="PUT", headers=headers, content=b"b")
-        step = {"KV": {"Verb": "set", "Key": "b", "Value": "Yg=="}}
-        await there.ask("/v1/txn", method="PUT", headers=headers, json=[step])
-        service = {"Name": "orders", "Port": 80, "Check": {"TTL": "9s"}}
-        register = "/v1/agent/service/register"
-        await there.ask(register, method="PUT", headers=headers, json=service)
+    await server.ask("/v1/kv/a", method="PUT", headers=headers, content=b"b")
+    step = {"KV": {"Verb": "set", "Key": "b", "Value": "Yg=="}}
+    await server.ask("/v1/txn", method="PUT", headers=headers, json=[step])
+    service = {"Name": "orders", "Port": 80, "Check": {"TTL": "9s"}}
+    register = "/v1/agent/service/register"
+    await server.ask(register, method="PUT", headers=headers, json=service)
 
-        assert (await there.ask("/v1/kv/a?raw", headers=headers)).text == "b"
-        assert "orders" in (await there.ask("/v1/catalog/services", headers=headers)).json()
-
-    test()
+    assert (await server.ask("/v1/kv/a?raw", headers=headers)).text == "b"
+    assert "orders" in (await server.ask("/v1/catalog/services", headers=headers)).json()
 
 
-@served
-async def test_a_token_in_a_url_is_refused(there: Mounted) -> None:
-    await enforce(there)
+async def test_a_token_in_a_url_is_refused(server: Mounted) -> None:
+    await enforce(server)
 
-    refused = await there.ask(f"/v1/catalog/services?token={TOKEN}", 401)
+    refused = await server.ask(f"/v1/catalog/services?token={TOKEN}", 401)
 
     assert "in the URL" in refused.text
     assert TOKEN not in refused.text
 
 
-@served
 async def test_who_has_no_token_may_do_what_he_was_given_by_where_he_comes_from(
-    there: Mounted,
+    server: Mounted,
 ) -> None:
-    await there.register("orders", "o-1")
-    await there.register("pay", "p-1")
-    await enforce(there)
-    ask = there.registry.identities.ask
+    await server.register("orders", "o-1")
+    await server.register("pay", "p-1")
+    await enforce(server)
+    ask = server.registry.identities.ask
     await ask(AccessAsk("allow", "anyone", Grants(resolve=("orders",))))
-    assert set((await there.ask("/v1/catalog/services")).json()) == {"consul", "orders"}
+    assert set((await server.ask("/v1/catalog/services")).json()) == {"consul", "orders"}
 
     await ask(AccessAsk("allow", "local", Grants(resolve=("pay",))))
 
     by_proxy = {"x-forwarded-for": "127.0.0.1"}
-    assert set((await there.ask("/v1/catalog/services")).json()) == {"consul", "pay"}
-    assert set((await there.ask("/v1/catalog/services", headers=by_proxy)).json()) == {
+    assert set((await server.ask("/v1/catalog/services")).json()) == {"consul", "pay"}
+    assert set((await server.ask("/v1/catalog/services", headers=by_proxy)).json()) == {
         "consul",
         "orders",
     }
-    await there.ask("/v1/health/service/orders", 403)
+    await server.ask("/v1/health/service/orders", 403)
 
 
-@served
-async def test_a_blocking_query_ends_with_the_token_that_asked(there: Mounted) -> None:
-    await there.register("orders", "o-1")
-    await enforce(there)
+async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) -> None:
+    await server.register("orders", "o-1")
+    await enforce(server)
     headers = basic(ORDERS)
-    index = (await there.ask("/v1/health/service/orders", headers=headers)).headers
+    index = (await server.ask("/v1/health/service/orders", headers=headers)).headers
     path = f"/v1/health/service/orders?wait=9m&index={index['x-consul-index']}"
-    waiting = asyncio.create_task(there.client.get(path, headers=headers))
-    watches = there.standalone.node.watches
+    waiting = asyncio.create_task(server.client.get(path, headers=headers))
+    watches = server.standalone.node.watches
     while not len(watches):
         await asyncio.sleep(0.001)
 
     rotated = sha256_of(token_of(b"n" * 32))
-    await there.registry.identities.ask(AccessAsk("rotate", "orders", sha256=rotated, ms=60_000))
+    await server.registry.identities.ask(AccessAsk("rotate", "orders", sha256=rotated, ms=60_000))
     assert len(watches)
-    await there.registry.identities.ask(AccessAsk("revoke", "orders"))
+    await server.registry.identities.ask(AccessAsk("revoke", "orders"))
 
     with pytest.raises(httpx2.RemoteProtocolError):
         await asyncio.wait_for(waiting, 10)
 
 
-@served
-async def test_an_open_stream_ends_when_grants_are_enforced(there: Mounted) -> None:
-    await there.register("orders", "o-1")
-    async with there.client.stream("GET", "/api/v1/watch") as stream:
+async def test_an_open_stream_ends_when_grants_are_enforced(server: Mounted) -> None:
+    await server.register("orders", "o-1")
+    async with server.client.stream("GET", "/api/v1/watch") as stream:
         lines = stream.aiter_lines()
         await anext(lines)
 
-        await enforce(there)
+        await enforce(server)
 
         with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError, StopAsyncIteration)):
             async with asyncio.timeout(10):
@@ -138,17 +131,16 @@ async def test_an_open_stream_ends_when_grants_are_enforced(there: Mounted) -> N
                     await anext(lines)
 
 
-@served
-async def test_the_stream_of_an_admin_ends_when_he_is_one_no_more(there: Mounted) -> None:
-    await enforce(there)
-    ask = there.registry.identities.ask
+async def test_the_stream_of_an_admin_ends_when_he_is_one_no_more(server: Mounted) -> None:
+    await enforce(server)
+    ask = server.registry.identities.ask
     bob = token_of(b"b" * 32)
     await ask(AccessAsk("allow", "bob", Grants(admin=True), sha256_of(bob)))
-    async with there.client.stream("GET", "/api/v1/watch", headers=basic(bob)) as stream:
+    async with server.client.stream("GET", "/api/v1/watch", headers=basic(bob)) as stream:
         lines = stream.aiter_lines()
         await anext(lines)
         await ask(AccessAsk("revoke", "orders"))
-        await there.registry.register(Instance("pay", "p-1", "10.0.0.1", 80), ttl_ms=0)
+        await server.registry.register(Instance("pay", "p-1", "10.0.0.1", 80), ttl_ms=0)
         while "pay" not in await anext(lines):
             pass
 

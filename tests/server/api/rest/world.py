@@ -1,9 +1,7 @@
 """A node in memory with its HTTP door on a port of its own, for one test."""
 
 import asyncio
-import functools
-import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -13,7 +11,6 @@ from waypost._server.api.http_server.dispatcher import Doors
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.api.rest.app import JsonDoor
-from waypost._server.app import new_event_loop
 from waypost._server.cluster.bootstrap import NodeConfig, open_node
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -89,7 +86,7 @@ def server_of(registry: NodeRegistry, host: str = "127.0.0.1", port: int = 0) ->
 
 
 @asynccontextmanager
-async def world(make: Callable[[Node], NodeRegistry] = NodeRegistry) -> AsyncIterator[World]:
+async def opened(make: Callable[[Node], NodeRegistry] = NodeRegistry) -> AsyncIterator[World]:
     failures: list[BaseException] = []
     node = await open_node(NodeConfig(), on_fatal=failures.append)
     registry = make(node)
@@ -102,30 +99,6 @@ async def world(make: Callable[[Node], NodeRegistry] = NodeRegistry) -> AsyncIte
         await server.stop()
         await node.stop()
     assert not failures
-
-
-def served(
-    test: Callable[..., Awaitable[None]] | None = None,
-    *,
-    make: Callable[[Node], NodeRegistry] = NodeRegistry,
-) -> Any:
-    """Run a test against a world of its own, which it gets as its first argument."""
-    if test is None:
-        return functools.partial(served, make=make)
-    parameters = list(inspect.signature(test).parameters.values())[1:]
-
-    def run(**arguments: Any) -> None:
-        async def main() -> None:
-            async with world(make) as there:
-                await test(there, **arguments)
-
-        with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(main())
-
-    run.__name__ = test.__name__
-    run.__doc__ = test.__doc__
-    run.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
-    return run
 
 
 async def until(condition: Callable[[], bool]) -> None:

@@ -1,6 +1,5 @@
 """The door itself: gRPC on one side, a node on the other."""
 
-import asyncio
 import logging
 import queue
 import socket
@@ -272,13 +271,10 @@ def test_one_stream_too_many_is_told_to_go_elsewhere(
     assert cast("grpc.Call", failed.value).code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
-def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
-    async def story() -> None:
-        node = SimpleNamespace(sites=None, admit=lambda _: None, age_ms=AGE_UNKNOWN_MS)
-        with pytest.raises(Unavailable, match="has not heard from a leader"):
-            XdsStreams(cast("Node", node)).begin(cast("Any", None))
-
-    asyncio.run(story())
+async def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
+    node = SimpleNamespace(sites=None, admit=lambda _: None, age_ms=AGE_UNKNOWN_MS)
+    with pytest.raises(Unavailable, match="has not heard from a leader"):
+        XdsStreams(cast("Node", node)).begin(cast("Any", None))
 
 
 def test_it_stops_at_once_though_streams_are_open(registry: Registry, stream: Stream) -> None:
@@ -329,7 +325,7 @@ def test_a_door_that_is_closed_is_not_even_imported() -> None:
     code = (
         "import asyncio, sys\n"
         "from waypost._server.cluster.bootstrap import NodeConfig\n"
-        "from waypost.standalone import StandaloneThread\n"
+        "from waypost._server.app import StandaloneThread\n"
         "StandaloneThread(NodeConfig(), native_port=0, http_port=0).start().stop()\n"
         "assert not {'grpc', 'envoy', 'google.protobuf'} & set(sys.modules)\n"
     )

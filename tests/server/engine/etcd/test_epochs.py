@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 from tests.server.engine.etcd.logs import Heard
-from tests.server.engine.etcd.world import run
 
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
 from waypost._consensus.core.entry import Ballot
@@ -41,44 +40,36 @@ async def _log(client: EtcdClient, root: str, epoch: Epoch, name: str) -> tuple[
     return log, heard
 
 
-def test_the_log_goes_on_where_the_epoch_before_ended_and_after_the_seal(
+async def test_the_log_goes_on_where_the_epoch_before_ended_and_after_the_seal(
     settings: EtcdSettings,
 ) -> None:
-    async def story() -> None:
-        client = EtcdClient(settings)
-        (a, heard), (b, _) = await asyncio.gather(
-            *(_log(client, settings.prefix, EPOCH, name) for name in "ab")
-        )
-        a.append(b"first", 1)
-        a.append(encode_proposed(Proposed(5, "raft", MEMBERS, 7)), 2, kind=KIND_SEAL)
-        await heard.count(2)
-        (first, seal) = heard.entries
+    client = EtcdClient(settings)
+    (a, heard), (b, _) = await asyncio.gather(
+        *(_log(client, settings.prefix, EPOCH, name) for name in "ab")
+    )
+    a.append(b"first", 1)
+    a.append(encode_proposed(Proposed(5, "raft", MEMBERS, 7)), 2, kind=KIND_SEAL)
+    await heard.count(2)
+    (first, seal) = heard.entries
 
-        assert first == (1_001, KIND_BATCH, b"first", 1)
-        assert (seal[0], seal[1], seal[3]) == (1_002, KIND_SEAL, 2)
-        following = after(EPOCH, seal[0], ballot_in(EPOCH), decode_proposed(seal[2]))
-        assert (following.first, following.engine, following.number) == (1_003, "raft", 5)
-        for log in (a, b):
-            await log.stop()
-        client.close()
-
-    run(story)
+    assert first == (1_001, KIND_BATCH, b"first", 1)
+    assert (seal[0], seal[1], seal[3]) == (1_002, KIND_SEAL, 2)
+    following = after(EPOCH, seal[0], ballot_in(EPOCH), decode_proposed(seal[2]))
+    assert (following.first, following.engine, following.number) == (1_003, "raft", 5)
+    for log in (a, b):
+        await log.stop()
+    client.close()
 
 
-def test_a_node_whose_state_is_another_one_does_not_take_part(settings: EtcdSettings) -> None:
-    async def story() -> None:
-        client = EtcdClient(settings)
+async def test_a_node_whose_state_is_another_one_does_not_take_part(settings: EtcdSettings) -> None:
+    client = EtcdClient(settings)
+    await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE, is_member=True)
+
+    with pytest.raises(CorruptData, match="diverged"):
         await open_epoch(
-            client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE, is_member=True
+            client, settings.prefix, CLUSTER, EPOCH, "b", lambda: [b"other"], is_member=True
         )
-
-        with pytest.raises(CorruptData, match="diverged"):
-            await open_epoch(
-                client, settings.prefix, CLUSTER, EPOCH, "b", lambda: [b"other"], is_member=True
-            )
-        client.close()
-
-    run(story)
+    client.close()
 
 
 def test_another_seal_leads_to_another_log() -> None:
@@ -87,35 +78,29 @@ def test_another_seal_leads_to_another_log() -> None:
     assert keys_of("/x", CLUSTER, EPOCH).prefix != keys_of("/x", CLUSTER, forked).prefix
 
 
-def test_the_prefix_of_another_registry_is_refused(settings: EtcdSettings) -> None:
-    async def story() -> None:
-        client = EtcdClient(settings)
-        await find_epoch(client, settings.prefix, "somebody")
+async def test_the_prefix_of_another_registry_is_refused(settings: EtcdSettings) -> None:
+    client = EtcdClient(settings)
+    await find_epoch(client, settings.prefix, "somebody")
 
-        with pytest.raises(Invalid, match="another registry"):
-            await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE)
-        client.close()
-
-    run(story)
+    with pytest.raises(Invalid, match="another registry"):
+        await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "a", lambda: STATE)
+    client.close()
 
 
-def test_of_an_epoch_that_is_over_only_its_tombstones_stay(settings: EtcdSettings) -> None:
-    async def story() -> None:
-        client = EtcdClient(settings)
-        log, heard = await _log(client, settings.prefix, EPOCH, "a")
-        for n in range(1, 20):
-            log.append(b"%d" % n, n)
-        log.append(b"the next", 20, kind=KIND_SEAL)
-        await heard.count(20)
-        await log.stop()
+async def test_of_an_epoch_that_is_over_only_its_tombstones_stay(settings: EtcdSettings) -> None:
+    client = EtcdClient(settings)
+    log, heard = await _log(client, settings.prefix, EPOCH, "a")
+    for n in range(1, 20):
+        log.append(b"%d" % n, n)
+    log.append(b"the next", 20, kind=KIND_SEAL)
+    await heard.count(20)
+    await log.stop()
 
-        await clear(client, log.keys)
+    await clear(client, log.keys)
 
-        prefix = log.keys.prefix.encode()
-        left = await client.range(rpc.range_request(prefix + b"/", prefix + b"0", keys_only=True))
-        assert [kv.key for kv in left.kvs] == [log.keys.init, log.keys.seal]
-        with pytest.raises(Unavailable, match="goes on elsewhere"):
-            await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "late", lambda: STATE)
-        client.close()
-
-    run(story)
+    prefix = log.keys.prefix.encode()
+    left = await client.range(rpc.range_request(prefix + b"/", prefix + b"0", keys_only=True))
+    assert [kv.key for kv in left.kvs] == [log.keys.init, log.keys.seal]
+    with pytest.raises(Unavailable, match="goes on elsewhere"):
+        await open_epoch(client, settings.prefix, CLUSTER, EPOCH, "late", lambda: STATE)
+    client.close()

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from tests.server.engine.etcd.world import Member, member, run, until
+from tests.server.engine.etcd.world import Member, member, until
 
 from waypost._protocol.commands import Attach, Command, Outcome, Register, encode_part
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -50,60 +50,50 @@ async def crash(who: Member) -> None:
         task.cancel()
 
 
-def test_the_sessions_of_a_lost_node_end_a_full_lease_later(settings: EtcdSettings) -> None:
-    async def story() -> None:
-        async with member(settings, "a") as a, member(settings, "b") as b:
-            a.node.ticker.stop()  # or on a slow machine it ends the session itself
-            await attach(a, "of-a", 1)
-            await until(lambda: "o-1" in b.local() and "a" in b.node.engine.status.members)
-            await crash(a)
-            await until(lambda: "a" not in b.node.engine.status.members)
-            assert set(b.local()) == {"o-1"}, "not before its lease is over"
-            await until(lambda: not b.local())
+async def test_the_sessions_of_a_lost_node_end_a_full_lease_later(settings: EtcdSettings) -> None:
+    async with member(settings, "a") as a, member(settings, "b") as b:
+        a.node.ticker.stop()  # or on a slow machine it ends the session itself
+        await attach(a, "of-a", 1)
+        await until(lambda: "o-1" in b.local() and "a" in b.node.engine.status.members)
+        await crash(a)
+        await until(lambda: "a" not in b.node.engine.status.members)
+        assert set(b.local()) == {"o-1"}, "not before its lease is over"
+        await until(lambda: not b.local())
 
-            assert not b.failures
-
-    run(story)
+        assert not b.failures
 
 
-def test_a_session_that_moved_in_time_is_not_ended(settings: EtcdSettings) -> None:
-    async def story() -> None:
-        async with member(settings, "a") as a, member(settings, "b") as b:
-            await attach(a, "moves", 1)
-            await attach(a, "stays", 2)
-            await b.state()
-            await crash(a)
-            await until(lambda: "a" not in b.node.engine.status.members)
-            await open_session(b, "moves", 600_000)
-            await until(lambda: set(b.local()) == {"o-1"})
+async def test_a_session_that_moved_in_time_is_not_ended(settings: EtcdSettings) -> None:
+    async with member(settings, "a") as a, member(settings, "b") as b:
+        await attach(a, "moves", 1)
+        await attach(a, "stays", 2)
+        await b.state()
+        await crash(a)
+        await until(lambda: "a" not in b.node.engine.status.members)
+        await open_session(b, "moves", 600_000)
+        await until(lambda: set(b.local()) == {"o-1"})
 
-            assert b.node.catalog.sessions.find("stays") is None
-            assert b.node.catalog.sessions.find("moves") is not None
-
-    run(story)
+        assert b.node.catalog.sessions.find("stays") is None
+        assert b.node.catalog.sessions.find("moves") is not None
 
 
-def test_one_node_at_a_time_is_the_expirer_and_another_follows_it(settings: EtcdSettings) -> None:
-    async def story() -> None:
-        async with member(settings, "b") as b, member(settings, "a") as a:
-            await until(lambda: b.part.node_leases.guard is not None)
-            assert a.part.node_leases.guard is None
-            first = b.part.node_leases.guard
-            assert first is not None
-            await crash(b)
-            await until(lambda: a.part.node_leases.guard is not None)
+async def test_one_node_at_a_time_is_the_expirer_and_another_follows_it(
+    settings: EtcdSettings,
+) -> None:
+    async with member(settings, "b") as b, member(settings, "a") as a:
+        await until(lambda: b.part.node_leases.guard is not None)
+        assert a.part.node_leases.guard is None
+        first = b.part.node_leases.guard
+        assert first is not None
+        await crash(b)
+        await until(lambda: a.part.node_leases.guard is not None)
 
-            assert a.part.node_leases.guard is not None
-            assert a.part.node_leases.guard[1] > first[1]
-
-    run(story)
+        assert a.part.node_leases.guard is not None
+        assert a.part.node_leases.guard[1] > first[1]
 
 
-def test_a_node_that_leaves_is_gone_at_once(settings: EtcdSettings) -> None:
-    async def story() -> None:
-        async with member(settings, "b") as b:
-            async with member(settings, "a"):
-                await until(lambda: b.node.engine.status.members == ("a", "b"))
-            await until(lambda: b.node.engine.status.members == ("b",), 2.0)
-
-    run(story)
+async def test_a_node_that_leaves_is_gone_at_once(settings: EtcdSettings) -> None:
+    async with member(settings, "b") as b:
+        async with member(settings, "a"):
+            await until(lambda: b.node.engine.status.members == ("a", "b"))
+        await until(lambda: b.node.engine.status.members == ("b",), 2.0)

@@ -4,7 +4,7 @@ import base64
 import json
 from pathlib import Path
 
-from tests.server.engine.etcd.world import member, run
+from tests.server.engine.etcd.world import member
 
 from waypost._server.engine.etcd.log_setup import find_epoch
 from waypost._server.interop.etcd import rpc
@@ -15,22 +15,19 @@ SAMPLE = Path(__file__).parent / "samples" / "registry.json"
 """Its transactions in their order: keys below the prefix, and their values."""
 
 
-def test_an_old_registry_in_etcd_keeps_its_registrations_and_takes_more(
+async def test_an_old_registry_in_etcd_keeps_its_registrations_and_takes_more(
     settings: EtcdSettings,
 ) -> None:
-    async def story() -> None:
-        client = EtcdClient(settings)
-        for transaction in json.loads(SAMPLE.read_text()):
-            puts = [
-                rpc.put((settings.prefix + key).encode(), base64.b64decode(value))
-                for key, value in transaction
-            ]
-            await client.txn([], puts)
-        # This is another etcd than the one that it was written to.
-        await find_epoch(client, settings.prefix, "a", accept_restored=True)
-        client.close()
-        async with member(settings) as a:
-            assert (a.node.revision, set(a.local())) == (2, {"o-1", "o-2"})
-            assert await a.register(3) == 3
-
-    run(story)
+    client = EtcdClient(settings)
+    for transaction in json.loads(SAMPLE.read_text()):
+        puts = [
+            rpc.put((settings.prefix + key).encode(), base64.b64decode(value))
+            for key, value in transaction
+        ]
+        await client.txn([], puts)
+    # This is another etcd than the one that it was written to.
+    await find_epoch(client, settings.prefix, "a", accept_restored=True)
+    client.close()
+    async with member(settings) as a:
+        assert (a.node.revision, set(a.local())) == (2, {"o-1", "o-2"})
+        assert await a.register(3) == 3

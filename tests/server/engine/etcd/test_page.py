@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from click.testing import CliRunner
-from tests.server.engine.etcd.world import Member, member, run, until
+from tests.server.engine.etcd.world import Member, member, until
 
 from waypost._cli.serve.command import serve
 from waypost._server.interop.etcd import rpc
@@ -20,7 +20,7 @@ def test_every_option_of_the_page_exists() -> None:
         assert option in offered, option
 
 
-def test_every_key_in_etcd_is_on_the_page(settings: EtcdSettings) -> None:
+async def test_every_key_in_etcd_is_on_the_page(settings: EtcdSettings) -> None:
     async def keys_of(a: Member) -> set[str]:
         prefix = a.part.log.keys.prefix.encode()
         found = await a.part.log.client.range(
@@ -28,18 +28,15 @@ def test_every_key_in_etcd_is_on_the_page(settings: EtcdSettings) -> None:
         )
         return {kv.key.decode().removeprefix(prefix.decode() + "/") for kv in found.kvs}
 
-    async def story() -> None:
-        async with member(settings) as a:
-            await until(lambda: a.part.node_leases.guard is not None)
-            await a.register(1)
-            before = await keys_of(a)
-            await a.part.expirer.snapshot()
-            await a.register(2)
+    async with member(settings) as a:
+        await until(lambda: a.part.node_leases.guard is not None)
+        await a.register(1)
+        before = await keys_of(a)
+        await a.part.expirer.snapshot()
+        await a.register(2)
 
-            for key in before | await keys_of(a):
-                assert f"`{_pattern(key)}`" in PAGE, key
-
-    run(story)
+        for key in before | await keys_of(a):
+            assert f"`{_pattern(key)}`" in PAGE, key
 
 
 def _pattern(key: str) -> str:

@@ -6,10 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from tests.server.cluster.nodes import World, tell
+from tests.server.cluster.nodes import scenario
 from tests.server.engine.etcd.logs import writer
 from tests.server.engine.etcd.servers import EtcdServer
-from tests.server.engine.etcd.world import run
 from tests.system.security.secured import allow, line_of
 
 from waypost._client.admin import read_status
@@ -75,7 +74,9 @@ def secure(certificates: Certificates, tmp_path_factory: pytest.TempPathFactory)
     server.stop()
 
 
-def test_a_certificate_that_etcd_trusts_gets_in(secure: str, certificates: Certificates) -> None:
+async def test_a_certificate_that_etcd_trusts_gets_in(
+    secure: str, certificates: Certificates
+) -> None:
     settings = EtcdSettings(
         endpoints=(secure,),
         ca=certificates.path("ca.crt"),
@@ -83,32 +84,26 @@ def test_a_certificate_that_etcd_trusts_gets_in(secure: str, certificates: Certi
         key=certificates.path("client.key"),
     )
 
-    async def story() -> None:
-        async with writer(settings) as a:
-            await a.append(b"1", 1)
-            assert a.heard.tokens == [1]
-
-    run(story)
+    async with writer(settings) as a:
+        await a.append(b"1", 1)
+        assert a.heard.tokens == [1]
 
 
-def test_without_a_certificate_or_tls_nobody_gets_in(
+async def test_without_a_certificate_or_tls_nobody_gets_in(
     secure: str, certificates: Certificates
 ) -> None:
     without = EtcdSettings(endpoints=(secure,), ca=certificates.path("ca.crt"))
     plain = EtcdSettings(endpoints=(secure.replace("https", "http"),))
 
-    async def story() -> None:
-        for settings in (without, plain):
-            client = EtcdClient(settings)
-            client.read_s = 0.5
-            with pytest.raises(TimedOut, match=re.escape(secure.removeprefix("https"))):
-                await client.range(rpc.range_request(b"/test/x"))
-            client.close()
-
-    run(story)
+    for settings in (without, plain):
+        client = EtcdClient(settings)
+        client.read_s = 0.5
+        with pytest.raises(TimedOut, match=re.escape(secure.removeprefix("https"))):
+            await client.range(rpc.range_request(b"/test/x"))
+        client.close()
 
 
-def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_write(
+async def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_write(
     certificates: Certificates, tmp_path: Path
 ) -> None:
     files = [
@@ -117,33 +112,32 @@ def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_write(
     ]
     etcd = EtcdServer(tmp_path, "m0", *files, scheme="https").start()
 
-    async def story(world: World) -> None:
-        async def switch(**settings: str) -> str:
-            ask = ClusterAsk("switch", engine="etcd", settings=settings)
-            return (await world.up["a"].registry.cluster(ask)).engine
-
-        access = EtcdSettings(endpoints=(), ca=certificates.path("ca.crt"))
-        await world.start("a", must_be_secured=True, etcd=access)
-        with pytest.raises(Invalid, match="speaks no TLS"):
-            await switch(endpoints=etcd.endpoint.replace("https", "http"))
-        with pytest.raises(Invalid, match="takes a write without credentials"):
-            await switch(endpoints=etcd.endpoint)
-        assert await switch(endpoints=etcd.endpoint, anyway="yes") == "etcd"
-
     try:
-        tell(story, tmp_path)
+        async with scenario(tmp_path) as world:
+
+            async def switch(**settings: str) -> str:
+                ask = ClusterAsk("switch", engine="etcd", settings=settings)
+                return (await world.up["a"].registry.cluster(ask)).engine
+
+            access = EtcdSettings(endpoints=(), ca=certificates.path("ca.crt"))
+            await world.start("a", must_be_secured=True, etcd=access)
+            with pytest.raises(Invalid, match="speaks no TLS"):
+                await switch(endpoints=etcd.endpoint.replace("https", "http"))
+            with pytest.raises(Invalid, match="takes a write without credentials"):
+                await switch(endpoints=etcd.endpoint)
+            assert await switch(endpoints=etcd.endpoint, anyway="yes") == "etcd"
     finally:
         etcd.stop()
 
 
-def test_nodes_without_a_disk_are_secured_by_the_secret_file(
+async def test_nodes_without_a_disk_are_secured_by_the_secret_file(
     secure: str, certificates: Certificates, tmp_path: Path
 ) -> None:
     ca, cert, key = map(certificates.path, ("ca.crt", "client.crt", "client.key"))
     etcd = EtcdSettings(endpoints=(secure,), prefix="/secured", ca=ca, cert=cert, key=key)
     (tmp_path / "secret").write_text(draw_cluster_secret())
 
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         for name in "ab":
             config = NodeConfig(
                 name=name, etcd=etcd, secret_file=str(tmp_path / "secret"), must_be_secured=True
@@ -157,8 +151,6 @@ def test_nodes_without_a_disk_are_secured_by_the_secret_file(
         assert (await read_status(line_of(node, token)))[0].mode == "enforced"
         with pytest.raises(Unauthenticated):
             await read_status(node.native_address)
-
-    tell(story, tmp_path)
 
 
 def test_files_that_cannot_be_are_told_by_name() -> None:
@@ -190,59 +182,47 @@ def _user(server: EtcdServer, prefix: str = "/mine", password: str = "secret") -
     )
 
 
-def test_a_user_with_rights_below_the_prefix_gets_in(guarded: EtcdServer) -> None:
-    async def story() -> None:
-        async with writer(_user(guarded)) as a, writer(_user(guarded), "b") as b:
-            await a.append(b"1", 1)
-            await b.heard.count(1)
-
-    run(story)
+async def test_a_user_with_rights_below_the_prefix_gets_in(guarded: EtcdServer) -> None:
+    async with writer(_user(guarded)) as a, writer(_user(guarded), "b") as b:
+        await a.append(b"1", 1)
+        await b.heard.count(1)
 
 
-def test_a_token_that_etcd_forgets_is_asked_for_again(guarded: EtcdServer) -> None:
-    async def story() -> None:
-        async with writer(_user(guarded, "/mine/again")) as a:
-            await a.append(b"1", 1)
-            guarded.kill()  # tokens are in its memory alone
-            guarded.start(wait=False)
-            await a.append(b"2", 2)
-            while 2 in a.heard.refusals and b"3" not in a.heard.payloads:
-                await a.append(b"3", 3)
+async def test_a_token_that_etcd_forgets_is_asked_for_again(guarded: EtcdServer) -> None:
+    async with writer(_user(guarded, "/mine/again")) as a:
+        await a.append(b"1", 1)
+        guarded.kill()  # tokens are in its memory alone
+        guarded.start(wait=False)
+        await a.append(b"2", 2)
+        while 2 in a.heard.refusals and b"3" not in a.heard.payloads:
+            await a.append(b"3", 3)
 
-            assert a.heard.payloads[-1] in (b"2", b"3")
-            assert a.heard.end is None
-
-    run(story)
+        assert a.heard.payloads[-1] in (b"2", b"3")
+        assert a.heard.end is None
 
 
-def test_wrong_credentials_and_missing_rights_are_told(guarded: EtcdServer) -> None:
+async def test_wrong_credentials_and_missing_rights_are_told(guarded: EtcdServer) -> None:
     wrong = _user(guarded, password="guess")
     elsewhere = _user(guarded, prefix="/other")
     nobody = EtcdSettings(endpoints=(guarded.endpoint,), prefix="/mine")
 
-    async def story() -> None:
-        for settings, why in (
-            (wrong, "authentication failed"),
-            (elsewhere, "permission denied"),
-            (nobody, "user name is empty"),
-        ):
-            with pytest.raises(Invalid, match=why):
-                async with writer(settings):
-                    pass
-
-    run(story)
+    for settings, why in (
+        (wrong, "authentication failed"),
+        (elsewhere, "permission denied"),
+        (nobody, "user name is empty"),
+    ):
+        with pytest.raises(Invalid, match=why):
+            async with writer(settings):
+                pass
 
 
-def test_preflight_says_what_is_missing(guarded: EtcdServer) -> None:
-    async def story() -> None:
-        client = EtcdClient(_user(guarded))
-        here = await preflight(client, "/mine")
-        elsewhere = await preflight(client, "/other", state_bytes=1 << 30)
-        client.close()
+async def test_preflight_says_what_is_missing(guarded: EtcdServer) -> None:
+    client = EtcdClient(_user(guarded))
+    here = await preflight(client, "/mine")
+    elsewhere = await preflight(client, "/other", state_bytes=1 << 30)
+    client.close()
 
-        assert here == []
-        told = " | ".join(elsewhere)
-        for what in ("transaction: ", "permission denied", "quota: "):
-            assert what in told, told
-
-    run(story)
+    assert here == []
+    told = " | ".join(elsewhere)
+    for what in ("transaction: ", "permission denied", "quota: "):
+        assert what in told, told

@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from tests.server.cluster.test_peer_nodes import World, has, register, tell
+from tests.server.cluster.test_peer_nodes import World, has, register, scenario
 from tests.server.engine.etcd.servers import EtcdServer
 
 from waypost._protocol.wire import ClusterAsk, ClusterState
@@ -55,10 +55,10 @@ def at_epoch(node: Standalone, number: int, engine: str) -> bool:
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
-def test_revisions_go_on_into_etcd_and_back(
+async def test_revisions_go_on_into_etcd_and_back(
     tmp_path: Path, settings: EtcdSettings, etcd: EtcdServer, engine: str
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path, engine) as world:
         follower = await world.follower()
         revisions = [await register(follower, "before")]
         await switch(follower, "etcd", settings)
@@ -84,25 +84,21 @@ def test_revisions_go_on_into_etcd_and_back(
                 break
         assert sorted(left) == [b"current", b"init", b"seal"], told
 
-    tell(story, tmp_path, engine)
-
 
 @pytest.mark.parametrize("name", ["", "b"])
-def test_in_etcd_leadership_cannot_be_handed_over(
+async def test_in_etcd_leadership_cannot_be_handed_over(
     tmp_path: Path, settings: EtcdSettings, name: str
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await switch(world.nodes["a"], "etcd", settings)
         with pytest.raises(Invalid, match="transfer: on an etcd nobody leads"):
             await world.nodes["a"].registry.cluster(ClusterAsk("transfer", name))
 
-    tell(story, tmp_path)
 
-
-def test_a_node_that_is_started_anew_goes_on_in_etcd(
+async def test_a_node_that_is_started_anew_goes_on_in_etcd(
     tmp_path: Path, settings: EtcdSettings
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await switch(world.nodes["a"], "etcd", settings)
         await register(world.nodes["b"], "before")
         await is_there(world, "before")
@@ -113,13 +109,11 @@ def test_a_node_that_is_started_anew_goes_on_in_etcd(
         await register(node, "after")
         await is_there(world, "before", "meanwhile", "after")
 
-    tell(story, tmp_path)
 
-
-def test_all_nodes_are_started_anew_and_go_on_in_etcd(
+async def test_all_nodes_are_started_anew_and_go_on_in_etcd(
     tmp_path: Path, settings: EtcdSettings
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await switch(world.nodes["a"], "etcd", settings)
         await register(world.nodes["b"], "before")
         nodes = {name: await down(world, name) for name in list(world.nodes)}
@@ -129,14 +123,12 @@ def test_all_nodes_are_started_anew_and_go_on_in_etcd(
         await switch(world.nodes["b"], "raft", settings)
         await is_there(world, "before", "after")
 
-    tell(story, tmp_path)
-
 
 @pytest.mark.parametrize("comes_back_in", ["etcd", "raft"])
-def test_a_node_that_was_down_comes_back_into_whatever_is(
+async def test_a_node_that_was_down_comes_back_into_whatever_is(
     tmp_path: Path, settings: EtcdSettings, comes_back_in: str
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         follower = await world.follower()
         name = follower.node.name
         node = await down(world, name)
@@ -153,13 +145,11 @@ def test_a_node_that_was_down_comes_back_into_whatever_is(
         await register(node, "by itself")
         await is_there(world, "in etcd", "by itself")
 
-    tell(story, tmp_path)
 
-
-def test_a_node_that_missed_more_than_etcd_still_has_takes_its_snapshot(
+async def test_a_node_that_missed_more_than_etcd_still_has_takes_its_snapshot(
     tmp_path: Path, settings: EtcdSettings
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await switch(world.nodes["a"], "etcd", settings)
         await register(world.nodes["a"], "before")
         await is_there(world, "before")
@@ -178,13 +168,11 @@ def test_a_node_that_missed_more_than_etcd_still_has_takes_its_snapshot(
         await register(world.nodes["c"], "in raft")
         await is_there(world, "in raft")
 
-    tell(story, tmp_path)
 
-
-def test_when_the_first_leader_is_lost_another_begins_the_log_in_etcd(
+async def test_when_the_first_leader_is_lost_another_begins_the_log_in_etcd(
     tmp_path: Path, settings: EtcdSettings
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         leader = await world.leader()
         await register(leader, "before")
         # It seals, and comes no further.
@@ -197,13 +185,11 @@ def test_when_the_first_leader_is_lost_another_begins_the_log_in_etcd(
         await register(others[0], "without it")
         assert has(others[0], "before")
 
-    tell(story, tmp_path)
 
-
-def test_if_etcd_is_lost_for_good_the_nodes_go_on_from_their_copies(
+async def test_if_etcd_is_lost_for_good_the_nodes_go_on_from_their_copies(
     tmp_path: Path, settings: EtcdSettings
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         await switch(world.nodes["a"], "etcd", settings)
         await register(world.nodes["b"], "precious")
         await is_there(world, "precious")
@@ -220,13 +206,11 @@ def test_if_etcd_is_lost_for_good_the_nodes_go_on_from_their_copies(
         await register(world.nodes["c"], "after")
         await is_there(world, "precious", "after")
 
-    tell(story, tmp_path)
 
-
-def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed(
+async def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed(
     tmp_path: Path,
 ) -> None:
-    async def story(world: World) -> None:
+    async with scenario(tmp_path) as world:
         follower = await world.follower()
         nowhere = EtcdSettings(endpoints=("http://127.0.0.1:1",))
         with pytest.raises(Invalid, match=r"etcd, seen from [abc]: status"):
@@ -235,5 +219,3 @@ def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed(
             await follower.registry.cluster(ClusterAsk("switch", engine="etcd"))
         assert at_epoch(follower, 1, "raft")
         await register(follower, "all is well")
-
-    tell(story, tmp_path)

@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 
 from waypost._protocol.wire import Resolve
 from waypost._server.cluster.bootstrap import NodeConfig, open_node
@@ -54,13 +54,6 @@ async def member(settings: EtcdSettings, name: str = "a") -> AsyncIterator[Membe
         yield Member(node, failures)
     finally:
         await node.stop()
-
-
-def run(story: Callable[[], Awaitable[None]]) -> None:
-    async def tell() -> None:
-        await story()
-
-    asyncio.run(tell())
 
 
 async def until(condition: Callable[[], bool], seconds: float = 20.0) -> None:

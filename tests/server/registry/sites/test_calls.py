@@ -4,14 +4,13 @@ import asyncio
 
 import httpx
 import pytest
-from tests.server.registry.sites.world import World, ids, in_world, until
+from tests.server.registry.sites.world import World, ids, until
 
 from waypost.integrations._outbound.balancer import Balancer
 from waypost.integrations.httpx import AsyncTransport
 
 
 @pytest.mark.blocked_hosts("web.a", "web.b")
-@in_world
 async def test_a_url_may_name_a_site(world: World) -> None:
     a, b, _ = await world.pair()
     for site in (a, b):
@@ -26,7 +25,6 @@ async def test_a_url_may_name_a_site(world: World) -> None:
             assert status.json()["cluster"] == site.registry.status().cluster
 
 
-@in_world
 async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None:
     eu = await world.site("eu")
     for service in ("europa", "cloud/example"):
@@ -39,7 +37,6 @@ async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None
 
 
 @pytest.mark.blocked_hosts("orders.b")
-@in_world
 async def test_sites_are_learned_from_a_registry_that_was_away_at_first(world: World) -> None:
     a, _, _ = await world.pair()
     way = await world.relay()

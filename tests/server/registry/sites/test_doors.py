@@ -11,7 +11,7 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 from tests.server.api.mounted import Mounted
 from tests.server.api.nacos.peer import Peer, ports
-from tests.server.registry.sites.world import World, in_world, until
+from tests.server.registry.sites.world import World, until
 
 from waypost._server.api.xds.resources import EDS
 from waypost._server.api.xds.server import SERVICE
@@ -60,7 +60,6 @@ async def hosts(site: Mounted, what: str) -> str:
     return "".join(sorted(set(re.findall(r"127\.0\.0\.(\d)", text))))
 
 
-@in_world
 async def test_every_door_prefers_this_site_spills_over_and_comes_back(world: World) -> None:
     a, b, _ = await world.pair()
 
@@ -80,7 +79,6 @@ async def test_every_door_prefers_this_site_spills_over_and_comes_back(world: Wo
     await expect("1", "3")
 
 
-@in_world
 async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World) -> None:
     a = await world.site("a", b=(await world.relay()).address)
 
@@ -95,7 +93,6 @@ async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World
     assert (await dig(a, "orders.service.waypost")).rcode() == dns.rcode.NXDOMAIN
 
 
-@in_world
 async def test_consuls_clients_can_only_read_services_of_another_datacenter(world: World) -> None:
     a, b, _ = await world.pair()
     revisions = a.registry.revision, b.registry.revision
@@ -110,7 +107,6 @@ async def test_consuls_clients_can_only_read_services_of_another_datacenter(worl
     assert (a.registry.revision, b.registry.revision) == revisions
 
 
-@in_world
 async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: World) -> None:
     a, b, _ = await world.pair()
     orders = "/v1/health/service/orders?passing"
@@ -132,7 +128,6 @@ async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: W
         assert index < int(answer.headers["x-consul-index"]) < 2**53
 
 
-@in_world
 async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(
     world: World,
 ) -> None:
@@ -153,7 +148,6 @@ async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(
             assert moved.headers["x-consul-index"] == index
 
 
-@in_world
 async def test_an_event_stream_of_several_services_may_name_a_site(world: World) -> None:
     a, _, _ = await world.pair()
     async with a.client.stream("GET", "/api/v1/watch?service=orders.b&service=pay") as stream:
@@ -161,7 +155,6 @@ async def test_an_event_stream_of_several_services_may_name_a_site(world: World)
         assert '"far"' in await anext(events)
 
 
-@in_world
 async def test_an_event_stream_of_several_services_spills_over(world: World) -> None:
     a, b, _ = await world.pair()
     async with a.client.stream("GET", "/api/v1/watch?service=orders&service=pay") as stream:
@@ -171,7 +164,6 @@ async def test_an_event_stream_of_several_services_spills_over(world: World) -> 
         assert re.search(r'"near".*"site":"b"', await anext(events))
 
 
-@in_world
 async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> None:
     a, b, _ = await world.pair(xds=True)
     told: dict[str, list[tuple[str, int]]] = {}
@@ -197,7 +189,6 @@ async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> N
         await until(read, {"orders": [("b", 2)], "orders.b": [("b", 2)]})
 
 
-@in_world
 async def test_a_subscriber_of_nacos_is_pushed_what_spills_over(world: World) -> None:
     a, b, _ = await world.pair()
     here, there = [await Peer.connect(each.standalone.nacos_address) for each in (a, b)]

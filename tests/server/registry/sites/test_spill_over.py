@@ -7,7 +7,7 @@ import sys
 import pytest
 from tests.server.api.mounted import mounted
 from tests.server.registry.sites.test_doors import dig
-from tests.server.registry.sites.world import World, ids, in_world, until
+from tests.server.registry.sites.world import World, ids, until
 from tests.system.security.secured import administer, allow, bearer, line_of
 
 from waypost._protocol.commands import Register
@@ -17,7 +17,6 @@ from waypost.errors import Denied, UnknownInstance
 from waypost.model import Instance
 
 
-@in_world
 async def test_a_triangle_follows_the_rule_through_random_changes_and_cuts(world: World) -> None:
     links = {name: await world.relay() for name in "abc"}
     sites = {
@@ -50,7 +49,6 @@ async def test_a_triangle_follows_the_rule_through_random_changes_and_cuts(world
         )
 
 
-@in_world
 async def test_other_instances_come_before_the_last_one_here_goes(world: World) -> None:
     a, b, _ = await world.pair()
     watch = (await world.client(a)).watch("orders")
@@ -64,7 +62,6 @@ async def test_other_instances_come_before_the_last_one_here_goes(world: World) 
     assert b.registry.revision == revision
 
 
-@in_world
 async def test_a_service_that_is_really_called_so_wins(world: World) -> None:
     a, b, _ = await world.pair()
     await b.register("team/pay", "p")
@@ -82,7 +79,6 @@ async def test_a_service_that_is_really_called_so_wins(world: World) -> None:
     assert len((await client.services("b")).services) == 2
 
 
-@in_world
 async def test_a_cut_link_keeps_the_last_state_and_says_how_old_it_is(world: World) -> None:
     a, b, link = await world.pair()
     client = await world.client(a)
@@ -108,7 +104,6 @@ async def test_a_cut_link_keeps_the_last_state_and_says_how_old_it_is(world: Wor
     await until(lambda: view.records, ())
 
 
-@in_world
 async def test_a_site_that_has_lost_its_data_is_given_time_to_fill_again(world: World) -> None:
     a, _, link = await world.pair()
     view, again = (await world.client(a)).service("orders.b"), await world.site("b")
@@ -120,7 +115,6 @@ async def test_a_site_that_has_lost_its_data_is_given_time_to_fill_again(world: 
     await until(lambda: ids(view.records), ["new"])
 
 
-@in_world
 async def test_a_consumer_that_was_away_hears_what_went_at_another_site(world: World) -> None:
     a, b, _ = await world.pair()
     await b.register("pay", "p")
@@ -136,7 +130,6 @@ async def test_a_consumer_that_was_away_hears_what_went_at_another_site(world: W
     await until(lambda: view.records, ())
 
 
-@in_world
 async def test_an_address_that_leads_to_a_known_site_adds_no_duplicates(world: World) -> None:
     b, back = await world.site("b"), await world.relay()
     await b.register("orders", "far")
@@ -148,7 +141,6 @@ async def test_an_address_that_leads_to_a_known_site_adds_no_duplicates(world: W
     assert ids((await (await world.client(a)).resolve("orders")).records) == ["far"]
 
 
-@in_world
 async def test_a_drain_waits_until_consumers_at_other_sites_were_told(world: World) -> None:
     a, b, _ = await world.pair()
     drained = await b.registry.drain("orders", "far", 60_000)
@@ -157,7 +149,6 @@ async def test_a_drain_waits_until_consumers_at_other_sites_were_told(world: Wor
     assert (await a.ask("/api/v1/services/orders.b")).json()["instances"] == []
 
 
-@in_world
 async def test_the_last_instance_here_can_be_undrained_during_a_cut(world: World) -> None:
     a, _, link = await world.pair()
     await a.registry.drain("orders", "near", 1_000)
@@ -172,7 +163,6 @@ async def test_the_last_instance_here_can_be_undrained_during_a_cut(world: World
     assert ids((await client.resolve("orders")).records) == ["near"]
 
 
-@in_world
 async def test_a_command_for_an_instance_elsewhere_names_its_site(world: World) -> None:
     a, _, _ = await world.pair()
     command = f"-m waypost drain orders.b far --server {a.standalone.native_address}"
@@ -182,7 +172,6 @@ async def test_a_command_for_an_instance_elsewhere_names_its_site(world: World) 
     assert b"registered at site b" in (await process.communicate())[1]
 
 
-@in_world
 async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World) -> None:
     b = await world.site("b", secured=True)
     admin = await world.client(
@@ -207,7 +196,6 @@ async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World
     await until(names, ["orders", "secret"])
 
 
-@in_world
 async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> None:
     a, _, _ = await world.pair(secured=True)
     may = await allow(a.standalone, "web", resolve=("orders",))
@@ -252,7 +240,6 @@ async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> N
     assert ids(each.record for each in told) == ["far", "far"]
 
 
-@in_world
 async def test_an_id_stays_with_its_site_when_the_link_to_another_one_fails(world: World) -> None:
     b, c = await world.site("b"), await world.site("c")
     for site in (b, c):
@@ -268,7 +255,6 @@ async def test_an_id_stays_with_its_site_when_the_link_to_another_one_fails(worl
     await until(lambda: ids(view.records), ["one"])
 
 
-@in_world
 async def test_a_consumer_keeps_what_a_restarted_node_cannot_know_yet(world: World) -> None:
     b, way = await world.site("b"), await world.relay()
     await b.register("orders", "far")
@@ -286,7 +272,6 @@ async def test_a_consumer_keeps_what_a_restarted_node_cannot_know_yet(world: Wor
         link.lead_to(None)
 
 
-@in_world
 async def test_copying_a_large_site_does_not_stall_the_node(world: World) -> None:
     b, link = await world.site("b"), await world.relay()
     for service in range(60):

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import inspect
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,6 @@ from tests.server.api.mounted import Mounted, mounted
 
 import waypost
 from waypost._server.api.dns.settings import DnsSettings
-from waypost._server.app import new_event_loop
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost.model import Record
 
@@ -82,22 +81,6 @@ class World(contextlib.AsyncExitStack):
     async def client(self, site: Mounted | str) -> waypost.Registry:
         address = site if isinstance(site, str) else site.standalone.native_address
         return await self.enter_async_context(waypost.connect(address, cache_dir=None))
-
-
-def in_world(test: Callable[[World], Awaitable[None]]) -> Callable[..., None]:
-    def run(tmp_path: Path) -> None:
-        async def main() -> None:
-            errors: list[object] = []
-            asyncio.get_running_loop().set_exception_handler(lambda _, told: errors.append(told))
-            async with World() as world, asyncio.timeout(120):
-                world.folder = tmp_path
-                await test(world)
-            assert not errors
-
-        with asyncio.Runner(loop_factory=new_event_loop) as runner:
-            runner.run(main())
-
-    return run
 
 
 async def until(look: Callable[[], Any], wanted: object = True) -> None:

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integrations.replicas import asynchronous
-from tests.server.api.agents.scripted import Scene, staged
+from tests.server.api.agents.scripted import Scene
 from tests.server.api.agents.test_lists import AGENT
 from tests.system.deploy.fleet import fleet
 from tests.system.deploy.trials import MCP_SERVER
@@ -73,13 +72,14 @@ def run_js(package: str, program: str, argument: str) -> str:
     return subprocess.check_output(command, cwd=cached([package], install), text=True, timeout=60)
 
 
-@staged
-async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(there: Scene) -> None:
-    await there.add()
-    await there.add("计划 b", body={"a2a": AGENT, "meta": {"mcp": "/"}})
+async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(
+    scenario: Scene,
+) -> None:
+    await scenario.add()
+    await scenario.add("计划 b", body={"a2a": AGENT, "meta": {"mcp": "/"}})
 
     for file in ("ard.json", "ai-catalog.json"):
-        manifest = await there.get(f"/.well-known/{file}")
+        manifest = await scenario.get(f"/.well-known/{file}")
         assert len(manifest["entries"]) == 4
         for is_right in (True, False):
             said = await asyncio.to_thread(
@@ -90,11 +90,10 @@ async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(ther
 
 
 @pytest.mark.parametrize("package", FROM_PYPI)
-@staged
-async def test_a_client_from_pypi_finds_a_server(there: Scene, package: str) -> None:
+async def test_a_client_from_pypi_finds_a_server(scenario: Scene, package: str) -> None:
     python, _ = await asyncio.to_thread(python_command, package, "")
-    await there.add()
-    given = f"url, name = 'http://{there.standalone.http_address}', 'com.example/clock'"
+    await scenario.add()
+    given = f"url, name = 'http://{scenario.standalone.http_address}', 'com.example/clock'"
 
     said = await asyncio.to_thread(
         subprocess.check_output, [python, "-c", given + FROM_PYPI[package]], text=True, timeout=60
@@ -103,7 +102,6 @@ async def test_a_client_from_pypi_finds_a_server(there: Scene, package: str) -> 
     assert sum("com.example/clock" in line for line in said.splitlines()) >= 2, said
 
 
-@asynchronous
 async def test_the_typescript_sdk_calls_a_listed_replica() -> None:
     async with fleet(MCP_SERVER, 2) as there:
         package = "@modelcontextprotocol/client@2.6.0"

@@ -1,6 +1,5 @@
 """The short form of the soak: see ``soak`` for the long one."""
 
-import asyncio
 from pathlib import Path
 
 import pytest
@@ -8,10 +7,10 @@ from tests.system.real_clients.consul import soak
 
 
 @pytest.mark.prove
-def test_no_wake_up_is_lost_and_no_index_goes_back_when_leaders_are_killed(
+async def test_no_wake_up_is_lost_and_no_index_goes_back_when_leaders_are_killed(
     tmp_path: Path,
 ) -> None:
-    report = asyncio.run(soak.run(tmp_path, seconds=8, watchers=80, kill_every_s=3, seed=20261122))
+    report = await soak.run(tmp_path, seconds=8, watchers=80, kill_every_s=3, seed=20261122)
 
     assert report.lost == []
     assert report.backwards == []
