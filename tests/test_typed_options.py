@@ -24,6 +24,7 @@ CALLS = [
     ('waypost.gunicorn.registered("orders", {})', "linger=1", "lingr=1"),
     ('waypost.grpc.aio.serve(server, "orders", port=1, {}).send(None)', "ttl=1", "tll=1"),
     ("waypost.connect({})", "timeout=1", "timout=1"),
+    ('consumer.call_service("http://127.0.0.1:1", {})', "json=1", "jsn=1"),
     ("waypost.Balancer({})", "max_attempts=1", "max_attempt=1"),
     ("waypost.httpx.Transport({})", "http2=False", "htpp2=False"),
     ("waypost.httpx2.AsyncTransport({})", "verify=False", "verfy=False"),
@@ -38,7 +39,9 @@ HEADER = """\
 import grpc
 import waypost
 
-def calls(registry: waypost.BlockingRegistry, server: grpc.aio.Server) -> None:
+def calls(
+    registry: waypost.BlockingRegistry, consumer: waypost.ServiceConsumer, server: grpc.aio.Server
+) -> None:
 """
 
 
@@ -73,9 +76,11 @@ def test_misspelling_is_named_in_the_run_time_error(call: str, misspelled: str) 
 
     with (
         waypost.connect("static:a=127.0.0.1:1") as registry,
-        pytest.raises(error, match=f"'{word}'"),
+        waypost.ServiceConsumer() as consumer,
     ):
-        eval(call.format(misspelled), {"waypost": waypost, "registry": registry, "server": None})
+        names = {"waypost": waypost, "registry": registry, "consumer": consumer, "server": None}
+        with pytest.raises(error, match=f"'{word}'"):
+            eval(call.format(misspelled), names)
 
 
 def test_hook_error_suggests_the_nearest_option() -> None:
@@ -93,11 +98,12 @@ def test_hook_options_match_the_arguments_of_register() -> None:
 
 
 def test_transport_options_exist_in_their_libraries() -> None:
-    for options, library_class in (
+    for options, target in (
+        (waypost.RequestOptions, httpx2.Client.request),
         (waypost.httpx.TransportOptions, httpx.HTTPTransport),
         (waypost.httpx2.TransportOptions, httpx2.AsyncHTTPTransport),
         (waypost.requests.AdapterOptions, HTTPAdapter),
     ):
-        assert set(options.__annotations__) <= set(inspect.signature(library_class).parameters)
+        assert set(options.__annotations__) <= set(inspect.signature(target).parameters)
     keys = {f"key_{name}" for name in waypost.urllib3.PoolManagerOptions.__annotations__}
     assert keys - set(PoolKey._fields) == {"key_num_pools"}

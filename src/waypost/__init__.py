@@ -88,6 +88,7 @@ _HOMES = {
     "LoadReport": "waypost.model",
     "Record": "waypost.model",
     "Source": "waypost.model",
+    "RequestOptions": "waypost.simple",
     "ServiceConsumer": "waypost.simple",
     "ServiceProvider": "waypost.simple",
     "ServiceRegistry": "waypost.simple",
@@ -108,7 +109,8 @@ _INTEGRATIONS = (
     "wsgi",
 )
 
-__all__ = list(_HOMES)
+# Type checkers read the literal list in __init__.pyi.
+__all__ = list(_HOMES)  # pyright: ignore[reportUnsupportedDunderAll]
 
 
 def __getattr__(name: str) -> object:

@@ -71,7 +71,7 @@ from waypost.model import (
     Record,
     Source,
 )
-from waypost.simple import ServiceConsumer, ServiceProvider, ServiceRegistry
+from waypost.simple import RequestOptions, ServiceConsumer, ServiceProvider, ServiceRegistry
 
 __all__ = [
     "AgentProtocol",
@@ -117,6 +117,7 @@ __all__ = [
     "RegistrationState",
     "Registry",
     "Rejected",
+    "RequestOptions",
     "ResolveResult",
     "Service",
     "ServiceCall",

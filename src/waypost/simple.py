@@ -21,7 +21,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from http.cookiejar import CookieJar
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypedDict, Unpack
 from urllib.parse import urlsplit
 
 from waypost._client.blocking import BlockingRegistration, BlockingService, live_service_of
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
     from waypost._server.app import StandaloneThread
 
-__all__ = ["ServiceConsumer", "ServiceProvider", "ServiceRegistry"]
+__all__ = ["RequestOptions", "ServiceConsumer", "ServiceProvider", "ServiceRegistry"]
 
 log = logging.getLogger("waypost.client")
 
@@ -58,6 +58,22 @@ CHOSEN_MAX: Final = 4096
 SCHEME: Final = "scheme"
 PATH: Final = "path"
 """Keys in an instance's meta for what host and port do not say."""
+
+
+class RequestOptions(TypedDict, total=False):
+    """The keyword arguments of ``httpx2.Client.request``, which checks their values."""
+
+    content: Any
+    data: Any
+    files: Any
+    json: Any
+    params: Any
+    headers: Any
+    cookies: Any
+    auth: Any
+    follow_redirects: bool
+    timeout: Any
+    extensions: Any
 
 
 class ServiceRegistry:
@@ -315,7 +331,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         choice: _Choice,
         method: str,
         url: str,
-        options: dict[str, Any],
+        options: RequestOptions,
     ) -> None:
         import httpx2
 
@@ -352,7 +368,7 @@ class _ProviderCall(SyncCall["httpx2.Response"]):
         return super()._untried() if self._may_fail_over else None
 
 
-def _is_replayable(options: dict[str, Any]) -> bool:
+def _is_replayable(options: RequestOptions) -> bool:
     """Return whether the request body can be sent twice, unlike a file or a generator."""
     bodies = options.get("content"), options.get("data")
     return not options.get("files") and all(
@@ -427,7 +443,9 @@ class ServiceConsumer:
         log.info("%s at %s answered %d", self.name, url, response.status_code)
         return response
 
-    def call_service(self, url: str, method: str = "GET", **options: Any) -> "httpx2.Response":
+    def call_service(
+        self, url: str, method: str = "GET", **options: Unpack[RequestOptions]
+    ) -> "httpx2.Response":
         """Send an HTTP request to a provider, and record the result for load balancing.
 
         If the provider is unreachable, the request goes to another provider of the service. An
