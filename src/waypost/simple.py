@@ -517,6 +517,6 @@ def _origin(url: str) -> str:
 
 def _start_embedded() -> "StandaloneThread":
     from waypost._server.app import StandaloneThread
-    from waypost._server.cluster.bootstrap import NodeConfig
+    from waypost._server.config import ServerConfig
 
-    return StandaloneThread(NodeConfig(), native_port=0, http_port=None).start()
+    return StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()

@@ -7,7 +7,7 @@ from tests.cli.programs import World
 import waypost
 from waypost._client.blocking import BlockingRegistry
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 
 
 @pytest.fixture
@@ -18,7 +18,7 @@ def world(tmp_path: Path) -> World:
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
     """The native address of a registry that a module uses: each test has services of its own."""
-    thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None).start()
+    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
     yield thread.standalone.native_address
     thread.stop()
 

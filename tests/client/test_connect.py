@@ -7,13 +7,13 @@ import pytest
 
 import waypost
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.errors import Invalid, Unavailable
 
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None).start()
+    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
     yield thread.standalone.native_address
     thread.stop()
 

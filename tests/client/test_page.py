@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 
 pytestmark = pytest.mark.processes
 
@@ -22,7 +22,7 @@ BLOCKS = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | r
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None).start()
+    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
     yield thread.standalone.native_address
     thread.stop()
 

@@ -11,7 +11,7 @@ import pytest
 import waypost
 from waypost._client.registry import Registry
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.errors import (
     Invalid,
     NoInstance,
@@ -24,7 +24,7 @@ from waypost.errors import (
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None).start()
+    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
     yield thread.standalone.native_address
     thread.stop()
 

@@ -10,7 +10,7 @@ import pytest
 
 import waypost
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.errors import Invalid, Unavailable
 from waypost.model import Change
 
@@ -24,7 +24,7 @@ def port() -> int:
 
 @contextmanager
 def started(port: int) -> Iterator[StandaloneThread]:
-    thread = StandaloneThread(NodeConfig(), native_port=port, http_port=None).start()
+    thread = StandaloneThread(ServerConfig(native_port=port, http_port=None)).start()
     try:
         yield thread
     finally:

@@ -10,12 +10,12 @@ from tests.client.test_blocking import run_python
 
 import waypost
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None).start()
+    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
     yield thread.standalone.native_address
     thread.stop()
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 
 NAMES = ("a", "b", "c")
 
@@ -45,12 +46,10 @@ class Three:
         """Stop these without a word to anybody: no client is told, no other node takes over."""
         for name in names:
             standalone = self.up.pop(name)
-            assert standalone.native is not None
+            standalone.native.shut()
             for connection in standalone.native.connections:
                 connection.abort()
-            await standalone.native.stop()
-            standalone.native = None
-            await standalone._stop_following_securing()
+            await standalone.stop_listeners()
             await standalone.node.stop()
 
     async def stop(self, *names: str) -> None:
@@ -70,7 +69,9 @@ class Three:
             address=address,
             initial_cluster=self.addresses,
         )
-        return Standalone(config, native_port=int(address.rpartition(":")[2]), http_port=None)
+        return Standalone(
+            ServerConfig(node=config, native_port=int(address.rpartition(":")[2]), http_port=None)
+        )
 
 
 @asynccontextmanager

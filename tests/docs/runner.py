@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 
 ROOT = Path(__file__).parents[2]
 BLOCK_S = 60
@@ -55,15 +55,15 @@ def blocks_of(page: str) -> list[Block]:
 def environment(directory: Path) -> Iterator[dict[str, str]]:
     """A registry, named in the environment as a reader would have it."""
     ports = {"native_port": 0, "http_port": 0, "dns_port": 0, "xds_port": 0}
-    thread = StandaloneThread(NodeConfig(), **ports).start()
+    thread = StandaloneThread(ServerConfig(**ports)).start()
     try:
         yield {
             **os.environ,
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
             "WAYPOST": thread.standalone.native_address,
             "WAYPOST_HTTP": thread.standalone.http_address,
-            "WAYPOST_DNS": thread.standalone.dns_address,
-            "WAYPOST_XDS": thread.standalone.xds_address,
+            "WAYPOST_DNS": thread.standalone.addresses["dns"],
+            "WAYPOST_XDS": thread.standalone.addresses["xds"],
             "XDG_CACHE_HOME": str(directory / "cache"),
         }
     finally:

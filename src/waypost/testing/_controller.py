@@ -69,7 +69,6 @@ class RegistryController:
     """The verbs of ``TemporaryRegistry``."""
 
     def __init__(self, standalone: Standalone, clock: FakeClock) -> None:
-        assert standalone.native is not None, "it has been started"
         self._standalone = standalone
         self._native: NativeServer = standalone.native
         self._node = standalone.node

@@ -10,7 +10,7 @@ from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.testing._controller import FakeClock, RegistryController
 
 _T = TypeVar("_T")
@@ -23,7 +23,7 @@ class _Running:
 
     def __init__(self) -> None:
         clock = FakeClock()
-        thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None, clock=clock)
+        thread = StandaloneThread(ServerConfig(native_port=0, http_port=None), clock=clock)
         self.thread = thread.start()
         self._is_stopped = False
         self.controller = RegistryController(thread.standalone, clock)

@@ -1,6 +1,7 @@
 """A registry in memory with all its doors, asked at one that shares the HTTP port."""
 
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -8,6 +9,7 @@ import httpx2
 
 from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Health, Instance
 
@@ -37,10 +39,14 @@ class Mounted:
 
 
 @asynccontextmanager
-async def mounted(config: NodeConfig | None = None, **options: Any) -> AsyncIterator[Mounted]:
+async def mounted(
+    config: NodeConfig | None = None, clock: Callable[[], int] = time.monotonic_ns, **options: Any
+) -> AsyncIterator[Mounted]:
     failures: list[BaseException] = []
     standalone = Standalone(
-        config or NodeConfig(), native_port=0, http_port=0, on_fatal=failures.append, **options
+        ServerConfig(node=config or NodeConfig(), native_port=0, http_port=0, **options),
+        clock=clock,
+        on_fatal=failures.append,
     )
     await standalone.start()
     there = Mounted(standalone)

@@ -51,7 +51,7 @@ async def costs(
     async with mounted(dns_port=0) as server:
         await server.registry.write(list(contents(count)))
         node = server.standalone
-        doors = Doors(node.native_address, node.http_address, node.dns_address)
+        doors = Doors(node.native_address, node.http_address, node.addresses["dns"])
         await asyncio.to_thread(doors.__enter__)
         found: dict[str, list[tuple[int, int]]] = {}
         for _ in range(rounds):

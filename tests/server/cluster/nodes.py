@@ -10,6 +10,7 @@ from waypost._cli.demo.ports import free_ports
 from waypost._protocol.wire import ClusterAsk, ClusterState
 from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.errors import Unavailable
 from waypost.model import Instance
 
@@ -36,7 +37,7 @@ class World:
                 **given,  # type: ignore[arg-type]
             )
             port = int(self.line[name].rpartition(":")[2])
-            nodes[name] = Standalone(config, native_port=port, http_port=None)
+            nodes[name] = Standalone(ServerConfig(node=config, native_port=port, http_port=None))
         await asyncio.gather(*(node.start() for node in nodes.values()))
         self.up |= nodes
 

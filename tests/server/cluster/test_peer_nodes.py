@@ -15,6 +15,7 @@ from waypost._protocol.wire import ClusterAsk, Resolve
 from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
+from waypost._server.config import ServerConfig
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.node import Node
 from waypost.errors import Invalid, TooStale, Unavailable
@@ -32,17 +33,19 @@ class World:
         line = {name: f"127.0.0.1:{port}" for name, port in zip("abc", ports, strict=True)}
         self.nodes = {
             name: Standalone(
-                NodeConfig(
-                    name=name,
-                    data_dir=str(directory / name),
-                    address=line[name],
-                    initial_cluster=line,
-                    engine=engine,
-                    settings=PATIENT,
-                ),
-                native_port=port,
-                http_port=None,
-                check_allow=None if name in probing else (),
+                ServerConfig(
+                    node=NodeConfig(
+                        name=name,
+                        data_dir=str(directory / name),
+                        address=line[name],
+                        initial_cluster=line,
+                        engine=engine,
+                        settings=PATIENT,
+                    ),
+                    native_port=port,
+                    http_port=None,
+                    check_allow=None if name in probing else (),
+                )
             )
             for name, port in zip("abc", ports, strict=True)
         }

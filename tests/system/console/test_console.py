@@ -11,7 +11,7 @@ import waypost
 from tests.system.console.browser import VIEWS, chromium, demo, faults_of
 from tests.system.processes.cluster import ClusterProcesses
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.model import Instance
 from waypost.testing._registry import TemporaryRegistry
 
@@ -54,12 +54,12 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
 
 def test_another_site_is_shown_with_its_services_and_with_what_spills_over() -> None:
     with ExitStack() as stack, chromium() as page:
-        b = StandaloneThread(NodeConfig(), native_port=0, http_port=0).start()
+        b = StandaloneThread(ServerConfig(native_port=0, http_port=0)).start()
         stack.callback(b.stop)
         instance = Instance("orders", "far", "127.0.0.2", 80)
         b.submit(b.standalone.registry.register(instance, ttl_ms=0)).result()
         sites = {"b": b.standalone.native_address}
-        a = StandaloneThread(NodeConfig(), native_port=0, http_port=0, sites=sites).start()
+        a = StandaloneThread(ServerConfig(native_port=0, http_port=0, sites=sites)).start()
         stack.callback(a.stop)
         url, main = f"http://{a.standalone.http_address}/", page.locator("main")
 

@@ -22,6 +22,7 @@ from waypost._consensus.core.settings import Settings
 from waypost._protocol.wire import NodeStatus, Resolve
 from waypost._server.app import Standalone, new_event_loop
 from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.external_log import EtcdEpoch
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd.settings import EtcdSettings
@@ -173,15 +174,10 @@ class Cluster:
         """Stop these without a word: no client is told, no other node takes over."""
         for name in names:
             node = self.up.pop(name)
-            assert node.native is not None
+            node.native.shut()
             for connection in node.native.connections:
                 connection.abort()
-            await node.native.stop()
-            node.native = None
-            await node._stop_following_securing()
-            if node._http is not None:  # a listener that is left keeps the loop from closing
-                await node._http.stop()
-                node._http = None
+            await node.stop_listeners()
             if self._etcd is not None:
                 engine = node.node.engine
                 assert isinstance(engine, MemberEngine)
@@ -233,7 +229,10 @@ class Cluster:
             etcd=EtcdSettings(endpoints=(self._etcd.endpoint,) if self._etcd else ()),
         )
         port = int(address.rpartition(":")[2])
-        return Standalone(config, native_port=port, http_port=None, on_fatal=self.failures.append)
+        return Standalone(
+            ServerConfig(node=config, native_port=port, http_port=None),
+            on_fatal=self.failures.append,
+        )
 
 
 def _crash(node: Standalone, part: EtcdEpoch) -> None:

@@ -19,6 +19,7 @@ from tests.system.real_clients.xds.providers import Provider
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.app import StandaloneThread
 from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 
 
 class Secured:
@@ -29,12 +30,14 @@ class Secured:
         self._data = str(directory / "data")
         ports = ("native", "http", "https", "dns", "dns_tls", "xds_tls")
         self.thread = StandaloneThread(
-            NodeConfig(data_dir=self._data, must_be_secured=True),
-            client_ca=self.users.path("ca.crt"),
-            **{f"{name}_port": 0 for name in ports},
+            ServerConfig(
+                node=NodeConfig(data_dir=self._data, must_be_secured=True),
+                client_ca=self.users.path("ca.crt"),
+                **{f"{name}_port": 0 for name in ports},
+            )
         ).start()
         self.node = self.thread.standalone
-        self.https, self.ca = self.node.https_address, str(directory / "ca.pem")
+        self.https, self.ca = self.node.addresses["https"], str(directory / "ca.pem")
         Path(self.ca).write_text(self.operate("ca"))
         self.line = self.operate("allow", "shop", "--register", "shop", "--resolve", "web").strip()
         self.token = self.line.removeprefix("WAYPOST=").partition("@")[0]
@@ -61,7 +64,7 @@ def registry(tmp_path: Path) -> Iterator[Secured]:
 
 def test_curl_and_kdig_trust_the_certificate_of_the_registry(registry: Secured) -> None:
     curl = ["curl", "-sS", "--cacert", registry.ca, f"https://{registry.https}/v1/catalog/services"]
-    port = registry.node.dns_tls_address.rpartition(":")[2]
+    port = registry.node.addresses["dns_tls"].rpartition(":")[2]
     kdig = ["kdig", "@127.0.0.1", "-p", port, f"+tls-ca={registry.ca}", "+tls-hostname=localhost"]
 
     seen = json.loads(subprocess.check_output([*curl, "--oauth2-bearer", registry.token]))
@@ -127,7 +130,7 @@ def test_netflix_client_of_eureka_has_its_token_in_the_url(
 def test_grpc_has_a_certificate_that_stands_for_its_token(
     registry: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    xds, folder = registry.node.xds_tls_address, tmp_path / "tls"
+    xds, folder = registry.node.addresses["xds_tls"], tmp_path / "tls"
     made = registry.world.run(
         "xds-bootstrap", "--tls", str(folder), "--server", xds, server=registry.line
     )
@@ -164,7 +167,7 @@ def stream(registry: Secured, *key_and_certificate: Path, token: str = "") -> st
     """How a stream of xDS ends that asks for nothing."""
     files = [each.read_bytes() for each in (Path(registry.ca), *key_and_certificate)]
     with grpc.secure_channel(
-        registry.node.xds_tls_address, grpc.ssl_channel_credentials(*files)
+        registry.node.addresses["xds_tls"], grpc.ssl_channel_credentials(*files)
     ) as channel:
         method = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")
         return method(iter(()), metadata=[("x-consul-token", token)], timeout=20).code().name

@@ -18,8 +18,9 @@ from waypost._protocol.connection_string import (
 )
 from waypost._protocol.identities import INVITE_PREFIX, sha256_of
 from waypost._protocol.ip import is_loopback
-from waypost._server.app import NATIVE_PORT, Standalone
+from waypost._server.app import Standalone
 from waypost._server.cluster.directory_identity import has_cluster
+from waypost._server.config import NATIVE_PORT
 from waypost._server.pki.cluster_secret import draw_invite
 from waypost._server.pki.node_keys import secret_path
 from waypost._server.registry.auth.principals import OperatorCaller

@@ -41,8 +41,9 @@ from waypost._cli.serve.options import (
 from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs
 from waypost._cli.terminal import warn
 from waypost._protocol.host_port import join_host_port
-from waypost._server.app import HTTP_PORT, NATIVE_PORT, Standalone, new_event_loop
+from waypost._server.app import Standalone, new_event_loop
 from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
 from waypost._server.transport.fd_limits import raise_files_max
 from waypost.errors import WaypostError
 
@@ -210,7 +211,7 @@ def serve(
     log_to_stderr(verbose - quiet)
     if not advertise and host in ("0.0.0.0", "::") and native_port:
         advertise = join_host_port(socket.gethostname(), native_port)
-    config = NodeConfig(
+    node = NodeConfig(
         name=name,
         data_dir=data_dir or "",
         accept_data_loss=accept_data_loss,
@@ -224,27 +225,29 @@ def serve(
         engine=engine,
         etcd=access,
     )
-    doors |= {"native_port": native_port, "http_port": http_port}
-    return _serve(config, host, doors, is_insecure=insecure)
+    config = ServerConfig(
+        node=node, host=host, native_port=native_port, http_port=http_port, **doors
+    )
+    return _serve(config, is_insecure=insecure)
 
 
-def _serve(config: NodeConfig, host: str, doors: dict[str, Any], *, is_insecure: bool) -> int:
-    standalone = Standalone(config, host=host, on_fatal=_die, **doors)
+def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
+    standalone = Standalone(config, on_fatal=_die)
     gc.disable()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            return runner.run(_run(standalone, config.data_dir, is_insecure=is_insecure))
+            return runner.run(_run(standalone, config.node.data_dir, is_insecure=is_insecure))
         except OSError as error:
             ports = {
-                "--port": doors["native_port"],
-                "--http-port": doors["http_port"],
-                "--dns-tls-port": doors["dns_tls_port"],
-                "--dns-port": doors["dns_port"],
-                "--xds-port": doors["xds_port"],
-                "--https-port": standalone.https_port,
-                "--xds-tls-port": standalone.xds_tls_port,
+                "--port": config.native_port,
+                "--http-port": config.http_port,
+                "--dns-tls-port": config.dns_tls_port,
+                "--dns-port": config.dns_port,
+                "--xds-port": config.xds_port,
+                "--https-port": config.effective_https_port,
+                "--xds-tls-port": config.effective_xds_tls_port,
             }
-            warn(_reason(error, host, ports))
+            warn(_reason(error, config.host, ports))
             return exits.CANNOT_LISTEN
 
 
@@ -365,18 +368,12 @@ def tune_gc() -> None:
 
 
 async def _print_ready(standalone: Standalone, data_dir: str) -> None:
-    status = standalone.registry.status()
+    status, addresses = standalone.registry.status(), standalone.addresses
     if not sys.stdout.isatty():
         ready = {
             "event": "ready",
-            "native": standalone.native_address,
-            "http": standalone.http_address,
-            "dns": standalone.dns_address,
-            **({"xds": standalone.xds_address} if standalone.xds_address else {}),
-            **({"nacos": standalone.nacos_address} if standalone.nacos_address else {}),
-            **({"https": standalone.https_address} if standalone.https_address else {}),
-            **({"xds_tls": standalone.xds_tls_address} if standalone.xds_tls_address else {}),
-            **({"dns_tls": standalone.dns_tls_address} if standalone.dns_tls_address else {}),
+            **dict.fromkeys(("native", "http", "dns"), ""),  # Present even if disabled.
+            **addresses,
             "node": status.node,
             "engine": status.engine,
             "durable": status.durable,
@@ -389,11 +386,11 @@ async def _print_ready(standalone: Standalone, data_dir: str) -> None:
         return
     native = standalone.native_address
     is_secured = standalone.node.catalog.identities.is_enforced
-    dns = standalone.dns_address and f", {standalone.dns_address} (DNS)"
-    https = standalone.https_address and f", https://{standalone.https_address}"
-    xds_addresses = " and ".join(filter(None, (standalone.xds_address, standalone.xds_tls_address)))
+    dns = f", {addresses['dns']} (DNS)" if "dns" in addresses else ""
+    https = f", https://{addresses['https']}" if "https" in addresses else ""
+    xds_addresses = " and ".join(filter(None, map(addresses.get, ("xds", "xds_tls"))))
     xds = xds_addresses and f", {xds_addresses} (xDS)"
-    nacos = standalone.nacos_address and f", {standalone.nacos_address} (Nacos' gRPC)"
+    nacos = f", {addresses['nacos']} (Nacos' gRPC)" if "nacos" in addresses else ""
     keeps = (
         f"on disk in {data_dir}: an acknowledged write survives a crash"
         if status.durable

@@ -13,7 +13,7 @@ import click
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.host_port import parse_host_port
 from waypost._server.api.dns.settings import DOMAINS, TTL_S_MAX, DnsSettings
-from waypost._server.app import DOORS, NATIVE_PORT
+from waypost._server.config import DOORS, NATIVE_PORT
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.transport.allowed_addresses import AllowedAddresses
@@ -321,7 +321,7 @@ def door_arguments(
     tls_key: str | None,
     **others: Any,
 ) -> dict[str, Any]:
-    """What ``Standalone`` is told of its doors."""
+    """Convert the API options to keyword arguments of ``ServerConfig``."""
     if (tls_cert is None) != (tls_key is None):
         raise click.UsageError("a certificate has a key: give --tls-cert and --tls-key")
     domains = (domain, *DOMAINS) if domain else DOMAINS

@@ -10,12 +10,13 @@ from tests.server.api.mounted import Mounted, mounted
 from waypost._protocol.health_checks import Check
 from waypost._server.api.consul.app import ConsulDoor
 from waypost._server.api.consul.blocking_queries import Waits
+from waypost._server.listeners import HttpListener
 
 WEB = "/v1/health/service/web"
 
 
 def waits_of(server: Mounted) -> Waits:
-    door = server.standalone._http.doors._mounted["v1"]  # type: ignore[union-attr]
+    door = server.standalone.listener(HttpListener).server.doors._mounted["v1"]  # type: ignore[union-attr]
     assert isinstance(door, ConsulDoor)
     return door.state.waits
 
@@ -317,7 +318,7 @@ async def test_a_door_that_closes_answers_all_who_wait() -> None:
         asked.append(await begin(server, "/v1/catalog/services"))
 
         begun = time.monotonic()
-        await server.standalone._http.stop()  # type: ignore[union-attr]
+        await server.standalone.listener(HttpListener).stop()  # type: ignore[union-attr]
 
         for each in asked:
             assert (await woken(each)).status_code == 200

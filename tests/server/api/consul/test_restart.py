@@ -9,6 +9,7 @@ import httpx2
 
 from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 
 PATHS = (
     "health/service/web",
@@ -25,7 +26,8 @@ PATHS = (
 @contextlib.asynccontextmanager
 async def registry(directory: Path) -> AsyncIterator[httpx2.AsyncClient]:
     standalone = Standalone(
-        NodeConfig(data_dir=str(directory)), native_port=0, http_port=0, on_fatal=print
+        ServerConfig(node=NodeConfig(data_dir=str(directory)), native_port=0, http_port=0),
+        on_fatal=print,
     )
     await standalone.start()
     try:

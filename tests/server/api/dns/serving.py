@@ -10,7 +10,7 @@ from typing import Any
 from dnslib import DNSRecord
 
 from waypost._server.app import Standalone
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.model import Instance
 
 
@@ -21,7 +21,7 @@ class World:
         self.registry = standalone.registry
         self.native_address = standalone.native_address
         self.family = socket.AF_INET
-        host, port = standalone.dns_address.rsplit(":", 1)
+        host, port = standalone.addresses["dns"].rsplit(":", 1)
         self.address = (host.strip("[]"), int(port))
 
     async def register(self, service: str, instance_id: str, host: str, **fields: Any) -> None:
@@ -46,7 +46,7 @@ class World:
 @asynccontextmanager
 async def serving(**options: Any) -> AsyncIterator[World]:
     standalone = Standalone(
-        NodeConfig(), native_port=0, http_port=None, **{"dns_port": 0, **options}
+        ServerConfig(native_port=0, http_port=None, **{"dns_port": 0, **options})
     )
     await standalone.start()
     try:

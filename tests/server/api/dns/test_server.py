@@ -22,17 +22,17 @@ from waypost._server.api.dns.forwarder import read_records, write_question
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import Standalone
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost._server.transport.fd_limits import Files
 
 
 async def test_it_is_there_only_where_it_was_asked_for() -> None:
     for options in ({"dns_port": None}, {"without": {"dns"}}):
         standalone = Standalone(
-            NodeConfig(), native_port=0, http_port=None, **{"dns_port": 0, **options}
+            ServerConfig(native_port=0, http_port=None, **{"dns_port": 0, **options})
         )
         await standalone.start()
-        assert standalone.dns_address == ""
+        assert "dns" not in standalone.addresses
         await standalone.stop()
 
 

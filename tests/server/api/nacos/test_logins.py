@@ -11,6 +11,7 @@ from tests.system.security.secured import administer, allow, bearer
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.api.nacos import logins
 from waypost._server.interop.nacos.names import read_name
+from waypost._server.listeners import HttpListener
 
 LIST = "GET /v1/ns/instance/list"
 SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}
@@ -40,7 +41,7 @@ async def test_a_client_does_what_its_grants_allow_and_no_more(world: World):
         await peer.ask(f"{kind}Request", 403, **foreign)
     for kind in ("Query", "Publish", "Remove", "BatchListen"):
         await peer.ask(f"Config{kind}Request", 403, **foreign)
-    door = world.server.standalone._http.doors._mounted["nacos"]
+    door = world.server.standalone.listener(HttpListener).server.doors._mounted["nacos"]
     asked = SHOP | {"serviceName": "vault", "accessToken": peer.token}
     for path, routes in door.router.resources.items():
         for method in routes.methods if "/instance" in path else ():

@@ -38,7 +38,7 @@ def client_of(
 ) -> httpx2.AsyncClient:
     """A client that comes by TLS, and knows the registry by its certificate."""
     authority = certificate or server.standalone.node.certificate.decode()
-    port = server.standalone.https_address.rpartition(":")[2]
+    port = server.standalone.addresses["https"].rpartition(":")[2]
     return httpx2.AsyncClient(
         base_url=f"https://{host or 'localhost'}:{port}",
         verify=ssl.create_default_context(cadata=authority),
@@ -74,7 +74,7 @@ async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
 
             assert (await plain.get("/healthz")).text == "alive\n"
             assert (await plain.get("/readyz")).text == "ready\n"
-            port = there.standalone.https_address.rpartition(":")[2]
+            port = there.standalone.addresses["https"].rpartition(":")[2]
             for path in ("/", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"):
                 for method in ("GET", "PUT", "DELETE"):
                     refused = await plain.request(method, path, headers=BEARER)

@@ -22,7 +22,7 @@ from waypost._server.api.xds.resources import CDS, EDS, ResourceCache
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.api.xds.streams import XdsStreams
 from waypost._server.app import Standalone, StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.node import Node
 from waypost.errors import Unavailable
@@ -33,7 +33,7 @@ class Registry:
     """A registry with its xDS door open."""
 
     def __init__(self) -> None:
-        self._thread = StandaloneThread(NodeConfig(), native_port=0, http_port=None, xds_port=0)
+        self._thread = StandaloneThread(ServerConfig(native_port=0, http_port=None, xds_port=0))
         self._thread.start()
 
     @property
@@ -62,7 +62,7 @@ class Stream:
         *metadata: tuple[str, str],
     ) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._channel = grpc.insecure_channel(registry.standalone.xds_address)
+        self._channel = grpc.insecure_channel(registry.standalone.addresses["xds"])
         self.call = self._channel.stream_stream(f"/{SERVICE}/{method}")(
             iter(self._requests.get, None), timeout=20, metadata=metadata
         )
@@ -324,9 +324,9 @@ def test_a_port_that_is_taken_is_named_with_the_option() -> None:
 def test_a_door_that_is_closed_is_not_even_imported() -> None:
     code = (
         "import asyncio, sys\n"
-        "from waypost._server.cluster.bootstrap import NodeConfig\n"
+        "from waypost._server.config import ServerConfig\n"
         "from waypost._server.app import StandaloneThread\n"
-        "StandaloneThread(NodeConfig(), native_port=0, http_port=0).start().stop()\n"
+        "StandaloneThread(ServerConfig(native_port=0, http_port=0)).start().stop()\n"
         "assert not {'grpc', 'envoy', 'google.protobuf'} & set(sys.modules)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=30)

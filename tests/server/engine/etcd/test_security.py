@@ -15,6 +15,7 @@ from waypost._client.admin import read_status
 from waypost._protocol.wire import ClusterAsk
 from waypost._server.app import Standalone
 from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.preflight import preflight
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
@@ -142,7 +143,7 @@ async def test_nodes_without_a_disk_are_secured_by_the_secret_file(
             config = NodeConfig(
                 name=name, etcd=etcd, secret_file=str(tmp_path / "secret"), must_be_secured=True
             )
-            node = Standalone(config, native_port=0, http_port=None)
+            node = Standalone(ServerConfig(node=config, native_port=0, http_port=None))
             await node.start()
             world.up[name] = node
         token = await allow(world.up["a"], "orders")

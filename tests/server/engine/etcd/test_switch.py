@@ -10,6 +10,7 @@ from tests.server.engine.etcd.servers import EtcdServer
 from waypost._protocol.wire import ClusterAsk, ClusterState
 from waypost._server.app import Standalone
 from waypost._server.cluster.disaster_recovery import force, plan
+from waypost._server.config import ServerConfig
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import Invalid, Unavailable
 
@@ -41,7 +42,7 @@ async def down(world: World, name: str) -> Standalone:
     node = world.nodes.pop(name)
     await node.stop()
     port = int(node.native_address.rsplit(":", 1)[1])
-    return Standalone(node._config, native_port=port, http_port=None)
+    return Standalone(ServerConfig(node=node.config.node, native_port=port, http_port=None))
 
 
 async def up(world: World, name: str, node: Standalone) -> None:

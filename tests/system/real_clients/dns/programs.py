@@ -16,7 +16,7 @@ from tests.system.real_clients.program import LOOKS_EVERY_S, Program, installed
 
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
 
 HOSTS = {fate: f"127.0.0.{at}" for at, fate in enumerate(FATES, 2)}
@@ -28,12 +28,14 @@ class Registry:
 
     def __init__(self, settings: DnsSettings | None = None, *, dns_port: int = 0) -> None:
         self._thread = StandaloneThread(
-            NodeConfig(), native_port=0, http_port=None, dns_port=dns_port, dns=settings
+            ServerConfig(
+                native_port=0, http_port=None, dns_port=dns_port, dns=settings or DnsSettings()
+            )
         )
 
     def __enter__(self) -> Self:
         self._thread.start()
-        self.dns = self._thread.standalone.dns_address
+        self.dns = self._thread.standalone.addresses["dns"]
         self.port = self.dns.rpartition(":")[2]
         return self
 

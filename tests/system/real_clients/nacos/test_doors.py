@@ -17,14 +17,14 @@ from tests.system.real_clients.test_by_tls import Secured, registry  # noqa: F40
 import waypost
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 
 pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles them
 
 
 @pytest.fixture
 def node():
-    thread = StandaloneThread(NodeConfig(), native_port=0, http_port=0, dns_port=0, xds_port=0)
+    thread = StandaloneThread(ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0))
     yield thread.start().standalone
     thread.stop()
 
@@ -47,9 +47,9 @@ def test_what_java_registers_is_found_at_every_door_and_the_other_way_round(node
         assert entry["Service"]["Weights"]["Passing"] == 3
         assert entry["Service"]["Meta"]["colour"] == "red"
         question = dns.message.make_query("shop.service.waypost", "SRV")
-        reply = dns.query.tcp(question, "127.0.0.1", 30, int(node.dns_address.split(":")[1]))
+        reply = dns.query.tcp(question, "127.0.0.1", 30, int(node.addresses["dns"].split(":")[1]))
         assert reply.answer[0][0].port == 8001
-        (locality,) = by_xds(node.xds_address, "shop").endpoints
+        (locality,) = by_xds(node.addresses["xds"], "shop").endpoints
         assert locality.locality.zone == "east"
         assert locality.lb_endpoints[0].endpoint.address.socket_address.port_value == 8001
 

@@ -19,7 +19,7 @@ from tests.system.real_clients.xds.clients import (
 from tests.system.real_clients.xds.providers import Provider
 
 from waypost._server.app import StandaloneThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
 
 Make = Callable[[Path, list[str], str], Caller]
@@ -38,9 +38,9 @@ class Node:
 
     def __init__(self) -> None:
         self._thread = StandaloneThread(
-            NodeConfig(), native_port=0, http_port=None, dns_port=None, xds_port=0
+            ServerConfig(native_port=0, http_port=None, dns_port=None, xds_port=0)
         ).start()
-        self.xds = [self._thread.standalone.xds_address]
+        self.xds = [self._thread.standalone.addresses["xds"]]
         self.providers = {name: Provider(name) for name in "abc"}
 
     def register(

@@ -1,0 +1,81 @@
+"""The configuration of a server."""
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+import msgspec
+
+from waypost._protocol.ip import is_loopback
+from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.registry.auth.limits import Limits
+from waypost._server.registry.settings import KEYS_BYTES_MAX
+
+NATIVE_PORT: Final = 8300
+HTTP_PORT: Final = 8500
+HTTPS_PORT: Final = 8501
+XDS_TLS_PORT: Final = 8503
+"""These four are Consul's ports for the same purposes, so its firewall rules keep working."""
+DOORS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "nacos", "prometheus")
+"""The APIs that ``ServerConfig.without`` can disable."""
+
+
+class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of a server. A port of 0 picks a free port, and None disables the listener."""
+
+    node: NodeConfig = msgspec.field(default_factory=NodeConfig)
+    """The node's name, storage and cluster."""
+
+    host: str = "127.0.0.1"
+    """The address that all listeners bind to."""
+    native_port: int = NATIVE_PORT
+    http_port: int | None = HTTP_PORT
+    dns_port: int | None = None
+    xds_port: int | None = None
+    without: Collection[str] = ()
+    """The APIs to disable, from ``DOORS``."""
+
+    https_port: int | None = None
+    """If None, see ``effective_https_port``."""
+    xds_tls_port: int | None = None
+    """If None, see ``effective_xds_tls_port``."""
+    dns_tls_port: int | None = None
+    tls_files: tuple[str, str] | None = None
+    """The paths of a certificate and its key. By default a secured registry issues its own."""
+    client_ca: str | None = None
+    """The path of an additional CA for xDS client certificates."""
+    public_names: Collection[str] = ()
+    """Additional host names to accept in HTTP requests and to list in the certificate."""
+    proxy_from: Collection[str] | None = None
+    """The networks of trusted reverse proxies."""
+
+    datacenter: str = "dc1"
+    """The name of this site."""
+    sites: Mapping[str, str] = {}
+    """The connection string of each other site, by name."""
+    dns: DnsSettings = msgspec.field(default_factory=DnsSettings)
+    agents_domain: str = ""
+    """The domain under which the agents API publishes its entries."""
+    keys_bytes_max: int = KEYS_BYTES_MAX
+    """The maximum total size of the key-value store."""
+    limits: Limits = msgspec.field(default_factory=Limits)
+    check_allow: Collection[str] | None = None
+    """The networks that health checks may connect to, or None for the default."""
+    check_scripts: bool = False
+    """Whether health checks may run scripts on this node."""
+
+    @property
+    def effective_https_port(self) -> int | None:
+        """The HTTPS port to open once the server has a certificate."""
+        return self._tls_port(self.https_port, HTTPS_PORT, self.http_port)
+
+    @property
+    def effective_xds_tls_port(self) -> int | None:
+        """The TLS port of xDS to open once the server has a certificate."""
+        return self._tls_port(self.xds_tls_port, XDS_TLS_PORT, self.xds_port)
+
+    def _tls_port(self, port: int | None, default: int, plaintext_port: int | None) -> int | None:
+        """Default to a TLS port if other machines can reach the plaintext port."""
+        if port is not None or plaintext_port is None or is_loopback(self.host):
+            return port
+        return default if plaintext_port else 0

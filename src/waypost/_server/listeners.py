@@ -1,0 +1,322 @@
+"""The listeners of a server: one class per API, all with the interface of ``Listener``.
+
+A listener builds its API's server from the configuration and records the addresses it binds.
+The APIs are imported lazily, so a server does not load or need the ones that are disabled.
+"""
+
+import importlib
+import importlib.util
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from waypost._protocol.host_port import join_host_port
+from waypost._protocol.identities import Mode
+from waypost._server.api.native.server import NativeServer
+from waypost._server.config import NATIVE_PORT, ServerConfig
+from waypost._server.pki.client_certificates import ClientCertificates
+from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.registry.node import Node
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.transport.port import NativePort
+from waypost.errors import Rejected
+
+if TYPE_CHECKING:
+    from waypost._server.api.http_server.dispatcher import AnyDoor
+    from waypost._server.api.http_server.server import HttpServer
+    from waypost._server.api.nacos.server import NacosServer
+    from waypost._server.api.xds.server import XdsServer
+
+log = logging.getLogger("waypost.server")
+
+_HTTP_MODULES: Final = (
+    "http_server.server",
+    "rest.app",
+    "consul.app",
+    "eureka.app",
+    "prometheus.app",
+    "agents.mount",
+    "nacos.app",
+    "nacos.server",
+)
+
+
+class ListenerContext(msgspec.Struct, frozen=True):
+    """The parts of a running server that its listeners share."""
+
+    config: ServerConfig
+    node: Node
+    registry: NodeRegistry
+    port: NativePort
+    """The native port. Its queue of TLS handshakes is shared by all listeners."""
+    client_certificates: ClientCertificates
+    addresses: dict[str, str]
+    """The ``host:port`` of each open port, by name."""
+
+    def publish(self, name: str, address: tuple[str, int]) -> None:
+        """Record the address that a listener has bound."""
+        self.addresses[name] = join_host_port(*address)
+
+    def follow_auth_mode(self, set_mode: Callable[[Mode], None]) -> None:
+        """Call ``set_mode`` now, and whenever the mode or an identity changes."""
+
+        def notify() -> None:
+            set_mode(self.node.catalog.mode)
+
+        self.node.on_new_access.append(notify)
+        notify()
+
+
+class Listener(ABC):
+    """The ports of one API."""
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Start listening. Raises ``OSError`` if the address is unavailable."""
+
+    async def start_tls(self, certificate: DoorCertificate) -> None:  # noqa: B027 - optional
+        """Open the TLS port, if there is one. Called at most once, after ``start``."""
+
+    @abstractmethod
+    async def stop(self) -> None:
+        """Close all ports and connections. Also called if ``start`` has failed."""
+
+
+class NativeListener(Listener):
+    """The native protocol. Its port is already open, because peers use it while the node joins."""
+
+    def __init__(self, context: ListenerContext) -> None:
+        self._context = context
+        config = context.config
+        self.server = NativeServer(context.node, context.registry, config.host, config.native_port)
+
+    async def start(self) -> None:
+        await self.server.start(self._context.port)
+        clients = self._context.node.clients
+        clients.on_move.append(self.server.move_clients)
+        clients.on_rebalance.append(self.server.spread_clients)
+
+    async def stop(self) -> None:
+        await self.server.stop()
+
+
+class HttpListener(Listener):
+    """The REST API, and the APIs that share its port."""
+
+    def __init__(self, context: ListenerContext, port: int, nacos: "NacosServer | None") -> None:
+        from waypost._server.api.http_server.dispatcher import Doors
+        from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
+        from waypost._server.api.http_server.proxies import Proxies
+        from waypost._server.api.http_server.server import HttpServer
+        from waypost._server.api.rest.app import JsonDoor
+
+        self._context = context
+        config, registry = context.config, context.registry
+        names = [*config.public_names, config.host, config.node.address, *names_of_this_machine()]
+        apis = Doors(
+            JsonDoor(registry),
+            _mounted_apis(context, nacos),
+            Hosts(names, config.dns.domains),
+            Proxies(config.proxy_from or ()),
+        )
+        context.follow_auth_mode(apis.obey)
+        suits = None if nacos is None else nacos.suits
+        self.server = HttpServer(apis, registry.files, config.host, port, suits)
+
+    async def start(self) -> None:
+        self._publish("http", await self.server.start())
+
+    async def start_tls(self, certificate: DoorCertificate) -> None:
+        context = self._context
+        if (port := context.config.effective_https_port) is not None:
+            address = self.server.start_tls(port, certificate, context.port.handshakes)
+            self._publish("https", address)
+
+    async def stop(self) -> None:
+        await self.server.stop()
+
+    def _publish(self, name: str, address: tuple[str, int]) -> None:
+        self._context.publish(name, address)
+        self._context.node.ports[name] = address[1]
+
+
+class NacosListener(Listener):
+    """Nacos' gRPC API. Clients derive its ports from the HTTP ports, so it starts after HTTP."""
+
+    def __init__(self, context: ListenerContext) -> None:
+        from waypost._server.api.nacos.server import NacosServer
+
+        self._context = context
+        self.server = NacosServer(context.node, context.registry, context.config.host)
+
+    async def start(self) -> None:
+        node = self._context.node
+        node.clients.on_move.append(self.server.move_clients)
+        if address := await self.server.start(node.ports["http"]):
+            self._context.publish("nacos", address)
+
+    async def start_tls(self, certificate: DoorCertificate) -> None:
+        if https_port := self._context.node.ports.get("https"):
+            self.server.start_tls(https_port, certificate, self._context.port.handshakes)
+
+    async def stop(self) -> None:
+        await self.server.stop()
+
+
+class DnsListener(Listener):
+    """DNS over UDP, TCP and TLS."""
+
+    def __init__(self, context: ListenerContext, port: int) -> None:
+        from waypost._server.api.dns.server import DnsServer
+
+        self._context = context
+        config = context.config
+        self.server = DnsServer(
+            context.registry, config.host, port, config.dns, address=context.addresses["native"]
+        )
+        context.follow_auth_mode(self.server.obey)
+
+    async def start(self) -> None:
+        self._context.publish("dns", await self.server.start())
+
+    async def start_tls(self, certificate: DoorCertificate) -> None:
+        context = self._context
+        if (port := context.config.dns_tls_port) is not None:
+            address = self.server.start_tls(port, certificate, context.port.handshakes)
+            context.publish("dns_tls", address)
+
+    async def stop(self) -> None:
+        await self.server.stop()
+
+
+class XdsListener(Listener):
+    """xDS over gRPC. It may have only a TLS port."""
+
+    def __init__(self, context: ListenerContext) -> None:
+        self._context = context
+        self.server = _import_xds()(context.node, context.registry, context.config.host)
+        context.follow_auth_mode(self.server.obey)
+
+    async def start(self) -> None:
+        if (port := self._context.config.xds_port) is not None:
+            self._context.publish("xds", await self.server.start(port))
+
+    async def start_tls(self, certificate: DoorCertificate) -> None:
+        context = self._context
+        if (port := context.config.effective_xds_tls_port) is not None:
+            address = await self.server.start_tls(
+                port, certificate, context.client_certificates, context.port.handshakes
+            )
+            context.publish("xds_tls", address)
+
+    async def stop(self) -> None:
+        await self.server.stop()
+
+
+class OperatorListener(Listener):
+    """The Unix socket for operators in the data directory."""
+
+    def __init__(self, context: ListenerContext, http: "HttpServer | None") -> None:
+        from waypost._server.api.http_server.operators import OperatorServer
+
+        self._config = context.config
+        self.server = OperatorServer(context.node, context.addresses["native"], http)
+
+    async def start(self) -> None:
+        config = self._config
+        try:
+            await self.server.start(
+                config.node.data_dir, is_default=config.native_port == NATIVE_PORT
+            )
+        except OSError as error:  # Some file systems do not support sockets.
+            log.warning(
+                "Cannot create the operator socket: %s. Pass --secret-file to admin commands.",
+                error,
+            )
+
+    async def stop(self) -> None:
+        self.server.stop()
+
+
+def client_listeners(context: ListenerContext) -> list[Listener]:
+    """Build the configured HTTP, Nacos, DNS and xDS listeners, in the order to start them."""
+    config = context.config
+    listeners = [] if config.http_port is None else http_listeners(context, config.http_port)
+    if config.dns_port is not None and _is_enabled(config, "dns"):
+        listeners.append(DnsListener(context, config.dns_port))
+    if _has_xds(config):
+        listeners.append(XdsListener(context))
+    return listeners
+
+
+def http_listeners(context: ListenerContext, port: int) -> list[Listener]:
+    """Build the HTTP listener and, if Nacos is enabled, the gRPC listener that goes with it."""
+    if not _is_enabled(context.config, "nacos"):
+        return [HttpListener(context, port, None)]
+    nacos = NacosListener(context)
+    return [HttpListener(context, port, nacos.server), nacos]
+
+
+def import_apis(config: ServerConfig) -> None:
+    """Import the enabled APIs before the node runs, because an import blocks its event loop.
+
+    This also reports a missing package early.
+    """
+    if _has_xds(config):
+        _import_xds()
+    modules = [] if config.dns_port is None else ["dns.server"]
+    if config.http_port is not None:
+        modules += _HTTP_MODULES
+    for module in modules:
+        if _is_enabled(config, module.partition(".")[0]):
+            importlib.import_module(f"waypost._server.api.{module}")
+
+
+def _is_enabled(config: ServerConfig, api: str) -> bool:
+    if api in config.without:
+        return False
+    return api != "nacos" or importlib.util.find_spec("ngh2") is not None
+
+
+def _has_xds(config: ServerConfig) -> bool:
+    return config.xds_port is not None or config.xds_tls_port is not None
+
+
+def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dict[str, AnyDoor]":
+    """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
+    config, registry = context.config, context.registry
+    apis: dict[str, AnyDoor] = {}
+    if _is_enabled(config, "agents"):
+        from waypost._server.api.agents.mount import agents_doors
+
+        apis |= agents_doors(registry, config.agents_domain)
+    if _is_enabled(config, "consul"):
+        from waypost._server.api.consul.app import ConsulDoor
+
+        apis["v1"] = ConsulDoor(registry, context.addresses["native"], config.datacenter)
+    if _is_enabled(config, "eureka"):
+        from waypost._server.api.eureka.app import EurekaDoor
+
+        apis["eureka"] = EurekaDoor(registry)
+    if nacos is not None:
+        from waypost._server.api.nacos.app import NacosDoor
+
+        apis["nacos"] = NacosDoor(context.node, registry, nacos.view)
+    if _is_enabled(config, "prometheus"):
+        from waypost._server.api.prometheus.app import PrometheusDoor
+
+        apis["prometheus"] = PrometheusDoor(registry)
+    return apis
+
+
+def _import_xds() -> "type[XdsServer]":
+    try:
+        from waypost._server.api.xds.server import XdsServer
+    except ModuleNotFoundError as error:
+        raise Rejected(
+            f"xDS: {error.name} is not installed here: pip install grpcio xds-protos"
+        ) from None
+    return XdsServer
