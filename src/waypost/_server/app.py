@@ -219,9 +219,9 @@ class Standalone:
         advertised, _ = split_host_port(config.node.address or self.native_address)
         own_host = "" if is_loopback(config.host) else advertised
         dialer = Dialer(AllowedAddresses(config.check_allow, own_host=own_host))
-        if self._links is not None:
-            self._links.serve_at(self.node, config.datacenter.lower())
-        self.registry = NodeRegistry(self.node, dialer)
+        links = self._links
+        sites = None if links is None else links.serve_at(self.node, config.datacenter.lower())
+        self.registry = NodeRegistry(self.node, dialer, sites)
         self._context = ListenerContext(
             config, self.node, self.registry, port, client_certificates, self.addresses
         )

@@ -117,6 +117,7 @@ class HttpListener(Listener):
         config, registry = context.config, context.registry
         names = [*config.public_names, config.host, config.node.address, *names_of_this_machine()]
         apis = Doors(
+            registry,
             JsonDoor(registry),
             _mounted_apis(context, nacos),
             Hosts(names, config.dns.domains),
@@ -292,7 +293,7 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     if _is_enabled(config, "agents"):
         from waypost._server.api.agents.mount import agents_doors
 
-        apis |= agents_doors(registry, config.agents_domain)
+        apis |= agents_doors(registry.unfiltered, config.agents_domain)
     if _is_enabled(config, "consul"):
         from waypost._server.api.consul.app import ConsulDoor
 
@@ -308,7 +309,7 @@ def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dic
     if _is_enabled(config, "prometheus"):
         from waypost._server.api.prometheus.app import PrometheusDoor
 
-        apis["prometheus"] = PrometheusDoor(registry)
+        apis["prometheus"] = PrometheusDoor(registry.unfiltered)
     return apis
 
 

@@ -15,6 +15,7 @@ from waypost._protocol.wire import DEADLINE_MS
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import Standalone
+from waypost._server.registry.reads.pull_watch import follow
 from waypost._server.registry.sessions.leases import PINGS_PER_LEASE
 from waypost.errors import Invalid, UnknownInstance
 from waypost.model import HealthFilter, Instance, Query, Record
@@ -220,7 +221,7 @@ class RegistryController:
         """
         try:
             async with asyncio.timeout(timeout):
-                async for _ in self._standalone.registry.watch(service):
+                async for _ in follow(self._standalone.registry.unfiltered, None, service, 0, ()):
                     if len(self._select(service)) == instances:
                         break
         except TimeoutError:

@@ -302,8 +302,8 @@ class Stage:
         """Put everything there, whatever became of it."""
         registry = self.there.registry
         self.act_for("ann")
-        for other in {*registry.catalog.service_names()} - {"orders"}:
-            for instance_id in list(registry.catalog.service(other) or ()):
+        for other in {*registry.unfiltered.catalog.service_names()} - {"orders"}:
+            for instance_id in list(registry.unfiltered.catalog.service(other) or ()):
                 await registry.deregister(other, instance_id)
         await registry.put_node(NodeEntry("machine", "127.1.0.1"))
         self.act_for("orders")
@@ -316,14 +316,14 @@ class Stage:
         await registry.register(instance, ttl_ms=3_600_000, checks=checks)
         for each in checks:
             await registry.report_check("orders", "o-1", each.id, "passing", SECRET)
-        if registry.catalog.lock_sessions.find(self.lock) is None:
+        if registry.unfiltered.catalog.lock_sessions.find(self.lock) is None:
             asked = OpenLockSession("", "orders", "machine", 3_600_000, "release", 0)
             _, self.lock = await registry.keys.open(asked)
         await registry.keys.put(PutKey("orders/a", SECRET.encode(), acquire=self.lock))
 
     def state(self) -> list[object]:
         """All that somebody else could have changed."""
-        catalog = self.there.registry.catalog
+        catalog = self.there.registry.unfiltered.catalog
         return [
             dict(catalog.service("orders") or {}),
             # The check that is probed says something else now and then.

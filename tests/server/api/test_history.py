@@ -12,7 +12,9 @@ async def test_the_doors_that_share_a_port_are_told_apart(server: Mounted) -> No
     await server.ask("/api/v1/services/s0/instances/one", method="DELETE")
 
     changes = [
-        each for entry in server.registry.catalog.history.entries() for each in entry.changes
+        each
+        for entry in server.registry.unfiltered.catalog.history.entries()
+        for each in entry.changes
     ]
 
     assert [(name, kind, by.door, unpack(row).why) for name, kind, by, row in changes] == [

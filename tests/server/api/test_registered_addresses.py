@@ -97,7 +97,7 @@ async def output(server: Mounted) -> str:
     """What the check says once there is a first result."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
-            states = server.registry.checks("web", "web")
+            states = server.registry.unfiltered.catalog.checks.own(("web", "web"))
             if states and states[0].output:
                 return states[0].output
             await asyncio.sleep(0.02)

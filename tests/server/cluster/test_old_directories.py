@@ -22,11 +22,11 @@ async def visit(path: Path, revision: int, billing: list[str]) -> None:
     node = await open_node(NodeConfig(name="old", data_dir=str(path)), on_fatal=failures.append)
     registry = NodeRegistry(node)
     assert node.revision == revision
-    orders = await registry.resolve(Resolve("orders"))
+    orders = await registry.unfiltered.resolve(Resolve("orders"))
     assert {r.instance.id: r.instance.version for r in orders.records} == {
         f"o-{n}": f"{n}" for n in range(6)
     }
-    found = await registry.resolve(Resolve("billing"))
+    found = await registry.unfiltered.resolve(Resolve("billing"))
     assert sorted(r.instance.id for r in found.records) == billing
     await registry.register(Instance("billing", "b-9", "10.0.0.2", 9009), ttl_ms=0)
     await node.stop()

@@ -115,9 +115,11 @@ async def test_a_write_at_a_follower_is_read_there_at_once_and_everywhere_by_a_b
             await register(follower, f"o-{n}")
             assert has(follower, f"o-{n}")
         for node in world.nodes.values():
-            answer = await node.registry.resolve(Resolve("orders", consistency="linearizable"))
+            answer = await node.registry.unfiltered.resolve(
+                Resolve("orders", consistency="linearizable")
+            )
             assert len(answer.records) == 20
-            assert answer.source == node.node.source
+            assert answer.source == node.registry.unfiltered.source
 
 
 async def test_a_follower_says_how_old_its_answers_are_and_refuses_what_is_too_old(
@@ -128,14 +130,14 @@ async def test_a_follower_says_how_old_its_answers_are_and_refuses_what_is_too_o
         await register(leader, "o-1")
         await world.until(lambda: has(follower, "o-1"))
         await world.until(lambda: follower.node.age_ms < 1_000)
-        follower.node.require_fresh(1_000, 0)
+        follower.registry.unfiltered.require_fresh(1_000, 0)
         others = [node for node in world.nodes.values() if node is not follower]
         for node in others:
             await world.crash(node)
 
         await world.until(lambda: follower.node.age_ms > 500)
         with pytest.raises(TooStale, match="at most 100 ms"):
-            follower.node.require_fresh(100, 0)
+            follower.registry.unfiltered.require_fresh(100, 0)
 
 
 async def test_the_leases_of_a_lost_node_end_after_a_lease_and_those_of_others_go_on(

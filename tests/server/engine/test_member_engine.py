@@ -38,7 +38,7 @@ class World:
         await self.registry.register(instance, ttl_ms=0)
 
     async def state(self) -> dict[str, str]:
-        answer = await self.registry.resolve(Resolve("orders"))
+        answer = await self.registry.unfiltered.resolve(Resolve("orders"))
         return {r.instance.id: r.instance.version for r in answer.records}
 
     @property
@@ -252,7 +252,9 @@ async def test_a_linearizable_read_sees_every_write_acknowledged_before_it() -> 
     await world.open()
     for n in range(20):
         await world.register(n)
-        answer = await world.registry.resolve(Resolve("orders", consistency="linearizable"))
+        answer = await world.registry.unfiltered.resolve(
+            Resolve("orders", consistency="linearizable")
+        )
         assert len(answer.records) == n + 1
     await world.node.stop()
 

@@ -31,7 +31,7 @@ async def test_localhost_is_looked_at_by_the_node_on_the_machine_of_the_instance
             await world.until(
                 lambda: all(
                     record.health == "passing"
-                    for record in (registry.catalog.service("orders") or {}).values()
+                    for record in (registry.unfiltered.catalog.service("orders") or {}).values()
                 ),
                 within_s=60,
             )
@@ -52,11 +52,13 @@ async def test_another_node_looks_at_the_instance_itself_when_that_machine_is_lo
                 check = Check("http", kind="http", target=f"http://localhost:{port}/")
                 await registry.put_check("orders", "o-1", check)
                 await world.until(
-                    lambda: registry.record("orders", "o-1").health == "passing", within_s=60
+                    lambda: registry.unfiltered.record("orders", "o-1").health == "passing",
+                    within_s=60,
                 )
                 await world.crash(world.nodes["a"])
                 await world.until(
-                    lambda: registry.record("orders", "o-1").health == "critical", within_s=60
+                    lambda: registry.unfiltered.record("orders", "o-1").health == "critical",
+                    within_s=60,
                 )
 
 

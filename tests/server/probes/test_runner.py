@@ -37,16 +37,16 @@ class World:
         await self.registry.put_check("orders", instance_id, check, **options)
 
     def state(self, instance_id: str = "o-1") -> CheckState:
-        return self.registry.checks("orders", instance_id)[0]
+        return self.registry.unfiltered.catalog.checks.own(("orders", instance_id))[0]
 
     def record(self, instance_id: str = "o-1") -> Record:
-        return self.registry.record("orders", instance_id)
+        return self.registry.unfiltered.record("orders", instance_id)
 
     async def until(self, condition: Callable[[], bool], within_s: float = 20) -> float:
         """Wait for a change of a check, and return how long it took."""
         began = time.monotonic()
         moved = asyncio.Event()
-        stop = self.registry.on_checks(lambda revision, services: moved.set())
+        stop = self.registry.unfiltered.on_checks(lambda revision, services: moved.set())
         try:
             async with asyncio.timeout(within_s):
                 while not condition():
@@ -330,9 +330,11 @@ async def test_a_check_of_a_node_is_looked_at_like_any_other(world: World) -> No
     await world.register(node="m-1")
     async with target(ok(b"full", "503 Oh")) as there:
         await world.registry.put_check("", "", http(there.port), node="m-1")
-        await world.until(lambda: world.registry.node_checks("m-1")[0].output != "")
+        await world.until(
+            lambda: world.registry.unfiltered.catalog.checks.of_node("m-1")[0].output != ""
+        )
         assert world.record().why == "check 'http' of node 'm-1' is critical"
-        assert "full" in world.registry.node_checks("m-1")[0].output
+        assert "full" in world.registry.unfiltered.catalog.checks.of_node("m-1")[0].output
 
 
 async def test_an_alias_of_what_cannot_be_a_service_is_critical_and_harms_no_other(
@@ -357,7 +359,7 @@ async def test_a_target_that_opens_after_its_registration_passes_soon_after(
         for name, status in (("new", ""), ("passing", "passing")):
             await world.register(name)
             await world.put(check, name, status=status)
-        world.registry.on_checks(lambda *_: shown.append(world.record("passing").health))
+        world.registry.unfiltered.on_checks(lambda *_: shown.append(world.record("passing").health))
         await world.until(lambda: "refused" in world.state("new").output)
         async with target(ok(), held):
             await world.until(lambda: world.record("new").health == "passing")

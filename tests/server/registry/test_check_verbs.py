@@ -24,15 +24,19 @@ async def test_a_check_is_put_reported_shown_and_dropped(world: World) -> None:
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080), ttl_ms=0)
 
     put = await registry.put_check("orders", "o-1", CHECK)
-    assert registry.checks_revision("orders") == registry.checks_revision() == put
-    assert registry.record("orders", "o-1").health == "critical"
+    assert (
+        registry.unfiltered.catalog.checks.revision_of("orders")
+        == registry.unfiltered.catalog.checks.revision
+        == put
+    )
+    assert registry.unfiltered.record("orders", "o-1").health == "critical"
     await registry.report_check("orders", "o-1", "http", "passing", "200 OK")
 
-    (state,) = registry.checks("orders", "o-1")
+    (state,) = registry.unfiltered.catalog.checks.own(("orders", "o-1"))
     assert (state.check, state.status, state.output) == (CHECK, "passing", "200 OK")
-    assert registry.record("orders", "o-1").health == "passing"
+    assert registry.unfiltered.record("orders", "o-1").health == "passing"
     await registry.drop_check("orders", "o-1", "http")
-    assert registry.checks("orders", "o-1") == ()
+    assert registry.unfiltered.catalog.checks.own(("orders", "o-1")) == ()
     with pytest.raises(UnknownCheck):
         await registry.drop_check("orders", "o-1", "http")
     with pytest.raises(UnknownInstance):
@@ -44,19 +48,22 @@ async def test_a_node_is_put_checked_and_dropped(world: World) -> None:
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080, node="m-1"), ttl_ms=0)
 
     put = await registry.put_node(NodeEntry("m-1", "10.0.0.1"))
-    assert (
-        registry.nodes() == [registry.node("m-1")] == [NodeEntry("m-1", "10.0.0.1", revision=put)]
-    )
-    assert registry.nodes_revision() == put
+    assert registry.unfiltered.catalog.nodes.entries == {
+        "m-1": NodeEntry("m-1", "10.0.0.1", revision=put)
+    }
+    assert registry.unfiltered.catalog.nodes.revision == put
     await registry.put_check("", "", Check("disk", kind="manual"), node="m-1", status="warning")
-    assert registry.record("orders", "o-1").health == "warning"
+    assert registry.unfiltered.record("orders", "o-1").health == "warning"
     await registry.report_check("", "", "disk", "critical", "full", node="m-1")
-    assert [state.output for state in registry.node_checks("m-1")] == ["full"]
-    assert registry.on_node("m-1") == [("orders", "o-1")]
+    assert [state.output for state in registry.unfiltered.catalog.checks.of_node("m-1")] == ["full"]
+    assert registry.unfiltered.catalog.nodes.on("m-1") == [("orders", "o-1")]
 
     await registry.drop_node("m-1")
-    assert (registry.nodes(), registry.node_checks("m-1")) == ([], ())
-    assert registry.record("orders", "o-1").health == "passing"
+    assert (
+        list(registry.unfiltered.catalog.nodes.entries),
+        registry.unfiltered.catalog.checks.of_node("m-1"),
+    ) == ([], ())
+    assert registry.unfiltered.record("orders", "o-1").health == "passing"
     with pytest.raises(UnknownNode):
         await registry.drop_node("m-1")
 
@@ -71,13 +78,13 @@ async def test_whoever_listens_hears_of_each_change_of_a_check_its_output_alone_
     def listen(revision: int, services: Sequence[str]) -> None:
         heard.append((revision, list(services)))
 
-    stop = registry.on_checks(listen)
+    stop = registry.unfiltered.on_checks(listen)
     put = await registry.put_check("orders", "o-1", CHECK, status="passing")
     told = await registry.report_check("orders", "o-1", "http", "passing", "in 3 ms")
     await registry.report_check("orders", "o-1", "http", "passing", "in 3 ms")
     entry = await registry.put_node(NodeEntry("m-1"))
     assert heard == [(put, ["orders"]), (told, ["orders"]), (entry, [""])]
-    assert registry.record("orders", "o-1").revision < put, "it was passing all the time"
+    assert registry.unfiltered.record("orders", "o-1").revision < put, "it was passing all the time"
 
     stop()
     await registry.report_check("orders", "o-1", "http", "critical")

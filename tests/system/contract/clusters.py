@@ -141,7 +141,7 @@ class Cluster:
     async def reads(self, name: str, service: str) -> dict[str, str]:
         """The versions of a service's instances, read linearizably at a node."""
         request = Resolve(service, consistency="linearizable")
-        answer = await self.up[name].registry.resolve(request)
+        answer = await self.up[name].registry.unfiltered.resolve(request)
         return {each.instance.id: each.instance.version for each in answer.records}
 
     def caretaker(self) -> str:

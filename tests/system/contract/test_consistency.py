@@ -22,7 +22,7 @@ async def test_no_default_answer_is_older_than_what_its_client_has_seen_elsewher
             await registered.update(version=str(turn))
             seen = (await writer.resolve(service)).revision
             for name in cluster.names:
-                answer = await cluster.up[name].registry.resolve(
+                answer = await cluster.up[name].registry.unfiltered.resolve(
                     Resolve(service, min_revision=seen)
                 )
                 assert answer.revision >= seen
@@ -81,7 +81,7 @@ async def test_an_answer_says_how_old_it_may_be_and_meets_the_bound_that_was_ask
         await client.register(service, port=80)
         for name in cluster.names:
             registry = cluster.up[name].registry
-            answer = await registry.resolve(Resolve(service, max_stale_ms=5_000))
+            answer = await registry.unfiltered.resolve(Resolve(service, max_stale_ms=5_000))
             assert 0 <= answer.age_ms <= 5_000
             assert answer.source in ("leader", "follower")
         answer_here = await client.resolve(service, max_stale=5)
@@ -94,7 +94,7 @@ async def test_only_the_node_that_leads_answers_as_the_leader(
 ) -> None:
     leader = cluster.caretaker()
     for name in cluster.names:
-        answer = await cluster.up[name].registry.resolve(Resolve(service))
+        answer = await cluster.up[name].registry.unfiltered.resolve(Resolve(service))
         assert answer.source == ("leader" if name == leader else "follower")
 
 
@@ -125,12 +125,12 @@ async def test_without_a_majority_a_node_answers_what_it_knows_and_promises_noth
         async def bounded() -> None:
             with pytest.raises(TooStale):
                 while True:  # until what it knows is that old
-                    await registry.resolve(Resolve(service, max_stale_ms=100))
+                    await registry.unfiltered.resolve(Resolve(service, max_stale_ms=100))
                     await asyncio.sleep(0.01)
 
         async def linearizable() -> None:
             with pytest.raises(Unavailable):
-                await registry.resolve(Resolve(service, consistency="linearizable"))
+                await registry.unfiltered.resolve(Resolve(service, consistency="linearizable"))
 
         async def write() -> str:
             async with rough.peer(name) as peer:
@@ -138,11 +138,11 @@ async def test_without_a_majority_a_node_answers_what_it_knows_and_promises_noth
                 asked = peer.ask(wire.WRITE, [Register(Instance(service, "o2", "127.1.0.1", 80))])
                 return (await peer.fault(asked)).code
 
-        default = await registry.resolve(Resolve(service))
+        default = await registry.unfiltered.resolve(Resolve(service))
         assert default.records == [known]
         fate, *_ = await asyncio.gather(write(), linearizable(), bounded())
         assert fate in ("unavailable", "timed-out")
-        assert (await registry.resolve(Resolve(service))).records[0] == known
+        assert (await registry.unfiltered.resolve(Resolve(service))).records[0] == known
 
         await rough.heal()
         ids = set(await rough.reads(rough.names[-1], service))

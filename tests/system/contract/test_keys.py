@@ -31,7 +31,7 @@ def keys(cluster: Cluster, name: str) -> KeyVerbs:
 
 async def find(cluster: Cluster, name: str, key: str) -> Pair | None:
     await cluster.up[name].node.barrier()
-    return keys(cluster, name).catalog.keys.find(key)
+    return cluster.up[name].node.catalog.keys.find(key)
 
 
 async def opened(cluster: Cluster, name: str, ttl_ms: int = 0) -> str:
@@ -194,7 +194,7 @@ async def test_a_node_that_is_cut_off_confirms_no_lease_and_ends_none(
     while time.monotonic() < ended:
         assert await is_refused()
         await asyncio.sleep(0.2)
-    assert verbs.catalog.lock_sessions.find(holder) is not None
+    assert rough.up[name].node.catalog.lock_sessions.find(holder) is not None
 
     await rough.heal()
 
@@ -249,7 +249,7 @@ async def test_what_was_kept_is_there_after_a_crash_and_a_holder_has_its_whole_l
     await keys(rough, name).put(PutKey(f"{service}/gone", b""))
     await keys(rough, name).drop(DropKey(f"{service}/gone"))
     await asyncio.sleep(TTL_MS / 1_000)
-    catalog = keys(rough, name).catalog
+    catalog = rough.up[name].node.catalog
     before = list(catalog.keys.under(service))
     indexes = [catalog.keys.revision_under(prefix) for prefix in (service, f"{service}/g", "none")]
 
@@ -259,7 +259,7 @@ async def test_what_was_kept_is_there_after_a_crash_and_a_holder_has_its_whole_l
 
     for each in rough.names:
         await rough.up[each].node.barrier()
-        after = keys(rough, each).catalog.keys
+        after = rough.up[each].node.catalog.keys
         if time.monotonic() - began < 2 * TTL_MS / 1_000:
             assert list(after.under(service)) == before
         for prefix, index in zip((service, f"{service}/g", "none"), indexes, strict=True):

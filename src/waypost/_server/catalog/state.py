@@ -11,7 +11,7 @@ from waypost._server.catalog import speedups
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.history import EntryChanges, History
-from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.tables.checks import CheckTable
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.catalog.tables.identities import IdentityTable
@@ -134,8 +134,17 @@ class Catalog:
 
     def records(self, name: ServiceName) -> Iterator[Record]:
         """Go through the records that a service has now, while the catalog may go on."""
+        return map(unpack, self.rows(name))
+
+    def rows(self, name: ServiceName) -> list[Row]:
+        """Return the encoded records of a service."""
         service = self.services.by_name.get(name)
-        return map(unpack, [] if service is None else list(service.rows.values()))
+        return [] if service is None else list(service.rows.values())
+
+    def ttl_ms_of(self, record: Record) -> int:
+        """Return the TTL of the session that keeps an instance alive, or 0 if there is none."""
+        session = self.sessions.find(record.session) if record.session else None
+        return 0 if session is None else session.ttl_ms
 
     def service_revision(self, name: ServiceName) -> Revision | None:
         """Tell the revision of a service's latest change; None if it has no instance."""

@@ -70,16 +70,15 @@ class SiteLinks:
                 for link in self._links:
                     await link.was_tried.wait()
 
-    def serve_at(self, node: Node, own_name: str) -> None:
-        """Let a node answer with what the links bring."""
+    def serve_at(self, node: Node, own_name: str) -> Sites:
+        """Return the sites that these links keep up to date for a node."""
         self._own_cluster = node.cluster
         for site in self.sites:
             if site.cluster == node.cluster:
                 raise Invalid(
                     f"site {site.name}: {self._why_duplicate(site, site.cluster)}", field="site"
                 )
-        node.sites = Sites(node, own_name, self.sites)
-        node.on_status.append(node.sites.warnings)
+        return Sites(node, own_name, self.sites)
 
     async def close(self) -> None:
         await asyncio.gather(*(link.close() for link in self._links))

@@ -13,10 +13,9 @@ Invariant: doors see the catalog between two entries, never in the middle of one
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from collections.abc import Callable, Collection, Iterator
+from typing import Final, NamedTuple
 
-from waypost._protocol.wire import resolved_head
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
@@ -31,7 +30,7 @@ from waypost._server.registry.load_rounds import LoadRounds
 from waypost._server.registry.peer_interfaces import PeerNodes
 from waypost._server.registry.reads.check_listeners import CheckEvents
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.response_cache import EncodedAnswers, ServiceHealths
+from waypost._server.registry.reads.response_cache import EncodedAnswers
 from waypost._server.registry.reads.watches import Watches
 from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
@@ -42,12 +41,8 @@ from waypost._server.registry.writes.pending import AwaitedWrites
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
 from waypost._server.transport.fd_limits import Files
-from waypost.errors import ReadOnly, TooStale, Unavailable, WaypostError
-from waypost.model import Attachment, Revision, Source
-
-if TYPE_CHECKING:
-    from waypost._server.registry.sites.all_sites import Sites
-
+from waypost.errors import ReadOnly, Unavailable, WaypostError
+from waypost.model import Attachment, Revision, ServiceName
 
 BOOKMARK_NS: Final = 10_000_000_000
 
@@ -94,12 +89,13 @@ class Node:
         self.clients = Clients(clock())
         self.on_new_access: list[Callable[[], None]] = []
         """Called after each change of an identity, and of whether grants are enforced."""
+        self.on_services_changed: list[Callable[[Collection[ServiceName]], None]] = []
+        """Called with the services that changed, before their watchers are notified."""
         self.on_status: list[Callable[[], list[str]]] = []
         """Tell what an operator should do soon."""
         self.check_events = CheckEvents()
         self.peers: PeerNodes | None = None
         """The other nodes of the cluster; None if no node can join this one."""
-        self.sites: Sites | None = None
         self._liveness = Liveness(self)
         self.sessions = self._liveness.sessions
         self.files = Files()
@@ -115,7 +111,6 @@ class Node:
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
-        self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
         self._bookmarked_ns = clock()
         self.ticker = Ticker(self.tick, lambda late_ns: self._liveness.stalled(late_ns, clock()))
         self.commands_applied = 0
@@ -202,8 +197,8 @@ class Node:
         self.commands_applied += sum(map(len, applied.outcomes))
         if applied.changed:
             self.answers.forget(applied.changed)
-            if self.sites is not None:
-                self.sites.changed(self.sites.own_name, applied.changed)
+            for listener in self.on_services_changed:
+                listener(applied.changed)
             self.consumers.note_emptied(applied, self.catalog)
             self.watches.publish(applied.entry)
         self.check_events.applied(index, applied, self.catalog)
@@ -247,9 +242,8 @@ class Node:
     def restored(self, catalog: Catalog) -> None:
         """Go on from a snapshot of another node, and bring every watcher up to it."""
         before, self.catalog = self.catalog, catalog
-        if self.sites is not None:
-            names = {*before.services.by_name, *catalog.services.by_name}
-            self.sites.changed(self.sites.own_name, names)
+        for listener in self.on_services_changed:
+            listener({*before.services.by_name, *catalog.services.by_name})
         self.replica.catalog = catalog
         self.answers.replace(catalog)
         self.watches.replace(catalog)
@@ -300,21 +294,6 @@ class Node:
         return self._liveness.expired
 
     @property
-    def service_healths(self) -> ServiceHealths:
-        """Of all services, also for a caller who may see only some."""
-        return self.answers.healths
-
-    @property
-    def across_sites(self) -> "Node":
-        """This node for reading by name, with spill-over to other sites if there are any."""
-        return self if self.sites is None else cast("Node", self.sites.merged())
-
-    @property
-    def whole_catalog(self) -> Catalog:
-        """The catalog, also for a caller who sees only a part of it: for what he may do."""
-        return self.catalog
-
-    @property
     def revision(self) -> Revision:
         """The revision of this node's catalog."""
         return self.catalog.revision
@@ -341,34 +320,6 @@ class Node:
     def is_blank(self) -> bool:
         """Whether this node holds no data and has not heard yet whether there is any."""
         return self.catalog.revision == 0 and self.age_ms == AGE_UNKNOWN_MS
-
-    @property
-    def source(self) -> Source:
-        """Whether answers come from the leader or from a follower."""
-        return "leader" if self.writes.leads else "follower"
-
-    def resolved_head(self) -> bytes:
-        """The first fields of an encoded ``Resolved``: those that differ from answer to answer."""
-        revision, age_ms, head = self._head
-        now_ms = self.age_ms
-        if revision != self.catalog.revision or age_ms != now_ms:
-            revision = self.catalog.revision
-            head = resolved_head(revision, now_ms, self.source)
-            self._head = (revision, now_ms, head)
-        return head
-
-    def require_fresh(self, max_stale_ms: int, min_revision: Revision) -> None:
-        """Raise ``TooStale`` unless this node's state meets both bounds."""
-        if 0 <= max_stale_ms < self.age_ms:
-            raise TooStale(
-                f"{_shown_age(self.age_ms)}, and the request "
-                f"allows at most {max_stale_ms} ms: ask the leader, or allow more"
-            )
-        if min_revision > self.catalog.revision:
-            raise TooStale(
-                f"this node is at revision {self.catalog.revision}, and {min_revision} has been "
-                "seen elsewhere: ask again in a moment, or another node"
-            )
 
     # Liveness
 
@@ -472,9 +423,3 @@ class Node:
         if self._engine is None:
             raise ReadOnly("the node is starting: try again in a moment")
         return self._engine
-
-
-def _shown_age(age_ms: int) -> str:
-    if age_ms == AGE_UNKNOWN_MS:
-        return "this node has not heard from a leader yet, so the age of its data is unknown"
-    return f"this node's data may be {age_ms} ms old"

@@ -6,9 +6,10 @@ from waypost._protocol.wire import NodeStatus
 from waypost._server.catalog import speedups
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.node import Node
+from waypost._server.registry.sites.all_sites import Sites
 
 
-def status_of(node: Node, *, names_clients: bool = True) -> NodeStatus:
+def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = True) -> NodeStatus:
     """Return the status of a node. Warnings about clients are included if ``names_clients``."""
     sources = [*node.on_status, node.visitors.warnings] if names_clients else node.on_status
     engine = node.engine.status
@@ -43,8 +44,8 @@ def status_of(node: Node, *, names_clients: bool = True) -> NodeStatus:
         has_users_certificate=node.settings.has_users_certificate,
         without_token=_anonymous_grants(node.catalog),
         build=speedups.BUILD,
-        site=node.sites.own_name if node.sites else "",
-        sites=[site.status() for site in node.sites.others.values()] if node.sites else [],
+        site=sites.own_name if sites else "",
+        sites=[site.status() for site in sites.others.values()] if sites else [],
     )
 
 

@@ -89,7 +89,7 @@ class Scene(Mounted):
         await self.ask(replica.path, 201, method="PUT", json=address | body)
 
         def is_checked() -> bool:
-            states = self.registry.catalog.checks.own((service, str(replica.port)))
+            states = self.registry.unfiltered.catalog.checks.own((service, str(replica.port)))
             return all(each.output and (to_checks or each.status == "passing") for each in states)
 
         await until(is_checked)

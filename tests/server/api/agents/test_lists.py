@@ -72,7 +72,7 @@ async def test_who_does_not_answer_the_protocol_is_not_listed_and_why_says_so(
     replica = await scenario.add(to_checks=answer("hello", status))
     said = f"not listed until it answers a call of MCP ({why})"
 
-    await until(lambda: said in scenario.registry.record("clock", str(replica.port)).why)
+    await until(lambda: said in scenario.registry.unfiltered.record("clock", str(replica.port)).why)
     assert await scenario.listed(updated_since=EVER) == []
     await scenario.ask(f"{CLOCK}/server-card", 404)
 
@@ -93,7 +93,10 @@ async def test_a_check_passes_although_the_server_leaves_its_stream_open(scenari
         to_checks=STREAM + chunk(b'data: {"result":{"capabilities":{}}}\n\n')
     )
 
-    await until(lambda: scenario.registry.record("clock", str(replica.port)).health == "passing", 9)
+    await until(
+        lambda: scenario.registry.unfiltered.record("clock", str(replica.port)).health == "passing",
+        9,
+    )
 
 
 async def test_the_highest_live_version_is_the_latest_and_an_aggregator_hears_of_that(
@@ -126,7 +129,7 @@ async def test_a_restarted_node_still_tells_who_has_gone(tmp_path: Path) -> None
         await Scene(first).remove(replica)
         replica.kill()
     async with mounted(config) as second:
-        await second.registry.barrier()
+        await second.registry.unfiltered.barrier()
         assert await Scene(second).listed() == []
         assert await Scene(second).listed(updated_since=EVER) == ["clock 1.0.0 deleted"]
 
@@ -134,7 +137,7 @@ async def test_a_restarted_node_still_tells_who_has_gone(tmp_path: Path) -> None
 async def test_a_server_that_is_older_than_the_history_is_listed(scenario: Scene) -> None:
     await scenario.add()
     leaving = await scenario.add("old")
-    history = scenario.registry.catalog.history
+    history = scenario.registry.unfiltered.catalog.history
     history.latest.clear()
     history.begin_after(history.revision, 0)
     await scenario.remove(leaving)
@@ -242,7 +245,9 @@ async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenar
     async with waypost.connect(scenario.standalone.native_address, cache_dir=None) as client:
         own = await client.register("own", port=port, mcp=server, checks=[waypost.Check(tcp=True)])
         await own.update(meta={"a": "b"})
-        await until(lambda: scenario.registry.record("own", own.instance.id).health == "passing")
+        await until(
+            lambda: scenario.registry.unfiltered.record("own", own.instance.id).health == "passing"
+        )
 
         assert await scenario.listed(search="own") == ["own 1"]
 
@@ -285,7 +290,7 @@ async def test_url_keeps_the_declared_path_and_query(scenario: Scene, source: st
 
     name = "internal.waypost/clock" if body else "com.example/clock"
     assert await scenario.urls(name) == [f"{replica.origin}/v2/?a=b%20c"]
-    (state,) = scenario.registry.catalog.checks.own(("clock", str(replica.port)))
+    (state,) = scenario.registry.unfiltered.catalog.checks.own(("clock", str(replica.port)))
     assert state.check.target == f"{replica.origin}/v2/?a=b%20c"
 
 
@@ -305,7 +310,9 @@ async def test_url_omits_the_secrets_of_the_check(scenario: Scene) -> None:
         own = await client.register(
             "own", host="127.0.0.1", port=replica.port, mcp=server, checks=[check]
         )
-        await until(lambda: scenario.registry.record("own", own.instance.id).health == "passing")
+        await until(
+            lambda: scenario.registry.unfiltered.record("own", own.instance.id).health == "passing"
+        )
 
         assert await scenario.urls("com.example/own") == [f"{replica.origin}/tools"]
 

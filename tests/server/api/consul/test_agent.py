@@ -34,7 +34,11 @@ async def test_the_same_id_on_two_nodes_is_two_instances(server: Mounted) -> Non
     assert [each["Service"]["ID"] for each in entries] == ["web", "web", "web"]
     assert {each["Service"]["Address"] for each in entries} == {"10.0.0.1", "10.0.0.2", "10.0.0.3"}
     assert [each["Node"]["Node"] for each in entries] == ["local", "web-1", "web-2"]
-    assert set(server.registry.catalog.service("web") or ()) == {"web", "web@web-1", "web@web-2"}
+    assert set(server.registry.unfiltered.catalog.service("web") or ()) == {
+        "web",
+        "web@web-1",
+        "web@web-2",
+    }
     await server.ask("/v1/agent/service/deregister/web", method="PUT", headers=ON)
     left = (await server.ask("/v1/health/service/web")).json()
     assert [each["Node"]["Node"] for each in left] == ["local", "web-2"]
@@ -60,7 +64,7 @@ async def test_an_id_that_moves_to_another_name_leaves_the_old_one(server: Mount
     await register(server, {"ID": "one", "Name": "new"})
 
     assert await services(server) == {"one"}
-    assert list(server.registry.catalog.service_names()) == ["new"]
+    assert list(server.registry.unfiltered.catalog.service_names()) == ["new"]
 
 
 async def test_a_node_is_known_while_it_has_services(server: Mounted) -> None:

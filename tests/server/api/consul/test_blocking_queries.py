@@ -233,7 +233,7 @@ async def test_a_check_of_the_node_wakes_who_waits_for_a_service_on_it(server: M
     asked = await begin(server, WEB)
 
     check = Check("disk", "disk", "manual")
-    node = server.registry.name
+    node = server.registry.unfiltered.name
     await server.registry.put_check("", "", check, node=node, status="critical")
 
     (entry,) = (await woken(asked)).json()

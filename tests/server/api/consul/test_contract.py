@@ -7,7 +7,7 @@ from typing import Any, cast
 from tests.server.api.mounted import Mounted
 
 from waypost._server.api.consul.call import read_headers
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 
 READ_HEADERS = {
     "x-consul-index",
@@ -45,7 +45,7 @@ async def read(server: Mounted, path: str) -> Any:
 
 
 def node_of(server: Mounted) -> dict[str, Any]:
-    name = server.registry.name
+    name = server.registry.unfiltered.name
     return {
         "Node": name,
         "Address": "127.0.0.1",
@@ -85,7 +85,7 @@ def serf_of(node: str) -> dict[str, Any]:
 
 def web_check(server: Mounted) -> dict[str, Any]:
     return {
-        **serf_of(server.registry.name),
+        **serf_of(server.registry.unfiltered.name),
         "CheckID": "service:web-1",
         "Name": "Service 'Web' check",
         "Notes": "beats",
@@ -156,7 +156,7 @@ async def test_a_service_needs_no_more_than_a_name(server: Mounted) -> None:
     (entry,) = await read(server, "/v1/health/service/foo")
     assert "Port" not in entry["Service"]
     assert entry["Service"]["Meta"] == {}
-    assert entry["Checks"] == [serf_of(server.registry.name)]
+    assert entry["Checks"] == [serf_of(server.registry.unfiltered.name)]
     (flat,) = await read(server, "/v1/catalog/service/foo")
     assert flat["ServicePort"] == 0
     assert flat["ServiceTags"] == []
@@ -189,7 +189,7 @@ async def test_health_service(server: Mounted) -> None:
     uuid.UUID(entry["Node"]["ID"])
     assert without(entry["Service"], *INDEXES) == WEB_IN_CATALOG
     serf, check = entry["Checks"]
-    assert serf == serf_of(server.registry.name)
+    assert serf == serf_of(server.registry.unfiltered.name)
     assert without(check, *INDEXES) == without(web_check(server), *INDEXES)
     assert set(entry) == {"Node", "Service", "Checks"}
     assert await read(server, "/v1/health/service/Web?passing") == [entry]
@@ -237,7 +237,7 @@ async def test_catalog_services_nodes_and_datacenters(server: Mounted) -> None:
 
 async def test_catalog_node_has_services_by_id_and_as_a_list(server: Mounted) -> None:
     await put(server, "/v1/agent/service/register", WEB)
-    name = server.registry.name
+    name = server.registry.unfiltered.name
 
     shown = await read(server, f"/v1/catalog/node/{name}")
     listed = await read(server, f"/v1/catalog/node-services/{name}")
@@ -258,13 +258,13 @@ async def test_the_service_consul_is_every_server(server: Mounted) -> None:
 
     port = int(server.standalone.native_address.rpartition(":")[2])
     assert (entry["Service"]["ID"], entry["Service"]["Port"]) == ("consul", port)
-    assert entry["Checks"] == [serf_of(server.registry.name)]
+    assert entry["Checks"] == [serf_of(server.registry.unfiltered.name)]
     assert len(await read(server, "/v1/catalog/service/consul")) == 1
 
 
 async def test_health_by_node_service_and_state(server: Mounted) -> None:
     await put(server, "/v1/agent/service/register", WEB)
-    name = server.registry.name
+    name = server.registry.unfiltered.name
     checks = await read(server, "/v1/health/checks/web")
 
     assert [each["CheckID"] for each in checks] == ["service:web-1"]
@@ -372,7 +372,7 @@ async def test_agent_self_tells_the_datacenter_the_node_and_a_version(server: Mo
 
     assert set(shown) == {"Config", "DebugConfig", "Coord", "Member", "Stats", "Meta", "xDS"}
     assert shown["Config"]["Datacenter"] == shown["Config"]["PrimaryDatacenter"] == "dc1"
-    assert shown["Config"]["NodeName"] == server.registry.name
+    assert shown["Config"]["NodeName"] == server.registry.unfiltered.name
     assert [int(part) for part in shown["Config"]["Version"].split(".")] >= [1, 16]
     leader = (await server.ask("/v1/status/leader")).json()
     assert shown["Stats"]["consul"]["leader_addr"] == leader
@@ -464,7 +464,7 @@ async def test_instances_of_other_doors_are_shown_as_services(server: Mounted) -
 
 async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(server: Mounted) -> None:
     await put(server, "/v1/agent/service/register", WEB)
-    (record,) = (server.registry.catalog.service("web") or {}).values()
+    (record,) = (server.registry.unfiltered.catalog.service("web") or {}).values()
     await server.registry.drain("web", record.instance.id, 0)
 
     assert await read(server, "/v1/health/service/web?passing") == []
@@ -477,7 +477,7 @@ async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(server: Mounted
 def test_a_leader_that_stood_still_tells_how_old_its_state_may_be() -> None:
     stood_still = SimpleNamespace(source="leader", leader="a", age_ms=4_000)
 
-    told = dict(read_headers(cast("NodeRegistry", stood_still), 7))
+    told = dict(read_headers(cast("ReadView", stood_still), 7))
 
     assert told[b"x-consul-lastcontact"] == b"4000"
     assert told[b"x-consul-effective-consistency"] == b"stale"

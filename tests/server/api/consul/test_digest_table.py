@@ -15,7 +15,7 @@ async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_tol
     monkeypatch.setattr(chunking, "PIECE_S", -1)
     names = [f"s{n}" for n in range(100)]
     await asyncio.gather(*(server.register(name, "i") for name in names))
-    table = DigestTable(server.registry, tags_digest, lambda: 0)
+    table = DigestTable(server.registry.unfiltered, tags_digest, lambda: 0)
     refreshing = asyncio.create_task(table.refresh())
     await asyncio.sleep(0)
     (passed,) = table.rows
@@ -24,7 +24,7 @@ async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_tol
     await refreshing
     told = table.index()
     assert table.rows[passed] == (passed, ())
-    assert told < (server.registry.catalog.service_revision(passed) or 0)
+    assert told < (server.registry.unfiltered.catalog.service_revision(passed) or 0)
 
     await table.refresh()
 

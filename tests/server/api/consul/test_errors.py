@@ -58,7 +58,7 @@ async def test_a_wrong_write(
 
     assert words in answer.text
     assert answer.headers["content-type"].startswith("text/plain")
-    assert server.registry.catalog.services.instance_count == 0
+    assert server.registry.unfiltered.catalog.services.instance_count == 0
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from waypost._server.catalog.tables.events import EVENTS_MAX
 
 async def fire(server: Mounted, name: str, payload: bytes = b"") -> int:
     await server.ask(f"/v1/event/fire/{name}", method="PUT", content=payload)
-    return server.registry.revision
+    return server.registry.unfiltered.revision
 
 
 async def test_an_event_has_the_fields_of_consul(server: Mounted) -> None:

@@ -57,7 +57,7 @@ async def test_a_missing_key_is_404_with_nothing_but_its_index(server: Mounted) 
 
     await put(server, "other")
     await put(server, "another")
-    assert index_of(await server.ask("/v1/kv/none", 404)) == server.registry.revision > 1
+    assert index_of(await server.ask("/v1/kv/none", 404)) == server.registry.unfiltered.revision > 1
     assert (await server.ask("/v1/kv/", 400)).text == "Missing key name"
 
 

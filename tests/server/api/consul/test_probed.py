@@ -139,14 +139,14 @@ async def test_no_probe_of_the_registry_itself_brings_it_a_script(server: Mounte
         probe["Header"] = {name: ["chunked"]}  # with a second request in the body
         body = {"Name": "web", "Port": 80, "Check": probe}
         await server.ask(REGISTER, method="PUT", json=body)
-        (state,) = server.registry.checks("web", "web")
+        (state,) = server.registry.unfiltered.catalog.checks.own(("web", "web"))
         assert state.check.headers == {}, "how long a request is, the prober says"
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
 async def test_no_other_door_takes_a_script(server: Mounted) -> None:
     await server.register("job", "job")
-    path, name = "/api/v1/services/job/instances/job/checks/c", server.registry.name
+    path, name = "/api/v1/services/job/instances/job/checks/c", server.registry.unfiltered.name
     answer = await server.ask(path, 400, method="PUT", json={"kind": "script"})
     assert "kind" in answer.text
     check = Check("c", kind="script", args=("true",), runs_on=name)
@@ -158,9 +158,9 @@ async def test_no_other_door_takes_a_script(server: Mounted) -> None:
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
 async def test_a_script_of_another_node_is_left_to_that_one(server: Mounted) -> None:
-    await server.register("job", "job", node=server.registry.name)
+    await server.register("job", "job", node=server.registry.unfiltered.name)
     theirs = Check("c", kind="script", args=("true",), runs_on="elsewhere", interval_ms=1_000)
-    own = msgspec.structs.replace(theirs, id="own", runs_on=server.registry.name)
+    own = msgspec.structs.replace(theirs, id="own", runs_on=server.registry.unfiltered.name)
     await server.registry.write([PutCheck("job", "job", "", each) for each in (theirs, own)])
 
     await until_status(server, "own", "passing")

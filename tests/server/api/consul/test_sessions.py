@@ -31,7 +31,7 @@ async def test_a_session_has_the_fields_and_defaults_of_consul(server: Mounted) 
     assert shown == {
         "ID": session,
         "Name": "",
-        "Node": server.registry.name,
+        "Node": server.registry.unfiltered.name,
         "LockDelay": 15_000_000_000,
         "Behavior": "release",
         "TTL": "",
@@ -136,7 +136,7 @@ async def test_lists_are_of_all_or_of_a_node_by_id(server: Mounted) -> None:
 
     listed = await server.ask("/v1/session/list")
     assert [each["ID"] for each in listed.json()] == sessions
-    of_node = await server.ask(f"/v1/session/node/{server.registry.name}")
+    of_node = await server.ask(f"/v1/session/node/{server.registry.unfiltered.name}")
     assert of_node.json() == listed.json()
     assert (await server.ask("/v1/session/node/elsewhere")).json() == []
     await server.ask("/v1/session/node/", 400)
@@ -165,7 +165,7 @@ async def test_a_session_may_take_its_keys_with_it(server: Mounted) -> None:
 
 async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -> None:
     one = await create(server, TTL="10s")
-    revision = server.registry.revision
+    revision = server.registry.unfiltered.revision
     node = server.standalone.node
     held = node.sessions.find(session_of(one))
     assert held is not None
@@ -175,7 +175,7 @@ async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -
 
     assert answer.json() == [await info(server, one)]
     assert "x-consul-index" not in answer.headers
-    assert server.registry.revision == revision
+    assert server.registry.unfiltered.revision == revision
     assert held.heard_ns > heard_ns
 
 

@@ -24,7 +24,7 @@ async def test_what_is_set_is_told_without_its_value_and_what_is_read_with_it(
 
     assert done["Errors"] is None
     written, read = (each["KV"] for each in done["Results"])
-    index = server.registry.revision
+    index = server.registry.unfiltered.revision
     assert written == {
         "LockIndex": 0,
         "Key": "a",
@@ -38,7 +38,7 @@ async def test_what_is_set_is_told_without_its_value_and_what_is_read_with_it(
 
 async def test_one_that_fails_changes_nothing_and_names_what_failed(server: Mounted) -> None:
     await transact(server, step("set", "a", b"1"))
-    index = server.registry.revision
+    index = server.registry.unfiltered.revision
 
     failed = await transact(
         server,
@@ -87,7 +87,7 @@ async def test_every_verb_does_what_it_says(server: Mounted) -> None:
         server,
         *[step("set", key, b"v") for key in ("t/1", "t/2", "d", "e", "c", "tree/1", "tree/2")],
     )
-    index = server.registry.revision
+    index = server.registry.unfiltered.revision
 
     done = await transact(
         server,
@@ -123,20 +123,20 @@ async def test_every_verb_does_what_it_says(server: Mounted) -> None:
 
 async def test_one_that_only_reads_writes_nothing_and_says_how_fresh_it_is(server: Mounted) -> None:
     await transact(server, step("set", "a", b"1"))
-    revision = server.registry.revision
+    revision = server.registry.unfiltered.revision
 
     answer = await server.ask("/v1/txn?consistent", method="PUT", json=[step("get", "a")])
 
     assert answer.json()["Results"][0]["KV"]["Value"] == "MQ=="
     assert answer.headers["x-consul-knownleader"] == "true"
-    assert server.registry.revision == revision
+    assert server.registry.unfiltered.revision == revision
     failed = await transact(server, step("get", "none"), status=409)
     assert failed["Errors"] == [{"OpIndex": 0, "What": 'key "none" doesn\'t exist'}]
 
 
 async def test_what_it_does_wakes_who_waits(server: Mounted) -> None:
     await transact(server, step("set", "a", b"1"))
-    index = server.registry.revision
+    index = server.registry.unfiltered.revision
 
     await transact(server, step("set", "b", b"1"), step("delete", "a"))
 

@@ -52,11 +52,11 @@ async def everything(server: Mounted) -> dict[str, Any]:
 
 
 async def test_a_node_its_service_their_checks_and_a_key_come_in_one_entry(server: Mounted) -> None:
-    before = server.registry.revision
+    before = server.registry.unfiltered.revision
 
     done = await transact(server, *WEB)
 
-    index = server.registry.revision
+    index = server.registry.unfiltered.revision
     assert index == before + 1
     assert done["Errors"] is None
     made_node, made_service, made_check, disk, made_key = done["Results"]
@@ -92,7 +92,7 @@ async def test_a_node_its_service_their_checks_and_a_key_come_in_one_entry(serve
 
 async def test_what_is_read_is_what_was_set_and_costs_no_entry(server: Mounted) -> None:
     written = (await transact(server, *WEB))["Results"]
-    revision = server.registry.revision
+    revision = server.registry.unfiltered.revision
     reads = (
         node("get", "m1"),
         service("get", "m1", "web-1"),
@@ -104,14 +104,14 @@ async def test_what_is_read_is_what_was_set_and_costs_no_entry(server: Mounted) 
 
     assert answer.json()["Results"] == written[:4]
     assert answer.headers["x-consul-knownleader"] == "true"
-    assert server.registry.revision == revision
+    assert server.registry.unfiltered.revision == revision
     both = await transact(server, key("get", "web/deployed"), reads[0], key("get-tree", "web/"))
     assert [list(each) for each in both["Results"]] == [["KV"], ["Node"], ["KV"]]
 
 
 async def test_one_that_fails_changes_nothing_and_names_each_that_failed(server: Mounted) -> None:
     await transact(server, *WEB)
-    index, before = server.registry.revision, await everything(server)
+    index, before = server.registry.unfiltered.revision, await everything(server)
     other = index + 9
 
     failed = await refused(
@@ -157,7 +157,7 @@ async def test_with_the_index_that_it_was_read_at_a_thing_is_set_once(server: Mo
         service("cas", "m1", "web-1", Service="web", Port=80, ModifyIndex=0),
         check("cas", "m1", "disk", Status="passing", ModifyIndex=0),
     )
-    index = server.registry.revision
+    index = server.registry.unfiltered.revision
     steps = (
         node("cas", "m1", Address="10.0.0.9", ModifyIndex=index),
         service("cas", "m1", "web-1", Service="web", Port=81, ModifyIndex=index),
@@ -170,7 +170,9 @@ async def test_with_the_index_that_it_was_read_at_a_thing_is_set_once(server: Mo
     assert done["Results"][1]["Service"]["Port"] == 81
     assert done["Results"][2]["Check"]["Status"] == "warning"
     assert [number for number, _ in await refused(server, *steps)] == [0, 1, 2]
-    index = server.registry.revision - 1  # of what was done: the refused one is an entry too
+    index = (
+        server.registry.unfiltered.revision - 1
+    )  # of what was done: the refused one is an entry too
     await transact(
         server,
         service("delete-cas", "m1", "web-1", ModifyIndex=index),
@@ -250,7 +252,7 @@ async def test_it_sees_what_an_agent_registered_and_leaves_its_checks_to_it(
 
 async def test_who_waits_for_a_service_is_woken_by_it(server: Mounted) -> None:
     await transact(server, *WEB)
-    index = server.registry.revision
+    index = server.registry.unfiltered.revision
 
     await transact(server, check("set", "m1", "disk", Status="critical"))
 
@@ -267,13 +269,13 @@ async def test_who_watches_machines_says_that_one_died_and_that_it_is_back(serve
     await transact(server, *WEB)
     lost = check("set", "m1", "serfHealth", Status="critical", Output="unreachable")
 
-    revision = server.registry.revision
+    revision = server.registry.unfiltered.revision
     done = await transact(server, check("get", "m1", "disk"), lost)
     assert not await is_used(revision)
     shown = (await server.ask("/v1/health/node/m1")).json()
     assert {each["CheckID"]: each["Status"] for each in shown}["serfHealth"] == "critical"
 
-    revision = server.registry.revision
+    revision = server.registry.unfiltered.revision
     index = done["Results"][1]["Check"]["ModifyIndex"]
     await transact(server, check("delete-cas", "m1", "serfHealth", ModifyIndex=index))
     assert await is_used(revision)
@@ -297,7 +299,7 @@ async def test_a_session_ends_with_the_check_that_it_lived_by(server: Mounted) -
 
 
 async def test_the_node_of_the_registry_itself_is_there(server: Mounted) -> None:
-    name = server.registry.name
+    name = server.registry.unfiltered.name
 
     done = await transact(
         server,
@@ -334,7 +336,7 @@ async def test_what_is_no_operation_is_named_with_its_number(server: Mounted) ->
         ((number, told),) = await refused(server, fine, wrong)
         assert number == 1
         assert what in told, told
-    assert server.registry.catalog.nodes.entries == {}
+    assert server.registry.unfiltered.catalog.nodes.entries == {}
 
 
 async def test_weights_that_nothing_can_have_are_1_in_the_catalog(server: Mounted) -> None:

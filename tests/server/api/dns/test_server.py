@@ -444,7 +444,7 @@ async def test_nothing_but_the_configured_servers_is_ever_asked() -> None:
 
 async def test_the_registry_is_found_by_its_own_name_and_its_node_by_its_own_address() -> None:
     async with serving() as world:
-        name = world.registry.name
+        name = world.registry.unfiltered.name
         port = world.native_address.rpartition(":")[2]
         await world.register("box", "b", "172.17.0.2", node=name)
 

@@ -236,7 +236,7 @@ async def test_a_copy_that_was_superseded_natively_neither_takes_its_id_back_nor
     await server.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
     await server.ask(ONE, method="DELETE")
 
-    assert server.registry.record("orders", newer.id).instance.port == 8081
+    assert server.registry.unfiltered.record("orders", newer.id).instance.port == 8081
 
 
 async def test_without_heartbeats_an_instance_goes(server: Mounted) -> None:
@@ -252,8 +252,8 @@ async def test_a_lease_ends_after_twice_its_duration(server: Mounted) -> None:
     for duration_s in (1, 90, 604_800, 2**31 - 1):
         await register(server, leaseInfo={"durationInSecs": duration_s})
 
-        record = server.registry.record("orders", "10.0.0.1:orders:8080")
-        session = server.registry.catalog.sessions.find(record.session)
+        record = server.registry.unfiltered.record("orders", "10.0.0.1:orders:8080")
+        session = server.registry.unfiltered.catalog.sessions.find(record.session)
         assert session is not None
         assert session.ttl_ms == 2_000 * duration_s
         assert (await shown(server))["leaseInfo"]["durationInSecs"] == duration_s

@@ -25,11 +25,11 @@ async def change(server: Mounted, chance: random.Random) -> None:
             weight = chance.choice((None, 0.0, 2.0))
             await server.register(service, instance_id, meta=meta, weight=weight)
         case 2:
-            known = server.registry.catalog.service(service) or {}
+            known = server.registry.unfiltered.catalog.service(service) or {}
             if instance_id in known:
                 await server.registry.deregister(service, instance_id)
         case 3:
-            known = server.registry.catalog.service(service) or {}
+            known = server.registry.unfiltered.catalog.service(service) or {}
             if instance_id in known:
                 health = chance.choice(HEALTHS)
                 await server.registry.set_health(service, instance_id, health, "override: DOWN")
@@ -52,13 +52,13 @@ async def test_a_list_that_was_kept_up_to_date_is_the_same_as_a_new_one(
     server: Mounted, seed: int
 ) -> None:
     chance = random.Random(seed)
-    kept = CatalogView(server.registry)
+    kept = CatalogView(server.registry.unfiltered)
     for _ in range(60):
         for _ in range(chance.randrange(1, 4)):
             await change(server, chance)
         form = chance.choice(FORMS)
         for what in ("all", "delta"):
-            new = CatalogView(server.registry)
+            new = CatalogView(server.registry.unfiltered)
             assert await kept.told(what, form, gzip=False) == await new.told(what, form, gzip=False)
 
 
@@ -67,7 +67,7 @@ async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
 ) -> None:
     for number in range(300):
         await server.register(f"s{number % 3}", f"i{number}")
-    view = CatalogView(server.registry)
+    view = CatalogView(server.registry.unfiltered)
 
     async def change_all() -> None:
         for number in range(0, 300, 7):
@@ -88,11 +88,11 @@ async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
     server: Mounted, seed: int
 ) -> None:
     chance = random.Random(seed)
-    view = CatalogView(server.registry)
+    view = CatalogView(server.registry.unfiltered)
     for _ in range(20):
         await change(server, chance)
     mine = by_id(json.loads(b"".join(await view.told("all", "json", gzip=False))))
-    catalog = server.registry.catalog
+    catalog = server.registry.unfiltered.catalog
     for _ in range(60):
         # What came before is older than the deltas' window.
         catalog.now_ms += WINDOW_MS + 1

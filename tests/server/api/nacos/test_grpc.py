@@ -102,7 +102,7 @@ async def test_a_client_that_comes_back_keeps_its_incarnation_and_a_drain(world:
 
     await new.register("web", 1)
     old.transport.abort()
-    await until(lambda: len(world.server.registry.catalog.sessions) == 1)
+    await until(lambda: len(world.server.registry.unfiltered.catalog.sessions) == 1)
 
     (after,) = world.records("web")
     assert (after.instance, after.health) == (before.instance, "draining")

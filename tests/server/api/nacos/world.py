@@ -27,7 +27,7 @@ class World:
         return peer
 
     def records(self, service: str) -> list[Record]:
-        return list(self.server.registry.catalog.records(service))
+        return list(self.server.registry.unfiltered.catalog.records(service))
 
     async def http(self, request: str, status: int = 200, **params: Any) -> Any:
         method, path = request.split()

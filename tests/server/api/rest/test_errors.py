@@ -7,12 +7,12 @@ import math
 from typing import Any
 
 import pytest
-from tests.server.api.rest.world import INSTANCE, World, check_problem, of
+from tests.server.api.rest.world import INSTANCE, World, check_problem, of, reading_through
 
 from waypost._protocol.wire import Resolve, Resolved
 from waypost._server.api.http_server import requests
 from waypost._server.api.rest.errors import error_answer
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.unfiltered import LocalView
 from waypost.errors import (
     CorruptData,
     Invalid,
@@ -76,12 +76,12 @@ def test_who_is_to_come_back_later_is_told_when(seconds: float) -> None:
     assert int(response.headers["retry-after"]) == math.ceil(seconds)
 
 
-class Broken(NodeRegistry):
+class Broken(LocalView):
     async def resolve(self, request: Resolve) -> Resolved:
         raise KeyError("the secret inside")
 
 
-@pytest.mark.parametrize("registry_class", [Broken])
+@pytest.mark.parametrize("registry_class", [reading_through(Broken)])
 async def test_a_mistake_of_ours_is_logged_and_not_shown(world: World) -> None:
     records: list[logging.LogRecord] = []
     handler = logging.Handler()
@@ -99,12 +99,12 @@ async def test_a_mistake_of_ours_is_logged_and_not_shown(world: World) -> None:
     assert isinstance(record.exc_info[1], KeyError)
 
 
-class Stale(NodeRegistry):
+class Stale(LocalView):
     async def resolve(self, request: Resolve) -> Resolved:
         raise TooStale(f"more than {request.max_stale_ms} ms old")
 
 
-@pytest.mark.parametrize("registry_class", [Stale])
+@pytest.mark.parametrize("registry_class", [reading_through(Stale)])
 async def test_a_bound_on_staleness_reaches_the_registry(world: World) -> None:
     assert "1500 ms" in (await world.get(of("web") + "?max_stale=1.5s", 503))["detail"]
     assert "20 ms" in (await world.get(of("web") + "?max_stale=20ms", 503))["detail"]

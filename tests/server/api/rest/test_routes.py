@@ -543,7 +543,7 @@ async def test_every_health_can_be_reported(world: World, health: Health) -> Non
 
     await world.post(WEB_1 + "/health", {"health": health}, 200)
 
-    record = world.registry.record("web", "web-1")
+    record = world.registry.unfiltered.record("web", "web-1")
     assert record.health == health
 
 

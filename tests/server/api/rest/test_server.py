@@ -8,11 +8,11 @@ from pathlib import Path
 
 import httpx2
 import pytest
-from tests.server.api.rest.world import INSTANCE, World, of, opened, server_of
+from tests.server.api.rest.world import INSTANCE, World, of, opened, reading_through, server_of
 
 from waypost._protocol.wire import Resolve, Resolved
 from waypost._server.api.http_server import server
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.unfiltered import LocalView
 
 
 async def alive(host: str, port: int) -> bool:
@@ -122,7 +122,7 @@ async def test_what_closes_an_idle_connection_is_that_limit(
         writer.close()
 
 
-class Slow(NodeRegistry):
+class Slow(LocalView):
     asked = False
 
     async def resolve(self, request: Resolve) -> Resolved:
@@ -131,12 +131,12 @@ class Slow(NodeRegistry):
         return await super().resolve(request)
 
 
-@pytest.mark.parametrize("registry_class", [Slow])
+@pytest.mark.parametrize("registry_class", [reading_through(Slow)])
 async def test_an_answer_that_is_due_goes_out_before_the_server_stops(world: World) -> None:
     await world.put(of("web") + "/instances/a", INSTANCE)
     asking = asyncio.create_task(world.get(of("web") + "?health=any"))
     async with asyncio.timeout(5):
-        while not world.registry.asked:  # type: ignore[attr-defined]
+        while not world.registry.unfiltered.asked:  # type: ignore[attr-defined]
             await asyncio.sleep(0.001)
 
     await world.server.stop()

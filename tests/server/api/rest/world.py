@@ -14,6 +14,7 @@ from waypost._server.api.rest.app import JsonDoor
 from waypost._server.cluster.bootstrap import NodeConfig, open_node
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.unfiltered import LocalView
 
 INSTANCE = {"host": "127.0.0.1", "port": 9, "ttl": 0}
 
@@ -81,8 +82,19 @@ def check_problem(answer: httpx2.Response) -> None:
     assert problem["retryable"] in (True, False)
 
 
+def reading_through(view: type[LocalView]) -> Callable[[Node], NodeRegistry]:
+    """Return a factory of registries that read through a subclass of the local view."""
+
+    def make(node: Node) -> NodeRegistry:
+        registry = NodeRegistry(node)
+        registry.unfiltered = view(node, None)
+        return registry
+
+    return make
+
+
 def server_of(registry: NodeRegistry, host: str = "127.0.0.1", port: int = 0) -> HttpServer:
-    return HttpServer(Doors(JsonDoor(registry), {}, Hosts()), registry.files, host, port)
+    return HttpServer(Doors(registry, JsonDoor(registry), {}, Hosts()), registry.files, host, port)
 
 
 @asynccontextmanager

@@ -24,7 +24,7 @@ from waypost._server.api.xds.streams import XdsStreams
 from waypost._server.app import Standalone, StandaloneThread
 from waypost._server.config import ServerConfig
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
-from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Unavailable
 from waypost.model import Instance
 
@@ -272,9 +272,14 @@ def test_one_stream_too_many_is_told_to_go_elsewhere(
 
 
 async def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
-    node = SimpleNamespace(sites=None, admit=lambda _: None, age_ms=AGE_UNKNOWN_MS)
+    reads = SimpleNamespace(
+        across_sites=lambda: None,
+        on_site_change=lambda _: None,
+        admit=lambda _: None,
+        age_ms=AGE_UNKNOWN_MS,
+    )
     with pytest.raises(Unavailable, match="has not heard from a leader"):
-        XdsStreams(cast("Node", node)).begin(cast("Any", None))
+        XdsStreams(cast("ReadView", reads)).begin(cast("Any", None))
 
 
 def test_it_stops_at_once_though_streams_are_open(registry: Registry, stream: Stream) -> None:

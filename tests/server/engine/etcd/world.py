@@ -37,7 +37,7 @@ class Member:
     async def state(self) -> dict[str, str]:
         """What a linearizable read sees."""
         await self.node.barrier()
-        answer = await self.registry.resolve(Resolve("orders"))
+        answer = await self.registry.unfiltered.resolve(Resolve("orders"))
         return {r.instance.id: r.instance.version for r in answer.records}
 
     def local(self) -> dict[str, str]:

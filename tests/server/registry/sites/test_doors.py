@@ -95,7 +95,7 @@ async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World
 
 async def test_consuls_clients_can_only_read_services_of_another_datacenter(world: World) -> None:
     a, b, _ = await world.pair()
-    revisions = a.registry.revision, b.registry.revision
+    revisions = a.registry.unfiltered.revision, b.registry.unfiltered.revision
     node = {"Node": "n", "Address": "127.0.0.9"}
 
     assert (await a.ask("/v1/catalog/datacenters")).json() == ["a", "b"]
@@ -104,7 +104,7 @@ async def test_consuls_clients_can_only_read_services_of_another_datacenter(worl
         await a.ask(f"/v1/{path}?dc=b", 500, method="PUT", json=node)
     await a.ask("/v1/catalog/register", 500, method="PUT", json=node | {"Datacenter": "b"})
     await a.ask("/v1/kv/k?dc=b", 500)
-    assert (a.registry.revision, b.registry.revision) == revisions
+    assert (a.registry.unfiltered.revision, b.registry.unfiltered.revision) == revisions
 
 
 async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: World) -> None:

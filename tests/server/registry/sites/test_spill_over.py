@@ -53,13 +53,13 @@ async def test_other_instances_come_before_the_last_one_here_goes(world: World) 
     a, b, _ = await world.pair()
     watch = (await world.client(a)).watch("orders")
     await anext(watch)
-    revision = b.registry.revision
+    revision = b.registry.unfiltered.revision
 
     await a.registry.deregister("orders", "near")
 
     told = [await anext(watch), await anext(watch)]
     assert [(each.kind, each.record.site) for each in told] == [("up", "b"), ("down", "")]
-    assert b.registry.revision == revision
+    assert b.registry.unfiltered.revision == revision
 
 
 async def test_a_service_that_is_really_called_so_wins(world: World) -> None:
@@ -182,7 +182,7 @@ async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World
     token = await allow(b.standalone, "site-a", register=(), resolve=("orders",))
     (world.folder / "line").write_text(f"WAYPOST={line_of(b.standalone, token)}\n")
     a = await world.site("a", b=f"@{world.folder}/line")
-    names = a.registry.at_site("b").catalog.service_names
+    names = a.registry.unfiltered.at_site("b").catalog.service_names
     await until(names, ["orders"])
 
     grants = Grants(resolve=("secret",))
@@ -277,7 +277,7 @@ async def test_copying_a_large_site_does_not_stall_the_node(world: World) -> Non
     for service in range(60):
         instances = (Instance(f"s{service}", f"i{n}", "127.0.0.1", 1) for n in range(1_000))
         await b.registry.write([Register(each, "", "passing", "") for each in instances])
-    copy = (await world.site("a", b=link.address)).registry.at_site("b").catalog.services
+    copy = (await world.site("a", b=link.address)).registry.unfiltered.at_site("b").catalog.services
     counts = {0}
 
     link.lead_to(b)

@@ -15,7 +15,7 @@ from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.http_server.app import Answer, Handler, HttpDoor, WholeAnswer
 from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
 from waypost._server.api.http_server.router import Route, Router
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, WaypostError
 
 JSON: Final = "application/json"
@@ -36,15 +36,15 @@ class DirectoryDoor(HttpDoor[Route[Handler]]):
     preflight = WholeAnswer(204, _CORS, b"")
 
     def __init__(
-        self, router: Router[Route[Handler]], registry: NodeRegistry, directory: AgentDirectory
+        self, router: Router[Route[Handler]], reads: ReadView, directory: AgentDirectory
     ) -> None:
-        super().__init__(router, registry)
+        super().__init__(router, reads)
         self.directory = directory
 
-    def seen_by(self, registry: NodeRegistry) -> Self:
+    def seen_by(self, reads: ReadView) -> Self:
         """The directory is shared, and is told with each question what the caller may see."""
         seen = copy.copy(self)
-        seen.registry = registry
+        seen.reads = reads
         return seen
 
     async def call(

@@ -28,7 +28,7 @@ from waypost._server.api.http_server.app import Answer, Handler
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import query_pairs, read_body, read_number
 from waypost._server.api.http_server.router import Route, Router, with_heads
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, none_of
 
 _BODY_BYTES_MAX: Final = 65_536
@@ -70,7 +70,7 @@ class _Exploration(msgspec.Struct, rename="camel"):
 class ArdDoor(DirectoryDoor):
     """What is mounted under ``/.well-known``, ``/search``, ``/explore`` and ``/agents``."""
 
-    def __init__(self, registry: NodeRegistry, directory: AgentDirectory) -> None:
+    def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
         routes: list[Route[Handler]] = [
             Route("GET", "/.well-known/ard.json", ArdDoor._manifest),
             Route("GET", "/.well-known/ai-catalog.json", ArdDoor._catalog),
@@ -79,7 +79,7 @@ class ArdDoor(DirectoryDoor):
             Route("GET", "/agents", ArdDoor._list),
             Route("GET", "/agents/{identifier}", ArdDoor._one),
         ]
-        super().__init__(Router(with_heads(routes)), registry, directory)
+        super().__init__(Router(with_heads(routes)), reads, directory)
 
     def error_body(self, status: int, message: str) -> object:
         other = "INVALID_ARGUMENT" if status < 500 else "INTERNAL_ERROR"
@@ -87,7 +87,7 @@ class ArdDoor(DirectoryDoor):
 
     async def _entries(self, request: Request) -> AsyncIterator[Card]:
         origin = origin_of(request)
-        async for latest, *_ in self.directory.all(self.registry.catalog.shows):
+        async for latest, *_ in self.directory.all(self.reads.catalog.shows):
             if latest.is_listed:
                 yield ard_entry(latest, origin, self.directory.domain)
 

@@ -18,7 +18,7 @@ from waypost._server.api.agents.listings import AgentReplica, Listing, ListingKe
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import in_pieces
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import Change, Record, Revision, ServiceName, is_pickable
 
 DELETED_MAX: Final = 2_048
@@ -31,9 +31,9 @@ Shows = Callable[[ServiceName], bool]
 class AgentDirectory:
     """All listings of one node."""
 
-    def __init__(self, registry: NodeRegistry, domain: str) -> None:
+    def __init__(self, reads: ReadView, domain: str) -> None:
         self.domain = domain
-        self._registry = registry
+        self._reads = reads
         self._by_name: dict[tuple[AgentProtocol, str], dict[ListingKey, Listing]] = {}
         self._by_service: dict[ServiceName, dict[ListingKey, Listing]] = {}
         self._deleted: dict[ListingKey, None] = {}
@@ -60,7 +60,7 @@ class AgentDirectory:
             one for one in self._by_name.get((protocol, name), {}).values() if one.published_ms
         ]
         running = {each.key.service for each in known if each.replicas}
-        if len(running) > 1 and self._registry.catalog.mode != "open":
+        if len(running) > 1 and self._reads.catalog.mode != "open":
             # Or else a second service could take the calls of the first, with a higher version.
             _, owner = min(
                 (e.published_ms, e.key.service) for e in known if e.key.service in running
@@ -72,7 +72,7 @@ class AgentDirectory:
     async def catch_up(self) -> None:
         """Learn of the entries that have come or gone since the last request."""
         async with self._reading:
-            catalog, now_ms = self._registry.catalog, _now_ms()
+            catalog, now_ms = self._reads.catalog, _now_ms()
             revision, has_gap = catalog.history.revision, self._revision < catalog.history.floor
             changed: set[ServiceName] = set()
             if revision != self._revision:
@@ -95,7 +95,7 @@ class AgentDirectory:
         for key, text in descriptions_of(instance, self.domain):
             is_new = key not in self._by_service.get(key.service, ())
             listing = self._listing(key, text)
-            if is_new and change.kind != "up" and self._registry.catalog.history.floor:
+            if is_new and change.kind != "up" and self._reads.catalog.history.floor:
                 listing.published_ms = listing.updated_ms = at_ms  # it is older than the history
             if change.kind == "down" or not is_pickable(record):
                 listing.alive.discard(instance.id)
@@ -103,12 +103,12 @@ class AgentDirectory:
             elif record.health == "passing" and change.kind != "up":  # checks begin as critical
                 listing.alive.add(instance.id)
                 listing.note(text, at_ms)
-            if self._registry.catalog.service(instance.service) is None:
+            if self._reads.catalog.service(instance.service) is None:
                 self._retire(key)
 
     def _compare(self, service: ServiceName) -> None:
-        catalog = self._registry.catalog
-        revisions = catalog.service_revision(service), catalog.checks.revisions.get(service)
+        catalog = self._reads.catalog
+        revisions = catalog.service_revision(service), catalog.checks.revision_of(service)
         if self._compared.get(service) == revisions:
             return
         found = {key: list[tuple[Record, str]]() for key in self._by_service.get(service, ())}
@@ -127,7 +127,7 @@ class AgentDirectory:
         listing.alive, listing.replicas, listing.live = set(), [], []
         protocol, latest = listing.key.protocol, listing.text
         for record, text in described:
-            states = self._registry.catalog.checks.own(key_of(record))
+            states = self._reads.catalog.checks.own(key_of(record))
             state = next((each for each in states if protocol_of(each.check) == protocol), None)
             if state is None or state.check.method == "DELETE":  # any answer to that passes
                 continue

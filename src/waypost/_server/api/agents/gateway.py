@@ -12,19 +12,19 @@ from waypost._server.api.agents.mcp_registry_api import NAME_PATTERN
 from waypost._server.api.http_server.app import Answer, Handler
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.router import Route, Router, with_heads
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 
 
 class CardsDoor(DirectoryDoor):
     """The routes under ``/mcp`` and ``/a2a``."""
 
-    def __init__(self, registry: NodeRegistry, directory: AgentDirectory) -> None:
+    def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
         routes: list[Route[Handler]] = [
             Route("GET", "/mcp/{name}/server-card", CardsDoor._server_card),
             Route("GET", "/mcp/{name}/versions/{version}/server-card", CardsDoor._server_card),
             Route("GET", "/a2a/{agent}/.well-known/agent-card.json", CardsDoor._agent_card),
         ]
-        super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), registry, directory)
+        super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), reads, directory)
 
     def unknown_route(self, path: str) -> UnknownRoute:
         return UnknownRoute(
@@ -44,7 +44,7 @@ class CardsDoor(DirectoryDoor):
 
     async def _find(self, protocol: AgentProtocol, name: str, version: str) -> Listing:
         await self.directory.catch_up()
-        for listing in self.directory.versions(protocol, name, self.registry.catalog.shows):
+        for listing in self.directory.versions(protocol, name, self.reads.catalog.shows):
             if listing.is_listed and version in ("latest", listing.key.version):
                 return listing
         raise UnknownRoute(f"{name[:200]!r} is not listed. See GET /agents for the live entries.")

@@ -26,7 +26,7 @@ from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import query_pairs, read_number
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.registry.auth.audit_log import time_text
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 
 NAME_PATTERN: Final = "[^/]++/[^/]++"
 """A server's name has exactly one slash, so it does not matter whether a client escapes it."""
@@ -76,7 +76,7 @@ def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_Server
 class McpRegistryDoor(DirectoryDoor):
     """What is mounted under ``/v0.1`` and ``/v0``."""
 
-    def __init__(self, registry: NodeRegistry, directory: AgentDirectory) -> None:
+    def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
         door, one = McpRegistryDoor, "/servers/{name}/versions/{version}"
         paths: list[tuple[str, str, Handler]] = [
             ("GET", "/servers", door._list),
@@ -88,7 +88,7 @@ class McpRegistryDoor(DirectoryDoor):
             ("POST", "/publish", door._refuse),
         ]
         routes = [Route(verb, v + path, do) for v in ("/v0.1", "/v0") for verb, path, do in paths]
-        super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), registry, directory)
+        super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), reads, directory)
 
     async def _list(self, request: Request) -> Answer:
         asked = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
@@ -101,7 +101,7 @@ class McpRegistryDoor(DirectoryDoor):
         with_deleted = "updated_since" in asked or _includes_deleted(request)
         search, version = asked.get("search", "").lower(), asked.get("version", "")
         found: list[_ServerVersion] = []
-        async for listings in self.directory.all(self.registry.catalog.shows, ("mcp", after[0])):
+        async for listings in self.directory.all(self.reads.catalog.shows, ("mcp", after[0])):
             if len(found) > limit:
                 break
             if search in listings[0].key.name.lower():
@@ -121,7 +121,7 @@ class McpRegistryDoor(DirectoryDoor):
 
     async def _find(self, request: Request, name: str, version: str) -> list[_ServerVersion]:
         await self.directory.catch_up()
-        listings = self.directory.versions("mcp", name, self.registry.catalog.shows)
+        listings = self.directory.versions("mcp", name, self.reads.catalog.shows)
         versions = _versions_of(listings, with_deleted=_includes_deleted(request))
         found = [each for each in versions if each.is_called(version)]
         if not found:

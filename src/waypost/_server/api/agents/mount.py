@@ -5,15 +5,15 @@ from waypost._server.api.agents.ard_api import ArdDoor
 from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.gateway import CardsDoor
 from waypost._server.api.agents.mcp_registry_api import McpRegistryDoor
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 
 
-def agents_doors(registry: NodeRegistry, domain: str) -> dict[str, DirectoryDoor]:
+def agents_doors(reads: ReadView, domain: str) -> dict[str, DirectoryDoor]:
     """The doors by the first segment of their paths."""
-    directory = AgentDirectory(registry, domain or "waypost.internal")
+    directory = AgentDirectory(reads, domain or "waypost.internal")
     doors = (
-        McpRegistryDoor(registry, directory),
-        ArdDoor(registry, directory),
-        CardsDoor(registry, directory),
+        McpRegistryDoor(reads, directory),
+        ArdDoor(reads, directory),
+        CardsDoor(reads, directory),
     )
     return {path.split("/")[1]: door for door in doors for path in door.router.resources}

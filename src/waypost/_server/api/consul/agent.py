@@ -53,8 +53,8 @@ from waypost._server.api.consul.names import (
     service_of,
 )
 from waypost._server.api.http_server.app import WholeAnswer
-from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.principals import is_allowed
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
 HEADER = "x-waypost-node"
@@ -89,18 +89,18 @@ class Agent:
     @property
     def is_registered(self) -> bool:
         """Whether the node was registered with an address."""
-        return self.node in self._call.registry.catalog.nodes.entries
+        return self.node in self._call.reads.catalog.nodes.entries
 
     @property
     def address(self) -> str:
         """The node's address: as known, or else that of the caller."""
         caller, nodes = self._call.caller, self.nodes
-        here = nodes.servers.get(self._call.registry.name, "")
+        here = nodes.servers.get(self._call.reads.name, "")
         return nodes.address(self.node, (here if is_here(caller) else caller) or "127.0.0.1")
 
     def records(self) -> list[Record]:
         """What is on the node, by id."""
-        catalog = self._call.registry.catalog
+        catalog = self._call.reads.catalog
         found = [
             (catalog.service(service) or {})[instance_id]
             for service, instance_id in catalog.nodes.on(self.node)
@@ -109,16 +109,16 @@ class Agent:
 
     def find(self, service_id: str) -> Record | None:
         """The instance on the node whose service has that id."""
-        found = services_on(self._call.registry.catalog, self.node, service_id)
+        found = services_on(self._call.reads.catalog, self.node, service_id)
         return found[0] if found else None
 
     def find_check(self, check_id: str) -> CheckState | None:
         """The check with that id, of the node or of what is on it."""
-        return self._call.registry.catalog.check_on(self.node, check_id)
+        return self._call.reads.catalog.check_on(self.node, check_id)
 
     def named(self, name: str) -> list[Record]:
         """The instances of a service on the node: found by whichever of the two has fewer."""
-        catalog, service = self._call.registry.catalog, service_of(name)
+        catalog, service = self._call.reads.catalog, service_of(name)
         records = (catalog.service(service) if catalog.shows(service) else None) or {}
         keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
         if len(keys) > len(records):
@@ -130,10 +130,10 @@ class Agent:
         """The id of a service's instance in the registry: see ``names``."""
         state = self._call.state
         return instance_id(
-            self._call.registry.catalog.service(service) or {},
+            self._call.reads.catalog.service(service) or {},
             service_id,
             self.node,
-            is_alone=len(state.servers()) == 1 and self.node == self._call.registry.name,
+            is_alone=len(state.servers()) == 1 and self.node == self._call.reads.name,
         )
 
 
@@ -158,7 +158,7 @@ def _node_of_call(call: Call) -> str:
     named = call.query.headers.get(HEADER) or call.query.one("node")
     if named:
         return named
-    return call.registry.name if is_here(call.caller) else call.caller
+    return call.reads.name if is_here(call.caller) else call.caller
 
 
 # What is read
@@ -168,7 +168,7 @@ async def self_(call: Call) -> WholeAnswer:
     """Describe the agent: its node, and this server."""
     agent, state = Agent(call), call.state
     shown = agent.nodes.shown(agent.node, agent.address)
-    leader = dict(state.servers()).get(call.registry.leader, "")
+    leader = dict(state.servers()).get(call.reads.leader, "")
     config = {
         "Datacenter": state.datacenter,
         "PrimaryDatacenter": state.datacenter,
@@ -183,7 +183,7 @@ async def self_(call: Call) -> WholeAnswer:
     consul = {
         "bootstrap": "false",
         "known_datacenters": str(1 + len(state.sites)),
-        "leader": str(call.registry.source == "leader").lower(),
+        "leader": str(call.reads.source == "leader").lower(),
         "leader_addr": leader,
         "server": str(agent.is_server).lower(),
     }
@@ -243,7 +243,7 @@ async def service(call: Call) -> WholeAnswer:
     shown = _hashed(call, record)
     while known == shown["ContentHash"] and (seconds := left_s()) > 0:
         name = record.instance.service
-        await call.hold(call.state.topic(name), call.registry.revision, seconds)
+        await call.hold(call.state.topic(name), call.reads.revision, seconds)
         if call.state.waits.is_closing:
             break
         record = agent.find(call.rest)
@@ -324,7 +324,7 @@ def _told(call: Call, code: int, reason: str, shown: Any) -> WholeAnswer:
 
 async def leader(call: Call) -> WholeAnswer:
     """The address of the leader; empty while there is none."""
-    return call.plain(dict(call.state.servers()).get(call.registry.leader, ""))
+    return call.plain(dict(call.state.servers()).get(call.reads.leader, ""))
 
 
 async def peers(call: Call) -> WholeAnswer:
@@ -344,7 +344,7 @@ async def register_service(call: Call) -> WholeAnswer:
     instance = want.instance(instance_id, agent.node, address)
     forms = [*([want.form.check] if want.form.check is not None else []), *want.form.checks]
     forms = [form for form in forms if not form.is_empty]
-    own = call.registry.catalog.checks.own((want.service, instance_id))
+    own = call.reads.catalog.checks.own((want.service, instance_id))
     known = {state.check.id: state for state in own}
     commands = [*_node_commands(agent, address), Register(instance)]
     given = set[str]()
@@ -375,7 +375,7 @@ async def deregister_service(call: Call) -> WholeAnswer:
     record = await _certain_record(call, agent, call.rest)
     instance = record.instance
     commands: list[Command] = [Deregister(instance.service, instance.id)]
-    if is_last(call.registry.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
+    if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
         commands.append(DropNode(agent.node))
     await call.write(commands, may_be_gone=True)
     return WholeAnswer.of()
@@ -394,7 +394,7 @@ async def service_maintenance(call: Call) -> WholeAnswer:
         await call.write([PutCheck(instance.service, instance.id, "", check, "critical")])
         return WholeAnswer.of()
     commands: list[Command] = []
-    held = call.registry.catalog.checks.own((instance.service, instance.id))
+    held = call.reads.catalog.checks.own((instance.service, instance.id))
     if any(state.check.id == check_id for state in held):
         commands.append(DropCheck(instance.service, instance.id, "", check_id))
     if record.health == "draining":  # draining is shown as maintenance, so this ends it
@@ -414,7 +414,7 @@ async def node_maintenance(call: Call) -> WholeAnswer:
         await call.write([PutCheck("", "", agent.node, check, "critical")])
     elif any(
         state.check.id == NODE_MAINTENANCE
-        for state in call.registry.catalog.checks.of_node(agent.node)
+        for state in call.reads.catalog.checks.of_node(agent.node)
     ):
         await call.write([DropCheck("", "", agent.node, NODE_MAINTENANCE)])
     return WholeAnswer.of()
@@ -435,7 +435,7 @@ async def _certain_record(call: Call, agent: Agent, service_id: str) -> Record:
     return record
 
 
-def is_last(catalog: Catalog, node: str, going: int) -> bool:
+def is_last(catalog: CatalogReader, node: str, going: int) -> bool:
     """Whether a node was registered only with its services, and the last of them leaves."""
     entry = catalog.nodes.entries.get(node)
     return (

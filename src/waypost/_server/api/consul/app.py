@@ -22,6 +22,7 @@ from waypost._server.api.consul.unsupported import why_absent
 from waypost._server.api.http_server.app import Answer, HttpDoor, WholeAnswer
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 
 DATACENTER: Final = "dc1"
 PREFIX: Final = "/v1/"
@@ -42,14 +43,15 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
 
     def __init__(self, registry: NodeRegistry, address: str, datacenter: str = DATACENTER) -> None:
         """``address``: of the node's native port."""
-        super().__init__(Router(ROUTES, {"rest": ".*"}), registry)
-        self.state = ConsulState(registry, address, datacenter)
+        super().__init__(Router(ROUTES, {"rest": ".*"}), registry.unfiltered)
+        self._registry = registry
+        self.state = ConsulState(self.reads, address, datacenter)
 
-    def seen_by(self, registry: NodeRegistry) -> "ConsulDoor":
-        """Return a copy that reads through a filtered registry."""
+    def seen_by(self, reads: ReadView) -> "ConsulDoor":
+        """Return a copy that reads through a filtered view."""
         seen = copy.copy(self)
-        seen.registry = registry
-        seen.state = self.state.seen_by(registry)
+        seen.reads = reads
+        seen.state = self.state.seen_by(reads)
         return seen
 
     def at_once(self, scope: Scope) -> WholeAnswer | None:
@@ -61,15 +63,13 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
             or (is_passing := _PLAIN.get(scope["query_string"])) is None
         ):
             return None
-        registry, name = self.registry, path[len(_OF_SERVICES) :]
-        if registry.sites and (
-            name in self.state.timed_indexes or not registry.sites.find(name).is_plain
-        ):
+        reads, name = self.reads, path[len(_OF_SERVICES) :]
+        if self.state.sites and (name in self.state.timed_indexes or not reads.is_local(name)):
             return None
-        if registry.catalog.service(name) is None:
+        if reads.catalog.service(name) is None:
             return None
         body = self.state.entries(name, is_passing=is_passing)
-        headers = read_headers(registry, service_index(registry.catalog, name))
+        headers = read_headers(reads, service_index(reads.catalog, name))
         return WholeAnswer(200, [*headers, (b"content-type", JSON)], body)
 
     def close(self) -> None:
@@ -100,7 +100,7 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         caller = client[0] if client else ""
         rest = parameters.get("rest", "")
         state = self._state_for(route, query.datacenter.lower()) if self.state.sites else self.state
-        return await route.handler(Call(state, rest, query, caller, request))
+        return await route.handler(Call(self._registry, state, rest, query, caller, request))
 
     def _state_for(self, route: Route[Handler], datacenter: str) -> ConsulState:
         """Only services are read from another site.  Consul's agent ignores the datacenter."""
@@ -113,8 +113,7 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
                 f"No path to datacenter: this node has only a read-only copy of the services of "
                 f"{datacenter}: send this request to a node there",
             )
-        assert self.registry.sites is not None
-        self.registry.sites.others[datacenter].require_fresh()
+        self.state.sites[datacenter].reads.require_fresh()
         return self.state.sites[datacenter]
 
     def other_method(self, method: str, allowed: Iterable[str]) -> Answer:

@@ -30,11 +30,10 @@ from waypost._client.rng import draw
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.disconnects import ClientGone, disconnected
 from waypost._server.catalog.rows import Records
-from waypost._server.catalog.state import Catalog
 from waypost._server.registry.chunking import in_pieces
-from waypost._server.registry.operations.keys import KeyVerbs
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
 TIMED: Final = 1 << 50
@@ -49,7 +48,7 @@ CROWDED_WAIT_S: Final = 1.0
 Wake = Callable[[], None]
 LOOK_S: Final = 0.01
 """Changes within this time are examined together."""
-Digest = Callable[[Catalog, ServiceName], Hashable]
+Digest = Callable[[CatalogReader, ServiceName], Hashable]
 
 
 class Topic(Protocol):
@@ -71,8 +70,8 @@ class Topic(Protocol):
 class Waits:
     """All blocking queries that wait at this door."""
 
-    def __init__(self, registry: NodeRegistry) -> None:
-        self._registry = registry
+    def __init__(self, reads: ReadView) -> None:
+        self._reads = reads
         self._wakes: set[Wake] = set()
         self.is_closing = False
 
@@ -91,7 +90,7 @@ class Waits:
         Raises ``TooStale`` where the answer might be older than what the client knows.  The answer
         is to be made before anything else is awaited.
         """
-        is_of_this_life = _is_timed(topic, since) or await self._registry.has_reached(since, wait_s)
+        is_of_this_life = _is_timed(topic, since) or await self._reads.has_reached(since, wait_s)
         if not is_of_this_life:
             wait_s = min(wait_s, AHEAD_S)
         if since > 0 and not self._is_over(topic, since):
@@ -99,7 +98,7 @@ class Waits:
         return max(topic.index(), since if is_of_this_life else 1, 1)
 
     def _is_over(self, topic: Topic, since: Revision) -> bool:
-        has_reached = self._registry.revision >= since or _is_timed(topic, since)
+        has_reached = self._reads.revision >= since or _is_timed(topic, since)
         return self.is_closing or (has_reached and topic.has_changed(since))
 
     async def _wait(self, topic: Topic, since: Revision, wait_s: float, receive: Receive) -> None:
@@ -148,18 +147,18 @@ def remaining(wait_s: float) -> Callable[[], float]:
 class ServiceTopics:
     """The topics of single services, and the queries that changes of their checks wake."""
 
-    def __init__(self, registry: NodeRegistry) -> None:
-        self._registry = registry
+    def __init__(self, reads: ReadView) -> None:
+        self._reads = reads
         self._wakes: dict[ServiceName, dict[Wake, None]] = {}
         self._stop: Callable[[], None] | None = None
 
     def topic(self, name: ServiceName) -> "ServiceTopic":
-        return ServiceTopic(self, self._registry, name)
+        return ServiceTopic(self, self._reads, name)
 
     def watch_checks(self, name: ServiceName, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` at each change of a check or of a node that affects a service."""
         if self._stop is None:
-            self._stop = self._registry.on_checks(self._rechecked)
+            self._stop = self._reads.on_checks(self._rechecked)
         self._wakes.setdefault(name, {})[wake] = None
 
         def unwatch() -> None:
@@ -182,20 +181,20 @@ class ServiceTopics:
 class ServiceTopic:
     """The instances of one service, their checks, and those of their nodes."""
 
-    __slots__ = ("_name", "_registry", "_services")
+    __slots__ = ("_name", "_reads", "_services")
 
-    def __init__(self, services: ServiceTopics, registry: NodeRegistry, name: ServiceName) -> None:
+    def __init__(self, services: ServiceTopics, reads: ReadView, name: ServiceName) -> None:
         self._services = services
-        self._registry = registry
+        self._reads = reads
         self._name = name
 
     def index(self) -> Revision:
         """The revision of its latest change; the present revision if there is no such service."""
-        return service_index(self._registry.catalog, self._name)
+        return service_index(self._reads.catalog, self._name)
 
     def has_changed(self, since: Revision) -> bool:
         """Whether it changed; of a removed service, whether it may have been removed since."""
-        catalog = self._registry.catalog
+        catalog = self._reads.catalog
         if catalog.service(self._name) is not None:
             return service_index(catalog, self._name) > since
         changes = catalog.since(self._name, since)
@@ -203,7 +202,7 @@ class ServiceTopic:
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` at its changes, as a watch: a drain waits for these queries, too."""
-        stop = self._registry.listen(self._name, WakingReader(wake))
+        stop = self._reads.listen(self._name, WakingReader(wake))
         unwatch = self._services.watch_checks(self._name, wake)
 
         def end() -> None:
@@ -213,12 +212,12 @@ class ServiceTopic:
         return end
 
 
-def service_index(catalog: Catalog, name: ServiceName) -> Revision:
+def service_index(catalog: CatalogReader, name: ServiceName) -> Revision:
     """The revision of a service's latest change; the present one if there is no such service."""
     revision = catalog.service_revision(name)
     if revision is None:
         return catalog.revision
-    return max(revision, catalog.checks.revisions.get(name, 0))
+    return max(revision, catalog.checks.revision_of(name))
 
 
 class Constant:
@@ -278,17 +277,17 @@ class KeyTopic:
     read again for each of those who wait.
     """
 
-    __slots__ = ("_key", "_keys", "_was_woken")
+    __slots__ = ("_key", "_reads", "_was_woken")
 
-    def __init__(self, keys: KeyVerbs, key: str) -> None:
-        self._keys = keys
+    def __init__(self, reads: ReadView, key: str) -> None:
+        self._reads = reads
         self._key = key
         self._was_woken = False
 
     def index(self) -> Revision:
         """The revision of the key; that of all keys if it does not exist."""
-        found = self._keys.catalog.keys.find(self._key)
-        return self._keys.catalog.keys.revision if found is None else found.revision
+        found = self._reads.catalog.keys.find(self._key)
+        return self._reads.catalog.keys.revision if found is None else found.revision
 
     def has_changed(self, since: Revision) -> bool:
         """Whether it was set or removed; if it does not exist, whether any key was."""
@@ -299,26 +298,26 @@ class KeyTopic:
             self._was_woken = True
             wake()
 
-        return self._keys.waits.on_key(self._key, woken)
+        return self._reads.key_waits.on_key(self._key, woken)
 
 
 class PrefixTopic:
     """All keys that begin with a prefix."""
 
-    __slots__ = ("_keys", "_prefix", "_was_woken")
+    __slots__ = ("_prefix", "_reads", "_was_woken")
 
-    def __init__(self, keys: KeyVerbs, prefix: str) -> None:
-        self._keys = keys
+    def __init__(self, reads: ReadView, prefix: str) -> None:
+        self._reads = reads
         self._prefix = prefix
         self._was_woken = False
 
     def index(self) -> Revision:
         """The revision of the latest change under it; that of all keys if it has none."""
-        return self._keys.catalog.keys.revision_under(self._prefix)
+        return self._reads.catalog.keys.revision_under(self._prefix)
 
     def has_changed(self, since: Revision) -> bool:
         """Whether anything under it was set or removed."""
-        return self._was_woken or self._keys.catalog.keys.has_changed_under(self._prefix, since)
+        return self._was_woken or self._reads.catalog.keys.has_changed_under(self._prefix, since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` at changes under it; while it has no key, also at changes beside it."""
@@ -327,42 +326,42 @@ class PrefixTopic:
             self._was_woken = True
             wake()
 
-        keys, prefix = self._keys.catalog.keys, self._prefix
+        keys, prefix = self._reads.catalog.keys, self._prefix
         is_there = next(keys.under(prefix), None) is not None
-        return self._keys.waits.on_prefix(prefix if is_there else keys.nearest(prefix), woken)
+        return self._reads.key_waits.on_prefix(prefix if is_there else keys.nearest(prefix), woken)
 
 
 class LockSessionsTopic:
     """All lock sessions."""
 
-    __slots__ = ("_keys",)
+    __slots__ = ("_reads",)
 
-    def __init__(self, keys: KeyVerbs) -> None:
-        self._keys = keys
+    def __init__(self, reads: ReadView) -> None:
+        self._reads = reads
 
     def index(self) -> Revision:
         """The revision at which the latest of them was created or ended."""
-        return self._keys.catalog.lock_sessions.revision
+        return self._reads.catalog.lock_sessions.revision
 
     def has_changed(self, since: Revision) -> bool:
         return self.index() > since
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        return self._keys.waits.on_lock_sessions(wake)
+        return self._reads.key_waits.on_lock_sessions(wake)
 
 
 class EventsTopic:
     """The latest events, all or those of one name."""
 
-    __slots__ = ("_keys", "_name")
+    __slots__ = ("_name", "_reads")
 
-    def __init__(self, keys: KeyVerbs, name: str) -> None:
-        self._keys = keys
+    def __init__(self, reads: ReadView, name: str) -> None:
+        self._reads = reads
         self._name = name
 
     def index(self) -> Revision:
         """The revision of the latest event of that name; of any name if there is none."""
-        events = self._keys.catalog.events.latest
+        events = self._reads.catalog.events.latest
         latest = events[-1].revision if events else 0
         return next(
             (each.revision for each in reversed(events) if self._name in ("", each.name)), latest
@@ -370,13 +369,13 @@ class EventsTopic:
 
     def has_changed(self, since: Revision) -> bool:
         """Whether there was one since; a forgotten event may have had that name."""
-        events = self._keys.catalog.events.latest
+        events = self._reads.catalog.events.latest
         if len(events) == events.maxlen and events[0].revision > since:
             return True
         return any(each.revision > since and self._name in ("", each.name) for each in events)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        return self._keys.waits.on_events(wake)
+        return self._reads.key_waits.on_events(wake)
 
 
 class Table:
@@ -384,9 +383,9 @@ class Table:
 
     is_slow = False
 
-    def __init__(self, registry: NodeRegistry, others: Callable[[], Revision]) -> None:
+    def __init__(self, reads: ReadView, others: Callable[[], Revision]) -> None:
         """``others`` tells the revision of what the query reads beside services."""
-        self._registry = registry
+        self._reads = reads
         self._others = others
         self._told: Revision = -1
         """The index for which waiting queries were last woken."""
@@ -400,7 +399,7 @@ class Table:
     # As a topic
 
     def index(self) -> Revision:
-        return max(self._registry.catalog.history.revision, self._others())
+        return max(self._reads.catalog.history.revision, self._others())
 
     def has_changed(self, since: Revision) -> bool:
         return self.index() > since
@@ -408,8 +407,8 @@ class Table:
     def watch(self, wake: Wake) -> Callable[[], None]:
         if not self._wakes:
             self._stops = [
-                self._registry.listen("", self),
-                self._registry.on_checks(lambda revision, services: self._soon()),  # noqa: ARG005
+                self._reads.listen("", self),
+                self._reads.on_checks(lambda revision, services: self._soon()),  # noqa: ARG005
             ]
             self._soon()  # something may have changed since the last refresh
         self._wakes[wake] = None
@@ -443,9 +442,9 @@ class Table:
 
     async def _wake_when_changed(self) -> None:
         looked_at = -1
-        while looked_at != self._registry.revision:
+        while looked_at != self._reads.revision:
             await asyncio.sleep(LOOK_S)
-            looked_at = self._registry.revision
+            looked_at = self._reads.revision
             await self.refresh()
             if (index := self.index()) != self._told:
                 self._told = index
@@ -464,10 +463,8 @@ class DigestTable(Table):
     The removal of a service moves the index to the present revision.
     """
 
-    def __init__(
-        self, registry: NodeRegistry, digest: Digest, others: Callable[[], Revision]
-    ) -> None:
-        super().__init__(registry, others)
+    def __init__(self, reads: ReadView, digest: Digest, others: Callable[[], Revision]) -> None:
+        super().__init__(reads, others)
         self._digest = digest
         self.rows: dict[ServiceName, Hashable] = {}
         """The digest of each service; up to date after ``refresh``."""
@@ -482,19 +479,19 @@ class DigestTable(Table):
         return max(min(self._changed, self._seen), self._others())
 
     async def refresh(self) -> None:
-        needed = self._registry.catalog.history.revision
+        needed = self._reads.catalog.history.revision
         async with self._refreshing:
             if self._seen >= needed:
                 return
-            catalog = self._registry.catalog
+            catalog = self._reads.catalog
             began = catalog.revision
             if self._seen < 0:  # a service may have been removed at any revision up to now
                 self._changed = began
-            async for name in in_pieces({*catalog.services.by_name, *self.rows}):
+            async for name in in_pieces({*catalog.service_names(), *self.rows}):
                 self._refresh_one(catalog, name)
             self._seen = began
 
-    def _refresh_one(self, catalog: Catalog, name: ServiceName) -> None:
+    def _refresh_one(self, catalog: CatalogReader, name: ServiceName) -> None:
         revision = catalog.service_revision(name)
         if revision == self._revisions.get(name):
             return
@@ -509,14 +506,14 @@ class DigestTable(Table):
             self._changed = max(self._changed, revision)
 
 
-def tags_digest(catalog: Catalog, name: ServiceName) -> Hashable:
+def tags_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
     """The name of a service and all its tags, sorted."""
     records = (catalog.service(name) or {}).values()
     tags = sorted({tag for record in records for tag in record.instance.tags})
     return listed_name(name, records), tuple(tags)
 
 
-def nodes_digest(catalog: Catalog, name: ServiceName) -> Hashable:
+def nodes_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
     """A hash of a service's nodes, each with the address that it would have without an entry."""
     records = catalog.records(name)
     return hash(frozenset((node_of(record.instance), record.instance.host) for record in records))

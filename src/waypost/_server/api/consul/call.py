@@ -27,6 +27,7 @@ from waypost._server.api.http_server.requests import read_body, sender_of
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import (
     TooStale,
@@ -52,10 +53,11 @@ encode_json: Final = msgspec.json.Encoder().encode
 class Call:
     """One request, as its handler sees it."""
 
-    __slots__ = ("_age_ms", "_request", "caller", "query", "registry", "rest", "state")
+    __slots__ = ("_age_ms", "_request", "caller", "query", "reads", "registry", "rest", "state")
 
     def __init__(
         self,
+        registry: NodeRegistry,
         state: ConsulState,
         rest: str,
         query: ConsulQuery,
@@ -63,7 +65,8 @@ class Call:
         request: Request,
     ) -> None:
         self.state = state
-        self.registry = state.registry
+        self.registry = registry
+        self.reads = state.reads
         self.rest = rest
         """The part of the path that the operation leaves open, percent-decoded."""
         self.query = query
@@ -100,7 +103,7 @@ class Call:
         query.check_cache_control()
         since, wait_s = query.index, query.wait_s
         await self._make_fresh()
-        if self.registry.revision == 0:
+        if self.reads.revision == 0:
             # No index may be 0, and a client that got 1 instead would miss the first change.
             with contextlib.suppress(Unavailable):
                 await self.registry.write([Sweep()])
@@ -111,17 +114,18 @@ class Call:
 
     async def read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
         """The same for a name.  Also returns its service, and the states of its sites."""
-        state, sites, query = self.state, self.registry.sites, self.query
-        if sites is None or query.datacenter or name == OWN_SERVICE:
+        state, query = self.state, self.query
+        if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
             return await self.read(state.topic_at_site(name, query.index)), name, [state]
+        across = self.reads.across_sites()
         topic = state.topic_across_sites(name, query.index)
         if query.consistency == "consistent":
-            await sites.catch_up(name)
+            await across.catch_up(name)
         index = await self.read(topic)
-        self._age_ms = sites.age_ms(
+        self._age_ms = across.age_ms_of(
             name, query.max_stale_ms if query.consistency == "stale" else -1
         )
-        found = sites.find(name)
+        found = across.locate(name)
         states = [state] if found.includes_here else []
         states += [state.sites[site.name] for site in found.sites]
         return index, found.service, states if found.instances else []
@@ -139,24 +143,24 @@ class Call:
         return await self.state.waits.hold(topic, since, wait_s, self._request.receive)
 
     async def _make_fresh(self) -> None:
-        registry, consistency = self.registry, self.query.consistency
+        reads, consistency = self.reads, self.query.consistency
         try:
             if consistency == "consistent":
-                await registry.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
+                await reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
             elif consistency == "stale":
                 max_stale_ms = self.query.max_stale_ms
                 try:
-                    await registry.make_fresh(Resolve("", PLAIN_QUERY, "default", max_stale_ms))
+                    await reads.make_fresh(Resolve("", PLAIN_QUERY, "default", max_stale_ms))
                 except TooStale:  # then Consul asks the leader
-                    await registry.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
+                    await reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
         except Unavailable as error:
-            if not registry.leader:
+            if not reads.leader:
                 raise NoLeader(f"No cluster leader: {error.message}") from None
             raise
 
     async def make_certain(self) -> None:
         """Catch up with every write that any node has acknowledged."""
-        await self.registry.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
+        await self.reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
 
     async def write(self, commands: list[Command], *, may_be_gone: bool = False) -> Revision:
         """Commit commands in one entry, and wait until this node has applied it.
@@ -164,7 +168,7 @@ class Call:
         Raises the first error; with ``may_be_gone``, what no longer exists is not an error.
         """
         if not commands:
-            return self.registry.revision
+            return self.reads.revision
         for command in commands:
             if isinstance(command, CheckCommand):
                 validate_check_command(command, self.scripts_on)
@@ -178,9 +182,9 @@ class Call:
 
     async def written(self, revision: Revision) -> None:
         """Wait until this node has applied a write, so that its client can read it here."""
-        if revision > self.registry.revision:
+        if revision > self.reads.revision:
             with contextlib.suppress(TooStale):
-                await self.registry.make_fresh(Resolve("", PLAIN_QUERY, min_revision=revision))
+                await self.reads.make_fresh(Resolve("", PLAIN_QUERY, min_revision=revision))
 
     def check_datacenter(self, name: str = "") -> None:
         """Refuse any datacenter but this one."""
@@ -213,7 +217,7 @@ class Call:
 
     def headers(self, index: Revision) -> Headers:
         """What a read says of itself."""
-        return read_headers(self.registry, index, self.query, self._age_ms)
+        return read_headers(self.reads, index, self.query, self._age_ms)
 
     def plain(self, value: Any, status: int = 200, headers: Iterable[Header] = ()) -> WholeAnswer:
         """Answer with a value that has no index: of the agent, of the node, or of a write."""
@@ -224,11 +228,11 @@ class Call:
 
 
 def read_headers(
-    registry: NodeRegistry, index: Revision, query: ConsulQuery | None = None, age_ms: int = 0
+    reads: ReadView, index: Revision, query: ConsulQuery | None = None, age_ms: int = 0
 ) -> Headers:
     """The headers of a read: its index, how old it may be, and how consistent."""
-    age_ms = age_ms or registry.age_ms
-    is_leader = registry.source == "leader" and age_ms <= LEADER_AGE_MS_MAX
+    age_ms = age_ms or reads.age_ms
+    is_leader = reads.source == "leader" and age_ms <= LEADER_AGE_MS_MAX
     effective = b"leader" if is_leader else b"stale"
     headers: Headers = []
     if query is not None:
@@ -237,7 +241,7 @@ def read_headers(
             effective = consistency.encode()
         if query.is_cached:
             headers = [(b"x-cache", b"HIT"), (b"age", b"%d" % min(age_ms // 1000, AGE_S_MAX))]
-    is_known = is_leader or bool(registry.leader)
+    is_known = is_leader or bool(reads.leader)
     if effective == b"consistent":
         age_ms = 0
     return [

@@ -61,13 +61,13 @@ async def services(call: Call) -> Answer:
 
         async def make() -> list[bytes]:
             rows = cast("dict[str, tuple[str, tuple[str, ...]]]", call.state.tags.rows)
-            shows = call.registry.catalog.shows
+            shows = call.reads.catalog.shows
             shown = dict(row for name, row in rows.items() if shows(name))
             return [encode_json(dict(sorted({**shown, OWN_SERVICE: ()}.items())))]
 
         return await call.reply_kept("services", call.state.tags, index, make)
     index = await call.read(call.state.checks)
-    catalog = call.registry.catalog
+    catalog = call.reads.catalog
     listed: dict[str, list[str]] = {}
     async for name in in_pieces((OWN_SERVICE, *catalog.service_names())):
         if entries := chosen_flat(call.query, call.view().catalog_entries(name), test):
@@ -207,7 +207,7 @@ async def deregister(call: Call) -> WholeAnswer:
     if not form.node:
         raise ConsulError(500, "Must provide node")
     await call.make_certain()
-    catalog = call.registry.catalog
+    catalog = call.reads.catalog
     commands: list[Command] = []
     if form.checkid and not form.serviceid:
         held = catalog.check_on(form.node, form.checkid)
@@ -230,7 +230,7 @@ def _service_commands(
         raise ConsulError(
             500, "Must provide service name (Service.Service) when service ID is provided"
         )
-    catalog = call.registry.catalog
+    catalog = call.reads.catalog
     want = wanted(without_odd_weights(service))
     records = catalog.service(want.service) or {}
     name = instance_id(records, want.service_id, form.node, is_alone=False)
@@ -265,7 +265,7 @@ async def _check_commands(
     status = read_status(form.status, "critical")
     check = reported_check(form, check_id)
     put = PutCheck(service, instance, of_node, check, status, form.output)
-    before = call.registry.catalog.check_on(node, check_id)
+    before = call.reads.catalog.check_on(node, check_id)
     if before is None or (before.service, before.id, before.node) == (service, instance, of_node):
         return [put]
     return [DropCheck(before.service, before.id, before.node, check_id), put]

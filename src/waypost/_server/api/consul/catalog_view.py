@@ -31,9 +31,9 @@ from waypost._server.api.consul.names import (
     shown_name,
     without_extras,
 )
-from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.transactions import IMPLIED_REVISION
 from waypost._server.registry.chunking import in_pieces, sorted_in_pieces
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
 from waypost.model import Instance, InstanceId, Record, Revision, ServiceName, resolvable
 
@@ -49,7 +49,9 @@ class NodesView:
 
     __slots__ = ("_catalog", "_known", "datacenter", "servers")
 
-    def __init__(self, catalog: Catalog, servers: list[tuple[str, str]], datacenter: str) -> None:
+    def __init__(
+        self, catalog: CatalogReader, servers: list[tuple[str, str]], datacenter: str
+    ) -> None:
         self._catalog = catalog
         self.datacenter = datacenter
         self.servers = {name: split_host_port(address)[0] for name, address in servers}
@@ -108,7 +110,7 @@ class NodesView:
         return all(meta.get(key) == value for key, value in wanted.items())
 
 
-def services_on(catalog: Catalog, node: NodeName, service_id: str) -> list[Record]:
+def services_on(catalog: CatalogReader, node: NodeName, service_id: str) -> list[Record]:
     """The instances that name a node and whose service has that id there: one, as a rule."""
     found = [
         (catalog.service(service) or {})[instance_id]
@@ -144,7 +146,9 @@ class CatalogView:
 
     __slots__ = ("_catalog", "_servers", "_usable", "has_last_resort", "nodes")
 
-    def __init__(self, catalog: Catalog, servers: list[tuple[str, str]], datacenter: str) -> None:
+    def __init__(
+        self, catalog: CatalogReader, servers: list[tuple[str, str]], datacenter: str
+    ) -> None:
         self._catalog = catalog
         self._servers = servers
         self.nodes = NodesView(catalog, servers, datacenter)

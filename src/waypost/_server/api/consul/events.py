@@ -63,8 +63,8 @@ async def fire(call: Call) -> WholeAnswer:
 async def listing(call: Call) -> WholeAnswer:
     """Show the latest, with ``name`` those of that name."""
     name = call.query.one("name")
-    index = await call.read(EventsTopic(call.registry.keys, name))
-    events = call.registry.catalog.events.latest
+    index = await call.read(EventsTopic(call.reads, name))
+    events = call.reads.catalog.events.latest
     return call.reply([_view(each) for each in events if name in ("", each.name)], index)
 
 

@@ -76,11 +76,11 @@ async def state(call: Call) -> Answer:
         return [(*by_check(each), encode_json(each)) for each in _chosen(call, checks, test)]
 
     async def make() -> list[bytes]:
-        view, catalog = call.view(), call.registry.catalog
+        view, catalog = call.view(), call.reads.catalog
         of_nodes: list[tuple[str, str, bytes]] = []
         others: list[tuple[str, str, bytes]] = []
         if wanted in ("critical", "warning"):
-            async for name, states in in_pieces(catalog.checks.nodes.copy().items()):
+            async for name, states in in_pieces(list(catalog.checks.nodes.items())):
                 others += encoded([check(each, name) for each in states if each.status == wanted])
             async for record in in_pieces(await call.state.by_trouble.find(True)):
                 if catalog.shows(record.instance.service):

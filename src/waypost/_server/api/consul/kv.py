@@ -52,16 +52,16 @@ async def get(call: Call) -> WholeAnswer:
     query, prefix = call.query, call.rest
     call.registry.note_read(prefix)
     if "keys" in query:
-        index = await call.read(PrefixTopic(call.registry.keys, prefix))
+        index = await call.read(PrefixTopic(call.reads, prefix))
         names = _names(call, prefix, query.one("separator") or query.one("seperator"))
         return call.reply(names, index) if names or not prefix else _missing(call, index)
     if "recurse" in query:
-        index = await call.read(PrefixTopic(call.registry.keys, prefix))
-        pairs = [pair_view(pair) for pair in call.registry.catalog.keys.under(prefix)]
+        index = await call.read(PrefixTopic(call.reads, prefix))
+        pairs = [pair_view(pair) for pair in call.reads.catalog.keys.under(prefix)]
         return call.reply(pairs, index) if pairs else _missing(call, index)
     key = _key_of(call)
-    index = await call.read(KeyTopic(call.registry.keys, key))
-    pair = call.registry.catalog.keys.find(key)
+    index = await call.read(KeyTopic(call.reads, key))
+    pair = call.reads.catalog.keys.find(key)
     if pair is None:
         return _missing(call, index)
     if "raw" in query:
@@ -121,7 +121,7 @@ def _missing(call: Call, index: Revision) -> WholeAnswer:
 
 def _names(call: Call, prefix: str, separator: str) -> list[str]:
     """The keys under a prefix, each only up to the first separator that follows it."""
-    pairs = call.registry.catalog.keys.under(prefix)
+    pairs = call.reads.catalog.keys.under(prefix)
     if not separator:
         return [pair.key for pair in pairs]
     names: dict[str, None] = {}

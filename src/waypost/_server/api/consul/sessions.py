@@ -133,8 +133,8 @@ async def renew(call: Call) -> WholeAnswer:
 async def info(call: Call) -> WholeAnswer:
     """Show a lock session in a list, which is empty if there is none."""
     lock_session_id = _id_of(call)
-    index = await call.read(LockSessionsTopic(call.registry.keys))
-    lock_session = call.registry.catalog.lock_sessions.find(lock_session_id)
+    index = await call.read(LockSessionsTopic(call.reads))
+    lock_session = call.reads.catalog.lock_sessions.find(lock_session_id)
     return call.reply([] if lock_session is None else [session_view(lock_session)], index)
 
 
@@ -142,17 +142,17 @@ async def of_node(call: Call) -> WholeAnswer:
     node = call.rest
     if not node:
         raise ConsulError(400, "Missing node name")
-    index = await call.read(LockSessionsTopic(call.registry.keys))
+    index = await call.read(LockSessionsTopic(call.reads))
     return call.reply(_all(call, node), index)
 
 
 async def listing(call: Call) -> WholeAnswer:
-    index = await call.read(LockSessionsTopic(call.registry.keys))
+    index = await call.read(LockSessionsTopic(call.reads))
     return call.reply(_all(call), index)
 
 
 def _all(call: Call, node: str | None = None) -> list[SessionView]:
-    lock_sessions = call.registry.catalog.lock_sessions.all()
+    lock_sessions = call.reads.catalog.lock_sessions.all()
     chosen = [each for each in lock_sessions if node is None or each.node == node]
     return [session_view(each) for each in sorted(chosen, key=lambda each: each.id)]
 

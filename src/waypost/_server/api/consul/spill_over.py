@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from waypost._server.api.consul.blocking_queries import TIMED, Topic, Wake, WakingReader
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
 _CHECKSUMS: Final = 1 << 20
@@ -26,33 +26,31 @@ class SpillTopic:
 
     def __init__(
         self,
-        registry: NodeRegistry,
+        reads: ReadView,
         timed_indexes: TimedIndexes,
         name: ServiceName,
         here: Topic,
         since: Revision,
     ) -> None:
-        assert registry.sites is not None
-        self._registry = registry
+        self._reads = reads
         self._timed_indexes = timed_indexes
-        self._sites = registry.sites
         self._name = name
         self._here = here
         self._since = since
 
     def _is_timed(self) -> bool:
-        found = self._sites.find(self._name)
+        found = self._reads.locate(self._name)
         return self._since >= TIMED or not found.is_plain or self._name in self._timed_indexes
 
     def index(self) -> Revision:
         if not self._is_timed():
             return self._here.index()
-        found, kept = self._sites.find(self._name), self._timed_indexes
-        checks = self._registry.catalog.checks.revisions.get(found.service, 0)
+        found, kept = self._reads.locate(self._name), self._timed_indexes
+        checks = self._reads.catalog.checks.revision_of(found.service)
         state = (found.version, checks) if found.instances else None
         before, index = kept.get(self._name, (None, TIMED))
         if state != before:
-            checksum = checks + self._sites.checksum(found)
+            checksum = checks + self._reads.checksum(self._name)
             if checksum % _CHECKSUMS != index % _CHECKSUMS or before is None:
                 index = _next_with(checksum, max(index + 1, int(time.time()) * _CHECKSUMS))
             if len(kept) >= _KEPT_MAX:
@@ -67,7 +65,7 @@ class SpillTopic:
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         stop_here = self._here.watch(wake)
-        stop = self._registry.across_sites().listen(self._name, WakingReader(wake))
+        stop = self._reads.across_sites().listen(self._name, WakingReader(wake))
 
         def end() -> None:
             stop_here()

@@ -23,9 +23,9 @@ from waypost._server.api.consul.blocking_queries import (
 from waypost._server.api.consul.catalog_view import CatalogView, only_passing, services_on
 from waypost._server.api.consul.spill_over import SpillTopic, TimedIndexes
 from waypost._server.api.http_server.cache import Cache
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.instance_index import InstanceIndex
 from waypost._server.registry.reads.own_service import OWN_SERVICE
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 
 _SPARE: Final = 64
@@ -35,48 +35,46 @@ _SPARE: Final = 64
 class ConsulState:
     """The state of the Consul API for one datacenter."""
 
-    def __init__(self, registry: NodeRegistry, address: str, datacenter: str) -> None:
-        self.registry = registry
+    def __init__(self, reads: ReadView, address: str, datacenter: str) -> None:
+        self.reads = reads
         self.datacenter = datacenter
         self.address = address
         """The address of this node's native port."""
-        self.waits = Waits(registry)
-        self._services = ServiceTopics(registry)
-        self._entries = Cache[bytes](lambda: 2 * len(registry.catalog.services) + _SPARE)
+        self.waits = Waits(reads)
+        self._services = ServiceTopics(reads)
+        self._entries = Cache[bytes](lambda: 2 * len(reads.catalog.services) + _SPARE)
         self._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
-        self.tags = DigestTable(registry, tags_digest, lambda: 0)
+        self.tags = DigestTable(reads, tags_digest, lambda: 0)
         """Which services there are, and their tags."""
-        self.nodes = DigestTable(registry, nodes_digest, registry.nodes_revision)
+        self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)
         """Which nodes there are."""
         self.checks = Table(
-            registry,
-            lambda: max(registry.nodes_revision(), registry.checks_revision()),
+            reads,
+            lambda: max(reads.catalog.nodes.revision, reads.catalog.checks.revision),
         )
         """All services, nodes and checks."""
-        self._hosts = InstanceIndex(registry, _host_without_node)
-        self.by_trouble = InstanceIndex(registry, _trouble_of)
+        self._hosts = InstanceIndex(reads, _host_without_node)
+        self.by_trouble = InstanceIndex(reads, _trouble_of)
         """Finds, under True, the instances of which a check may not pass."""
         self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
-        others = registry.sites.others if registry.sites else {}
+        others = reads.site_names[1:]
         self._is_elsewhere = datacenter in others
         self.sites: dict[str, ConsulState] = {
-            name: ConsulState(registry.at_site(name), address, name)
+            name: ConsulState(reads.at_site(name), address, name)
             for name in (() if self._is_elsewhere else others)
         }
         """The state of each other datacenter."""
         self.timed_indexes: TimedIndexes = {}
 
-    def seen_by(self, registry: NodeRegistry) -> "ConsulState":
-        """Return a copy that reads through a filtered registry.
+    def seen_by(self, reads: ReadView) -> "ConsulState":
+        """Return a copy that reads through a filtered view.
 
         The copy shares the topics and the service cache. It has its own list cache, because
         lists depend on the principal's grants.
         """
         seen = copy.copy(self)
-        seen.registry = registry
-        seen.sites = {
-            name: site.seen_by(registry.at_site(name)) for name, site in self.sites.items()
-        }
+        seen.reads = reads
+        seen.sites = {name: site.seen_by(reads.at_site(name)) for name, site in self.sites.items()}
         seen._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
         return seen
 
@@ -84,21 +82,21 @@ class ConsulState:
         """The nodes of this registry and their native addresses, by name."""
         if self._is_elsewhere:
             return []
-        return self.registry.servers() or [(self.registry.name, self.address)]
+        return self.reads.servers() or [(self.reads.name, self.address)]
 
     def view(self) -> CatalogView:
         """The catalog as it is now, in Consul's JSON."""
-        return CatalogView(self.registry.catalog, self.servers(), self.datacenter)
+        return CatalogView(self.reads.catalog, self.servers(), self.datacenter)
 
     async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
         """What is on a node: all of it, or what has that id there.
 
         It names the node, or it names none and has the node's name for a host.
         """
-        if service_id and (found := services_on(self.registry.catalog, name, service_id)):
+        if service_id and (found := services_on(self.reads.catalog, name, service_id)):
             return found
         nameless = await self._hosts.find(name)
-        catalog = self.registry.catalog
+        catalog = self.reads.catalog
         nameless = [each for each in nameless if catalog.shows(each.instance.service)]
         if service_id:
             return [each for each in nameless if each.instance.id == service_id]
@@ -107,7 +105,7 @@ class ConsulState:
 
     def has_node(self, name: NodeName) -> bool:
         """Whether there is such a node even if nothing is on it."""
-        return name in self.registry.catalog.nodes.entries or name in dict(self.servers())
+        return name in self.reads.catalog.nodes.entries or name in dict(self.servers())
 
     async def kept(
         self, name: str, table: Table, make: Callable[[], Awaitable[list[bytes]]]
@@ -126,7 +124,7 @@ class ConsulState:
 
         All entries, or those of which every check passes.
         """
-        catalog = self.registry.catalog
+        catalog = self.reads.catalog
         key = service, is_passing, catalog.shows_checks(service), catalog.shows_checks("")
         state = service_index(catalog, service), catalog.nodes.revision
         body = self._entries.get(key, state)
@@ -144,7 +142,7 @@ class ConsulState:
         """
         if service == OWN_SERVICE:
             return CONSTANT
-        self.registry.catalog.service(service)
+        self.reads.catalog.service(service)
         return self._services.topic(service)
 
     def topic_at_site(self, service: ServiceName, since: Revision) -> Topic:
@@ -156,14 +154,12 @@ class ConsulState:
         if not self._is_elsewhere or service == OWN_SERVICE:
             return topic
         name = service + AT_SITE + self.datacenter
-        return SpillTopic(self.registry, self.timed_indexes, name, topic, since)
+        return SpillTopic(self.reads, self.timed_indexes, name, topic, since)
 
     def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
         """The same for a name that may stand for instances of other sites."""
-        self.registry.across_sites().catalog.service(name)
-        return SpillTopic(
-            self.registry, self.timed_indexes, name, self._services.topic(name), since
-        )
+        self.reads.locate(name)  # raises Denied now, and not after the wait
+        return SpillTopic(self.reads, self.timed_indexes, name, self._services.topic(name), since)
 
 
 def _host_without_node(record: Record) -> list[str]:

@@ -8,9 +8,9 @@ from typing import Final
 
 from waypost._protocol.host_port import split_host_port
 from waypost._server.api.dns.names import read_host
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.instance_index import InstanceIndex
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, own_records
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import Record, resolvable
 
 INDEXED_MAX: Final = 50_000
@@ -19,20 +19,20 @@ INDEXED_MAX: Final = 50_000
 class CatalogView:
     """The catalog as clients of this door see it."""
 
-    def __init__(self, registry: NodeRegistry, address: str = "") -> None:
+    def __init__(self, reads: ReadView, address: str = "") -> None:
         """``address``: of this node's native port."""
         self._address = address
-        self._look_at(registry)
+        self._look_at(reads)
 
-    def look_at(self, registry: NodeRegistry) -> None:
-        """Show this registry from now on, and nothing that was kept of the one before."""
+    def look_at(self, reads: ReadView) -> None:
+        """Show this view from now on, and nothing that was kept of the one before."""
         self.close()
-        self._look_at(registry)
+        self._look_at(reads)
 
-    def _look_at(self, registry: NodeRegistry) -> None:
-        self._registry = registry
-        self._across = registry.across_sites()
-        self._by_address = InstanceIndex(registry, _address_of)
+    def _look_at(self, reads: ReadView) -> None:
+        self._reads = reads
+        self._across = reads.across_sites()
+        self._by_address = InstanceIndex(reads, _address_of)
         self._servers: tuple[int, dict[str, str]] = (0, {})
         """A number that falls with each change of the registry's own nodes, and these nodes."""
         self._nodes: tuple[object, dict[bytes, list[str]]] = (None, {})
@@ -44,12 +44,12 @@ class CatalogView:
     @property
     def age_ms(self) -> int:
         """How old it may be."""
-        return self._registry.age_ms
+        return self._reads.age_ms
 
     @property
     def advertised_host(self) -> str:
         """Where other nodes reach this one; empty if there are no others."""
-        return split_host_port(dict(self._registry.servers()).get(self._registry.name, ""))[0]
+        return split_host_port(dict(self._reads.servers()).get(self._reads.name, ""))[0]
 
     def service(self, name: str) -> Mapping[str, Record] | None:
         """The instances of a service, by id; None if it has none."""
@@ -61,6 +61,12 @@ class CatalogView:
     def hides(self, name: str) -> bool:
         """Whether nothing may be told of a service."""
         return not self._across.catalog.shows(name)
+
+    def awaits_site(self, name: str) -> bool:
+        """Return whether a name resolves to a site whose first snapshot has not arrived."""
+        if self.hides(name):
+            return False
+        return any(not site.cluster for site in self._across.locate(name).sites)
 
     def service_revision(self, name: str) -> int | None:
         """The revision of its latest change; None if it has no instance."""
@@ -80,10 +86,10 @@ class CatalogView:
         Its registered address comes first.  The addresses of the instances on it, which may be
         those of containers, stand in only where nothing else is known.
         """
-        registry = self._registry
+        reads = self._reads
         written = self._written(name)
         if written:
-            entry = registry.node(written)
+            entry = reads.catalog.nodes.entries.get(written)
             if entry is not None and entry.address:
                 return [entry.address]
         own = [
@@ -91,19 +97,19 @@ class CatalogView:
             for node, address in self._members().items()
             if node.lower() == name
         ]
-        on_it = registry.catalog.nodes.each_on(written)
-        return own or sorted({registry.record(*key).instance.host for key in on_it})
+        on_it = reads.catalog.nodes.each_on(written)
+        return own or sorted({reads.record(*key).instance.host for key in on_it})
 
     def meta_of_node(self, name: str) -> Mapping[str, str]:
         """The metadata that was registered for a node."""
-        entry = self._registry.node(self._written(name))
+        entry = self._reads.catalog.nodes.entries.get(self._written(name))
         if entry is None or not entry.meta:
             return OWN_META if any(name == each.lower() for each in self._members()) else {}
         return entry.meta
 
     def nodes_at(self, address: bytes) -> list[str]:
         """The machines that were registered with an address, and members of the cluster."""
-        catalog, members = self._registry.catalog, self._members()
+        catalog, members = self._reads.catalog, self._members()
         state = catalog.nodes.revision, members
         if self._nodes[0] != state:
             places = {name: split_host_port(each)[0] for name, each in members.items()}
@@ -118,7 +124,7 @@ class CatalogView:
 
     def services_at(self, address: bytes) -> list[str]:
         """The services that have a usable instance on an address, by name."""
-        if self._registry.catalog.services.instance_count > INDEXED_MAX:
+        if self._reads.catalog.services.instance_count > INDEXED_MAX:
             self.close()
             return []
         by_service: dict[str, list[Record]] = {}
@@ -131,14 +137,14 @@ class CatalogView:
 
     def _members(self) -> dict[str, str]:
         """The nodes of the registry itself, and their native addresses."""
-        servers = self._registry.servers()
+        servers = self._reads.servers()
         if not servers and self._address:
-            return {self._registry.name: self._address}
+            return {self._reads.name: self._address}
         return dict(servers)
 
     def _written(self, name: str) -> str:
         """The node's name as it was registered; empty if none is known by that name."""
-        return max(self._registry.catalog.nodes.spellings(name), default="")
+        return max(self._reads.catalog.nodes.spellings(name), default="")
 
 
 def _address_of(record: Record) -> list[bytes]:

@@ -58,8 +58,8 @@ class DnsServer:
         self._port = port
         self._registry = registry
         self._counts = DnsMetrics()
-        self._known = CatalogView(registry, address)
-        self._zone = Zone(self._known, settings, draw, registry.sites)
+        self._known = CatalogView(registry.unfiltered, address)
+        self._zone = Zone(self._known, settings, draw, registry.unfiltered.site_names[1:])
         self._forwarder = Forwarder(settings.forward) if settings.forward else None
         self._replies = Replies(
             self._known,
@@ -142,9 +142,10 @@ class DnsServer:
 
         To be called after each change of an identity, too.
         """
-        seen = self._registry.seen_without_token(DNS) if mode == "enforced" else self._registry
+        whole = self._registry.unfiltered
+        seen = self._registry.anonymous_view(DNS) if mode == "enforced" else whole
         # Nothing is told of checks here: so who sees all services sees all, and that is faster.
-        self._known.look_at(self._registry if seen.catalog.shows("") else seen)
+        self._known.look_at(whole if seen.catalog.shows("") else seen)
         self._replies.forget()
 
     async def stop(self) -> None:

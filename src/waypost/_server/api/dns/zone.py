@@ -11,8 +11,8 @@ know it tells however old it is: instances that may be gone are worth more than 
 Knows no socket, and nothing of limits, order and what was asked before.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, Protocol
 
 import msgspec
 
@@ -57,9 +57,6 @@ from waypost._server.api.dns.names import (
 from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Record, dotted_name, resolvable
 
-if TYPE_CHECKING:
-    from waypost._server.registry.sites.all_sites import Sites
-
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 PRIORITY: Final = 1
 TOLD_MAX: Final = 4_096
@@ -88,6 +85,10 @@ class ZoneData(Protocol):
 
     def service(self, name: str) -> Mapping[str, Record] | None:
         """The instances of a service, by id; None if it has none, or is hidden."""
+        ...
+
+    def awaits_site(self, name: str) -> bool:
+        """Return whether a name resolves to a site whose first snapshot has not arrived."""
         ...
 
     def hides(self, name: str) -> bool:
@@ -157,14 +158,14 @@ class Zone:
         known: ZoneData,
         settings: DnsSettings,
         draw: Callable[[], float],
-        sites: "Sites | None" = None,
+        other_sites: Sequence[str] = (),
     ) -> None:
         """``draw`` gives numbers from 0 up to but not including 1."""
         self._known = known
         self._draw = draw
         self._settings = settings
-        self.names = Names(settings.domains, settings.datacenter, sites.others if sites else ())
-        self._sites = sites
+        self.names = Names(settings.domains, settings.datacenter, other_sites)
+        self._has_sites = bool(other_sites)
         self.own_address: bytes | None = None
         """Where this server is reached, if that is one address."""
 
@@ -183,9 +184,7 @@ class Zone:
         return ZoneAnswer(SERVFAIL, is_ours=False)
 
     def _names_unheard_site(self, names: tuple[str, ...]) -> bool:
-        if self._sites is None:
-            return False
-        return any(not site.cluster for name in names for site in self._sites.find(name).sites)
+        return self._has_sites and any(map(self._known.awaits_site, names))
 
     @property
     def may_deny(self) -> bool:

@@ -55,6 +55,7 @@ from waypost._server.interop.eureka.bodies import (
 from waypost._server.interop.eureka.names import id_of, service_of
 from waypost._server.registry.auth.principals import require
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import Health, InstanceId, ServiceName
 
@@ -76,7 +77,9 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
 
     name = "eureka"
 
-    def __init__(self, registry: NodeRegistry, view: CatalogView | None = None) -> None:
+    def __init__(
+        self, registry: NodeRegistry, reads: ReadView | None = None, view: CatalogView | None = None
+    ) -> None:
         one = "apps/{app}/{instance}"
         routes: list[Route[Handler]] = [
             Route("GET", "apps", partial(self._told, "all")),
@@ -93,13 +96,14 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
             Route("GET", "vips/{address}", partial(self._with_address, "vipAddress")),
             Route("GET", "svips/{address}", partial(self._with_address, "secureVipAddress")),
         ]
-        super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), registry)
-        self._view = CatalogView(registry) if view is None else view
+        super().__init__(Router(with_heads(routes), _MAY_BE_EMPTY), reads or registry.unfiltered)
+        self.registry = registry
+        self._view = CatalogView(self.reads) if view is None else view
 
-    def seen_by(self, registry: NodeRegistry) -> "EurekaDoor":
+    def seen_by(self, reads: ReadView) -> "EurekaDoor":
         """Who sees all services is told what is kept for everybody: it tells nothing of checks."""
-        view = self._view if registry.catalog.shows("") else CatalogView(registry, self._view)
-        return EurekaDoor(registry, view)
+        view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
+        return EurekaDoor(self.registry, reads, view)
 
     def path_of(self, scope: Scope) -> str:
         """The path below ``/eureka`` or ``/eureka/v2``, without a slash at its end.
@@ -137,11 +141,11 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
 
     def _view_for(self, request: Request) -> CatalogView:
         """A region is a site.  As in Eureka, one that is not known adds nothing."""
-        sites = self.registry.sites
-        if sites is None:
+        others = self.reads.site_names[1:]
+        if not others:
             return self._view
         regions = _query(request).get("regions", "").lower().split(",")
-        return self._view.with_regions(frozenset(sites.others.keys() & regions))
+        return self._view.with_regions(frozenset(others).intersection(regions))
 
     async def _told(self, what: What, request: Request) -> Answer:
         form, gzip = _form(request), _takes_gzip(request)
@@ -176,7 +180,7 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
                 f"Mismatched appName, expecting {app.upper()!r} but was {info.app!r}", field="app"
             )
         instance = instance_of(info)
-        await self.registry.make_fresh(_LATEST)
+        await self.reads.make_fresh(_LATEST)
         before = self._declared(instance.service, instance.id)
         override = override_of(*before)
         health, why = overridden(
@@ -203,9 +207,9 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
         if self.registry.is_connected(service, own_id):
             return  # a native client has the id now: after a 404, this copy would take it back
         await self.registry.renew(service, own_id)
-        record = self.registry.record(service, own_id)
+        record = self.reads.record(service, own_id)
         dirty = _query(request).get("lastDirtyTimestamp", "")
-        if self.registry.catalog.declared(record) == ("critical", WHY_UNKNOWN):
+        if self.reads.catalog.declared(record) == ("critical", WHY_UNKNOWN):
             raise UnknownInstance("its override was removed: register it again to say how it is")
         if _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty):
             raise UnknownInstance("it has changed since it registered: register it again")
@@ -228,9 +232,9 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
         value = _query(request).get("value", "UNKNOWN")
         health, why = health_of(read_status(value, "value"))
         require(SetHealth(service, own_id, health, why))
-        await self.registry.make_fresh(_LATEST)
-        record = self.registry.record(service, own_id)
-        if override_of(*self.registry.catalog.declared(record)) != "UNKNOWN":
+        await self.reads.make_fresh(_LATEST)
+        record = self.reads.record(service, own_id)
+        if override_of(*self.reads.catalog.declared(record)) != "UNKNOWN":
             await self.registry.set_health(service, own_id, health, why)
         return Response()
 
@@ -242,7 +246,7 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
     def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:
         """How an instance is without its checks, and why; passing if there is none."""
         try:
-            return self.registry.catalog.declared(self.registry.record(service, instance_id))
+            return self.reads.catalog.declared(self.reads.record(service, instance_id))
         except (UnknownService, UnknownInstance):
             return "passing", ""
 

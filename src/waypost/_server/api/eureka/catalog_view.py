@@ -35,8 +35,8 @@ from waypost._server.interop.eureka.bodies import (
 )
 from waypost._server.interop.eureka.names import app_of
 from waypost._server.registry.chunking import in_pieces, joined
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.instance_index import InstanceIndex
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import (
     Change,
     ChangeKind,
@@ -175,19 +175,19 @@ class CatalogView:
 
     def __init__(
         self,
-        registry: NodeRegistry,
+        reads: ReadView,
         whole: "CatalogView | None" = None,
         regions: frozenset[str] = frozenset(),
     ) -> None:
-        """``whole`` is the view of everything, if ``registry`` shows only a part."""
-        sites = [registry, *map(registry.at_site, registry.sites.others if registry.sites else ())]
+        """``whole`` is the view of everything, if ``reads`` shows only a part."""
+        sites = [reads, *map(reads.at_site, reads.site_names[1:])]
         self._by_id: list[InstanceIndex[str]] = (
             whole._by_id if whole else [InstanceIndex(each, _id_of) for each in sites]
         )
         self._by_address: list[InstanceIndex[str]] = (
             whole._by_address if whole else [InstanceIndex(each, _addresses_of) for each in sites]
         )
-        self._registry = registry.across_sites(regions)
+        self._reads = reads.across_sites(regions)
         self._with_regions: dict[frozenset[str], CatalogView] = {regions: self}
         self._shown: dict[ServiceName, ApplicationView] = {}
         self._kept: dict[tuple[What, Form, bool], _SharedAnswer] = {}
@@ -195,23 +195,23 @@ class CatalogView:
     def with_regions(self, regions: frozenset[str]) -> "CatalogView":
         """The same with all instances of these other sites."""
         if regions not in self._with_regions:
-            self._with_regions[regions] = CatalogView(self._registry, self, regions)
+            self._with_regions[regions] = CatalogView(self._reads, self, regions)
         return self._with_regions[regions]
 
     async def told(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Every application, or the delta: the same to all who ask at one revision."""
-        asked_at = self._registry.catalog.revision
+        asked_at = self._reads.catalog.revision
         kept = self._kept.setdefault((what, form, gzip), _SharedAnswer())
         async with kept.lock:  # those who waited here get what was made meanwhile
             if kept.revision < asked_at:
-                revision = self._registry.catalog.revision
+                revision = self._reads.catalog.revision
                 body = await (self._all(form) if what == "all" else self._delta(form))
                 kept.body = await pack(body) if gzip else body
                 kept.revision = revision
             return kept.body
 
     async def _all(self, form: Form) -> list[bytes]:
-        revision, counts, parts = self._registry.catalog.revision, Counter[Status](), list[bytes]()
+        revision, counts, parts = self._reads.catalog.revision, Counter[Status](), list[bytes]()
         async for shown in self._each():
             for _ in shown.showing(form):
                 await asyncio.sleep(0)
@@ -222,7 +222,7 @@ class CatalogView:
     async def _delta(self, form: Form) -> list[bytes]:
         async for _ in self._each():
             pass  # so that what follows, all at one revision, finds most of it shown already
-        catalog, counts = self._registry.catalog, Counter[Status]()
+        catalog, counts = self._reads.catalog, Counter[Status]()
         revision = catalog.revision
         everything = {name: self._service(name) for name in catalog.service_names()}
         for shown in everything.values():
@@ -255,19 +255,17 @@ class CatalogView:
 
     def instance(self, service: ServiceName, instance_id: InstanceId, form: Form) -> bytes | None:
         """One instance, by its id of ours; None if there is none."""
-        record = (self._registry.catalog.service(service) or {}).get(instance_id)
+        record = (self._reads.catalog.service(service) or {}).get(instance_id)
         if record is None:
             return None
         # Only a suspect depends on its siblings.
-        among = self._registry.catalog.records(service) if record.suspect else [record]
+        among = self._reads.catalog.records(service) if record.suspect else [record]
         told = encode(self._info(record, is_resolvable=record in resolvable(among)), form)
         return told if form == "xml" else b'{"instance":%b}' % told
 
     async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
         """The instance with that id of ours, in whichever service; None if there is none."""
-        for service in filter(
-            self._registry.catalog.shows, await _services(self._by_id, instance_id)
-        ):
+        for service in filter(self._reads.catalog.shows, await _services(self._by_id, instance_id)):
             if found := self.instance(service, instance_id, form):
                 return found
         return None
@@ -277,11 +275,11 @@ class CatalogView:
 
         If there is none, that is an empty list: at an error, clients keep what they had.
         """
-        revision, counts, parts = self._registry.catalog.revision, Counter[Status](), list[bytes]()
+        revision, counts, parts = self._reads.catalog.revision, Counter[Status](), list[bytes]()
         names = set(await _services(self._by_address, address))
         # What came by another door has the name of its service for an address.
         names |= {written_name(address), address}
-        async for shown in self._each(sorted(filter(self._registry.catalog.shows, names))):
+        async for shown in self._each(sorted(filter(self._reads.catalog.shows, names))):
             found = {
                 key: info
                 for key, info in shown.infos.items()
@@ -296,7 +294,7 @@ class CatalogView:
     async def _each(self, names: list[ServiceName] | None = None) -> AsyncIterator[ApplicationView]:
         """These services, or all; other tasks get their turn in between."""
         if names is None:
-            names = self._registry.catalog.service_names()
+            names = self._reads.catalog.service_names()
             for gone in self._shown.keys() - set(names):
                 del self._shown[gone]
         async for service in in_pieces(names):
@@ -314,7 +312,7 @@ class CatalogView:
 
     def _building(self, service: ServiceName) -> Iterator[None]:
         """Bring a service up to its revision; pauses now and then, and may be older by then."""
-        catalog = self._registry.catalog
+        catalog = self._reads.catalog
         found, revision = catalog.service(service), catalog.service_revision(service)
         before = self._shown.get(service)
         if found is None or revision is None:
@@ -341,13 +339,12 @@ class CatalogView:
             self._shown[service] = ApplicationView(revision, records, infos, before)
 
     def _info(self, record: Record, *, is_resolvable: bool) -> InstanceInfo:
-        catalog = self._registry.catalog
-        session = catalog.sessions.find(record.session) if record.session else None
+        catalog = self._reads.catalog
         return info_of_record(
             record,
             status=status_of(record, is_resolvable=is_resolvable),
             override=override_of(*catalog.declared(record)),
-            ttl_ms=0 if session is None else session.ttl_ms,
+            ttl_ms=catalog.ttl_ms_of(record),
         )
 
 

@@ -19,7 +19,7 @@ from waypost._server.api.http_server.errors import WrongMethod, error_answer
 from waypost._server.api.http_server.requests import check_head, check_origin
 from waypost._server.api.http_server.router import AnyRoute, Router
 from waypost._server.registry.chunking import in_pieces, joined
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.api.http")
@@ -109,15 +109,16 @@ class HttpDoor(ABC, Generic[_Route]):
     has_login = False
     """Whether its clients say who they are in a way of their own: see ``proofs_of``."""
 
-    def __init__(self, router: Router[_Route], registry: NodeRegistry) -> None:
+    def __init__(self, router: Router[_Route], reads: ReadView) -> None:
         self.router = router
-        self.registry = registry
+        self.reads = reads
+        """The only source of catalog data for this API's handlers."""
 
     @abstractmethod
-    def seen_by(self, registry: NodeRegistry) -> Self:
-        """The same door for a caller who may see only a part of it: he gets this registry.
+    def seen_by(self, reads: ReadView) -> Self:
+        """Return this API for a principal whose handlers read through a filtered view.
 
-        Nothing that the door keeps of the whole one may reach him, but what is the same for all.
+        The result may share a cache only if each entry is checked against ``reads`` before use.
         """
 
     def at_once(self, scope: Scope) -> AtOnce:  # noqa: ARG002

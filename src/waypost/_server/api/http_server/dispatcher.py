@@ -18,6 +18,7 @@ from waypost._server.api.http_server.tokens import sent_token, token_of
 from waypost._server.registry.auth.connections import Visitor
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.auth.principals import CALLER, DOOR, Caller
+from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unauthenticated, WaypostError
 
 AnyDoor = HttpDoor[Any]
@@ -31,6 +32,7 @@ class Doors:
 
     def __init__(
         self,
+        registry: NodeRegistry,
         main: AnyDoor,
         mounted: Mapping[str, AnyDoor],
         hosts: Hosts,
@@ -40,11 +42,12 @@ class Doors:
 
         Requests without a token that were sent to a name which is not one of ``hosts`` are refused.
         """
+        self._registry = registry
         self._main = main
         self._mounted = mounted
         self._hosts = hosts
         self._proxies = proxies or Proxies()
-        self.visitors = main.registry.visitors
+        self.visitors = registry.visitors
         self._requests: dict[asyncio.Task[object], tuple[Caller | None, Grants | None]] = {}
         """Those that are not over yet, whose they are, and what he could do when they began."""
         self._seen: dict[tuple[str, AnyDoor], AnyDoor] = {}
@@ -144,7 +147,7 @@ class Doors:
         """Answer a health check.  Kubelets have no token, and one word tells a stranger nothing."""
         if path == "/healthz":
             return PlainTextResponse("alive\n")
-        is_ready, _ = self._main.registry.is_ready()
+        is_ready, _ = self._registry.is_ready()
         return PlainTextResponse("ready\n") if is_ready else PlainTextResponse("busy\n", 503)
 
     def _seen_by(self, caller: Caller | None, door: AnyDoor) -> AnyDoor:
@@ -156,7 +159,7 @@ class Doors:
         if seen is None:
             if len(self._seen) >= SEEN_MAX:
                 self._seen.clear()
-            seen = self._seen[key] = door.seen_by(door.registry.seen_by(caller))
+            seen = self._seen[key] = door.seen_by(self._registry.view(caller))
         return seen
 
     def obey(self, mode: Mode) -> None:

@@ -37,6 +37,7 @@ from waypost._server.interop.nacos.names import DEFAULT_GROUP
 from waypost._server.registry.auth.principals import CALLER
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import (
     Unauthenticated,
     Unavailable,
@@ -85,12 +86,13 @@ class NacosDoor(HttpDoor[_Route]):
             ]
             routes += [_Route("GET", path, self._host), _Route("PUT", path, self._update)]
         routes += [_Route("POST", path, self._log_in) for path in _LOGINS]
-        super().__init__(Router(routes), registry)
+        super().__init__(Router(routes), registry.unfiltered)
+        self.registry = registry
         self._node = node
         self._view = view
         self._registrations = Registrations(node, registry)
 
-    def seen_by(self, registry: NodeRegistry) -> Self:  # noqa: ARG002
+    def seen_by(self, reads: ReadView) -> Self:  # noqa: ARG002
         """Every read goes through the view, which is told who asks."""
         return self
 

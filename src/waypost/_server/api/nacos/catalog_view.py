@@ -6,6 +6,7 @@ hosts that changed are encoded again.  Draining instances are left out, like Nac
 
 import itertools
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -20,7 +21,7 @@ from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
 from waypost._server.registry.auth.principals import Caller
 from waypost._server.registry.chunking import in_pieces
-from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, ServiceName
 
@@ -65,12 +66,17 @@ class HostList:
     """The hosts of one service."""
 
     def __init__(
-        self, node: Node, name: NacosName, services: tuple[ServiceName, ...], budget: _Budget
+        self,
+        reads: ReadView,
+        wall_ms: Callable[[], int],
+        name: NacosName,
+        services: tuple[ServiceName, ...],
+        budget: _Budget,
     ) -> None:
-        self._node = node
+        self._wall_ms = wall_ms
         self.name = name
         self.services = services
-        self._shown_node = node.across_sites
+        self.reads = reads
         self._includes = name.includes
         self._budget = budget
         self._stamp_ms = 0
@@ -102,7 +108,7 @@ class HostList:
     def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
         hosts = self.hosts(clusters, healthy_only)
         # Clients drop a list unless it is later than theirs, which may be from another node.
-        self._stamp_ms = max(self._stamp_ms, self._node.wall_ms())
+        self._stamp_ms = max(self._stamp_ms, self._wall_ms())
         return {
             "name": self.name.name,
             "groupName": self.name.group,
@@ -118,7 +124,7 @@ class HostList:
 
     def query_response(self, clusters: str, healthy_only: bool) -> bytes:
         self._refresh()
-        key, period = (clusters, healthy_only), self._node.wall_ms() // _RESTAMP_MS
+        key, period = (clusters, healthy_only), self._wall_ms() // _RESTAMP_MS
         made_in, payload = self._payloads.get(key, (-1, b""))
         if made_in != period:
             info = self.service_info(clusters, healthy_only)
@@ -157,11 +163,10 @@ class HostList:
         self._budget.keep(self, _LIST_BYTES + self._hosts_bytes + payloads_bytes)
 
     def _rows(self) -> list[Row]:
-        found = map(self._node.catalog.services.by_name.get, self.services)
-        return [row for service in found if service for row in service.rows.values()]
+        return [row for service in self.services for row in self.reads.catalog.rows(service)]
 
     def _refresh(self) -> None:
-        catalog = self._shown_node.catalog
+        catalog = self.reads.catalog
         if catalog.revision == self._catalog_revision:
             return
         self._catalog_revision = catalog.revision
@@ -198,27 +203,28 @@ class _HostsAcrossSites(HostList):
     """The same with spill-over.  ``orders.b`` is ``orders`` at site b, unless it exists itself."""
 
     def __init__(
-        self, node: Node, name: NacosName, services: tuple[ServiceName, ...], budget: _Budget
+        self,
+        reads: ReadView,
+        wall_ms: Callable[[], int],
+        name: NacosName,
+        services: tuple[ServiceName, ...],
+        budget: _Budget,
     ) -> None:
-        super().__init__(node, name, services, budget)
-        self._without_site = _split(node, name)[0]
+        super().__init__(reads, wall_ms, name, services, budget)
+        self._without_site = _split(reads, name)[0]
 
     def _rows(self) -> list[Row]:
-        assert self._node.sites is not None
-        found = {each: self._node.sites.find(each) for each in self.services}
-        own = [
-            lookup for each, lookup in found.items() if lookup.service == each and lookup.instances
-        ]
-        at_site = [lookup for each, lookup in found.items() if AT_SITE in each]
+        found = {each: self.reads.locate(each) for each in self.services}
+        own = [each for each, place in found.items() if place.service == each and place.instances]
+        at_site = [each for each in found if AT_SITE in each]
         self._includes = (self.name if own else self._without_site).includes
-        services = filter(None, (lookup.instances for lookup in own or at_site))
-        return [row for service in services for row in service.rows.values()]
+        return [row for service in own or at_site for row in self.reads.catalog.rows(service)]
 
 
-def _split(node: Node, name: NacosName) -> tuple[NacosName, str]:
+def _split(reads: ReadView, name: NacosName) -> tuple[NacosName, str]:
     """A name without the site at its end, and that site; empty if there is none."""
     bare, _, site = name.name.rpartition(".")
-    if bare.strip() and node.sites and (site == node.sites.own_name or site in node.sites.others):
+    if bare.strip() and site in reads.site_names:
         return read_name(name.namespace, name.group, bare), site
     return name, ""
 
@@ -226,37 +232,43 @@ def _split(node: Node, name: NacosName) -> tuple[NacosName, str]:
 class CatalogView:
     """The catalog as clients of this door see it."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, reads: ReadView, wall_ms: Callable[[], int]) -> None:
+        """``reads`` is unfiltered, because a grant for a Nacos name covers both its services."""
+        self._reads = reads
+        self._across = reads.across_sites()
+        self._wall_ms = wall_ms
         self._in_use: WeakValueDictionary[object, HostList] = WeakValueDictionary()
         self._budget = _Budget()
 
     def host_list(self, name: NacosName, caller: Caller | None) -> HostList:
         """Raises ``Denied`` if the caller may not resolve the service."""
         services, kind = _visible(caller, name), HostList
-        if self._node.sites is not None:
-            kind, (bare, site) = _HostsAcrossSites, _split(self._node, name)
+        if self._across is not self._reads:
+            kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
             services += tuple(each + AT_SITE + site for each in _visible(caller, bare) if site)
         if caller is not None and not services:
             raise denied(caller.identity, f"resolve {name.plain or name.hashed!r}")
         key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:
-            hosts = self._in_use[key] = kind(self._node, name, services, self._budget)
+            hosts = self._in_use[key] = kind(
+                self._across, self._wall_ms, name, services, self._budget
+            )
         return hosts
 
     async def names(
         self, namespace: str | None, group: str | None, caller: Caller | None
     ) -> list[str]:
         """The names of the services in a group, sorted."""
-        self._node.admit("list")
+        self._reads.admit("list")
         asked, found = read_name(namespace, group, "any"), set[str]()
-        async for service in in_pieces(list(self._node.catalog.services.by_name.values())):
-            if not service:
+        async for service in in_pieces(self._reads.catalog.service_names()):
+            rows = self._reads.catalog.rows(service)
+            if not rows:
                 continue
-            name = owner_of(service) or name_of(service[next(iter(service))].instance)
+            name = owner_of(rows) or name_of(unpack(rows[0]).instance)
             is_in_group = name and (name.namespace, name.group) == (asked.namespace, asked.group)
-            if name and is_in_group and service.name in _visible(caller, name):
+            if name and is_in_group and service in _visible(caller, name):
                 found.add(name.name)
         return sorted(found)
 

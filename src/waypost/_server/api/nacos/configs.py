@@ -6,12 +6,11 @@ The value is the content, and the flags say its format.  Nacos knows a version b
 from hashlib import md5
 from typing import Final
 
-from waypost._protocol.commands import DropKey, PutKey, ReadKey
+from waypost._protocol.commands import DropKey, PutKey
 from waypost._server.api.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
-from waypost._server.catalog.permissions import denied, may
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, read_part
-from waypost._server.registry.auth.principals import Caller, require
+from waypost._server.registry.auth.principals import CALLER, Caller, require
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid, Rejected
 
@@ -34,17 +33,9 @@ def md5_of(pair: Pair | None) -> str:
     return "" if pair is None else md5(_content(pair).encode(), usedforsecurity=False).hexdigest()
 
 
-def read(registry: NodeRegistry, config: ConfigId, caller: Caller | None) -> Pair | None:
-    """Raises ``Denied`` unless the caller may read its key."""
-    key = key_of(config)
-    if caller is not None and caller.is_limited and not may(caller.identity, ReadKey(key)):
-        raise denied(caller.identity, f"read the key {key!r}")
-    return registry.catalog.keys.find(key)
-
-
 def query(registry: NodeRegistry, config: ConfigId, caller: Caller | None) -> dict[str, object]:
     """The fields of a ``ConfigQueryResponse``."""
-    pair = read(registry, config, caller)
+    pair = registry.view(caller).catalog.keys.find(key_of(config))
     if pair is None:
         raise NoConfig("config data not exist")
     registry.note_read(pair.key, caller)
@@ -68,8 +59,9 @@ async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None
             )
     revision, is_expected = -1, True
     if request.cas_md5:
-        await registry.barrier()
-        pair = registry.catalog.keys.find(key)
+        reads = registry.view(CALLER.get())
+        await reads.barrier()
+        pair = reads.catalog.keys.find(key)
         revision = 0 if pair is None else pair.revision
         is_expected = request.cas_md5 in (_OF_NOTHING if pair is None else (md5_of(pair),))
     if is_expected:

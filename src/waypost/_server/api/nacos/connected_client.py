@@ -300,14 +300,17 @@ class ConnectedClient(GrpcConnection):
     ) -> list[dict[str, str]]:
         """Return the configurations that differ from what the client has."""
         changed: list[dict[str, str]] = []
+        reads = self._server.registry.view(caller)
         async for known in in_pieces(request.config_listen_contexts or ()):
             if (client := self._subscriber) is None:
                 break
             if not request.listen:
                 client.unsubscribe(configs.key_of(known))
                 continue
-            pair = configs.read(self._server.registry, known, caller)
-            client.subscribe(configs.key_of(known), ConfigSubscription(client, caller, known))
+            pair = reads.catalog.keys.find(configs.key_of(known))
+            client.subscribe(
+                configs.key_of(known), ConfigSubscription(client, caller, reads, known)
+            )
             if configs.md5_of(pair) != (known.md5 or ""):
                 changed.append(known.as_sent())
         return changed
@@ -419,5 +422,5 @@ class ConnectedClient(GrpcConnection):
             return
         if self._standby is None:
             on_change = partial(self._enqueue, self._register_again)
-            self._standby = Standby(self._server.registry, on_change)
+            self._standby = Standby(self._server.registry.unfiltered, on_change)
         self._standby.add(record)

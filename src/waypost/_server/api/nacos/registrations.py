@@ -8,6 +8,7 @@ records over without any change for consumers, and does not undo an operator's d
 """
 
 import contextlib
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from waypost._protocol.commands import Command, Deregister, Register, SetHealth
 from waypost._protocol.health_checks import Check
 from waypost._protocol.host_port import join_host_port
-from waypost._server.catalog.rows import pack, unpack
+from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.services import ServiceEntry, key_of
 from waypost._server.interop.nacos.instances import (
     BEAT_MS,
@@ -40,12 +41,16 @@ _PACKED_DISABLED: Final = pack(WHY_DISABLED)
 _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 
 
-def owner_of(service: ServiceEntry | None) -> NacosName | None:
+def owner_of(rows: Iterable[Row]) -> NacosName | None:
     """The Nacos name of the oldest instance that has one."""
-    for row in () if service is None else service.rows.values():
+    for row in rows:
         if _PACKED_NAME_KEY in row and NACOS_NAME_KEY in (instance := unpack(row).instance).meta:
             return name_of(instance)
     return None
+
+
+def _owner_in(service: ServiceEntry | None) -> NacosName | None:
+    return None if service is None else owner_of(service.rows.values())
 
 
 class Registrations:
@@ -90,7 +95,7 @@ class Registrations:
         before = self.find(name, host)
         service = self._service_of(name) if before is None else before.instance.service
         await self._put(name, host, service or name.plain, session, sender)
-        owner = name if service else owner_of(self._node.catalog.services.by_name.get(name.plain))
+        owner = name if service else _owner_in(self._node.catalog.services.by_name.get(name.plain))
         if owner not in (name, None):  # two names asked at once, and this one came second
             await self._registry.deregister(name.plain, id_of(name, host))
             await self._put(name, host, name.hashed, session, sender)
@@ -164,7 +169,7 @@ class Registrations:
         if not name.plain:
             return name.hashed
         by_name = self._node.catalog.services.by_name
-        owner = owner_of(by_name.get(name.plain))
+        owner = _owner_in(by_name.get(name.plain))
         if owner is not None:
             return name.plain if owner == name else name.hashed
         records = self._node.catalog.records(name.hashed)

@@ -32,10 +32,10 @@ class NacosServer:
     def __init__(self, node: Node, registry: NodeRegistry, host: str) -> None:
         self.node = node
         self.registry = registry
-        self.view = CatalogView(node)
+        self.view = CatalogView(registry.unfiltered, node.wall_ms)
         self.registrations = Registrations(node, registry)
         self.stages = Stages()
-        self.pusher = Pusher(node)
+        self.pusher = Pusher(node.clock)
         self.clients: set[ConnectedClient] = set()
         self._host = host
         self._listeners: list[asyncio.Server | TlsListener] = []

@@ -15,8 +15,8 @@ from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import is_orphan
 from waypost._server.interop.nacos.instances import WHY_DISABLED
 from waypost._server.interop.nacos.names import NacosName, name_of
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import InstanceId, Record, ServiceName
 
 
@@ -25,8 +25,8 @@ class Standby:
 
     is_slow = False
 
-    def __init__(self, registry: NodeRegistry, on_change: Callable[[], None]) -> None:
-        self._registry = registry
+    def __init__(self, reads: ReadView, on_change: Callable[[], None]) -> None:
+        self._reads = reads
         self._on_change = on_change
         self._records: dict[InstanceId, Record] = {}
         self._stops: dict[ServiceName, Callable[[], None]] = {}
@@ -55,7 +55,7 @@ class Standby:
         self._has_called = False
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):
-            held = (self._registry.catalog.service(own.instance.service) or {}).get(instance_id)
+            held = (self._reads.catalog.service(own.instance.service) or {}).get(instance_id)
             if held is None or is_orphan(held):
                 instance = replace(own.instance, incarnation=0)
                 due.append(Register(instance, own.session, own.health, own.why))
@@ -72,7 +72,7 @@ class Standby:
         for service in self._stops.keys() - services:
             self._stops.pop(service)()
         for service in services - self._stops.keys():
-            self._stops[service] = self._registry.listen(service, self)
+            self._stops[service] = self._reads.listen(service, self)
 
     def _changed(self) -> None:
         if not self._has_called:

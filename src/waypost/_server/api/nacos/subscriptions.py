@@ -7,7 +7,7 @@ waits for the acknowledgements.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 from waypost._protocol.wire import WATCHES_PER_CONNECTION_MAX
@@ -19,8 +19,8 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Caller
 from waypost._server.registry.chunking import in_pieces
-from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.views.interface import ReadView, WatchOptions
 from waypost.errors import Overloaded
 
 REPEAT_NS: Final = 3_000_000_000
@@ -31,8 +31,8 @@ _GATHER_S: Final = 0.01
 class Pusher:
     """Sends the pushes of one node, and lets it serve others in between."""
 
-    def __init__(self, node: Node) -> None:
-        self.node = node
+    def __init__(self, clock: Callable[[], int]) -> None:
+        self.clock = clock
         self._due: dict[PushSubscription, None] = {}
         self._task: asyncio.Task[None] | None = None
 
@@ -88,29 +88,29 @@ class ServiceSubscription(PushSubscription):
         self, client: "Subscriber", caller: Caller | None, hosts: HostList, clusters: str
     ) -> None:
         super().__init__(client, caller)
-        self._node = client.pusher.node.across_sites
+        self._reads = hosts.reads
         self._hosts = hosts
         self._clusters = clusters
-        self._revision = self._node.revision
+        self._revision = self._reads.revision
 
     def begin(self) -> None:
         self._watchers = [
-            self._node.watches.begin(service, self, self._revision, confirms=True)
+            self._reads.begin_watch(service, self, self._revision, WatchOptions(confirms=True))
             for service in self._hosts.services
         ]
         self.changed()  # a client that subscribes again after a failover ignores the response
 
     def end(self) -> None:
         while self._watchers:
-            self._node.watches.end(self._watchers.pop())
+            self._reads.end_watch(self._watchers.pop())
 
     def next_push(self) -> tuple[str, bytes]:
-        self._revision = self._node.revision
+        self._revision = self._reads.revision
         return self._hosts.push(self._clusters)
 
     def confirm(self) -> None:
         for watcher in self._watchers:
-            self._node.watches.confirmed(watcher, self._revision)
+            self._reads.confirm_watch(watcher, self._revision)
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self.changed()
@@ -125,13 +125,16 @@ class ServiceSubscription(PushSubscription):
 class ConfigSubscription(PushSubscription):
     """Says only that a configuration has changed; the client then asks for it."""
 
-    def __init__(self, client: "Subscriber", caller: Caller | None, config: ConfigId) -> None:
+    def __init__(
+        self, client: "Subscriber", caller: Caller | None, reads: ReadView, config: ConfigId
+    ) -> None:
         super().__init__(client, caller)
+        self._reads = reads
         self._key = key_of(config)
         self._fields = config.as_sent()
 
     def begin(self) -> None:
-        self._stop = self.client.pusher.node.key_waits.on_key(self._key, self.changed)
+        self._stop = self._reads.key_waits.on_key(self._key, self.changed)
 
     def end(self) -> None:
         self._stop()
@@ -182,7 +185,7 @@ class Subscriber:
         if push_id == subscription.push_id:  # nothing has changed that Nacos shows
             subscription.confirm()
             return
-        subscription.push_id, subscription.pushed_ns = push_id, self.pusher.node.clock()
+        subscription.push_id, subscription.pushed_ns = push_id, self.pusher.clock()
         self._unacknowledged[push_id] = subscription
         if self._connection.is_slow():
             subscription.pushed_ns -= REPEAT_NS

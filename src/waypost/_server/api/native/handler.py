@@ -40,15 +40,16 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import SEVERITIES, validate_checks
 from waypost._server.api.native.backup import Backup
-from waypost._server.api.native.watch import NativeWatches, require_reading
+from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog import speedups
-from waypost._server.catalog.permissions import may_ask, session_of
+from waypost._server.catalog.permissions import session_of
 from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.principals import CALLER, DOOR, Caller, caller_of
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.replica import Owner
 from waypost._server.transport import peer_frames
 from waypost.errors import (
@@ -74,7 +75,6 @@ from waypost.model import (
 
 if TYPE_CHECKING:
     from waypost._server.api.native.connection import NativeConnection
-    from waypost._server.registry.sites.all_sites import Sites
 
 TASKS_MAX: Final = 256
 _LISTED_AT_ONCE: Final = 2_000
@@ -88,6 +88,7 @@ class Conversation:
     """What a client has said and what it waits for: its session, watches and slow requests."""
 
     __slots__ = (
+        "_across",
         "_attaching",
         "_audit_pieces",
         "_backup",
@@ -95,6 +96,7 @@ class Conversation:
         "_connection",
         "_is_catching_up",
         "_node",
+        "_reads",
         "_registry",
         "_session_name",
         "_tasks",
@@ -109,6 +111,10 @@ class Conversation:
         self._connection = connection
         self._node = node
         self._registry = registry
+        self._reads: ReadView
+        """The principal's view of this site. It is set by the handshake, so no read precedes it."""
+        self._across: ReadView
+        """The principal's view across sites."""
         self._watches = NativeWatches(connection, node)
         self._is_catching_up = False
         self._tasks: set[asyncio.Task[None]] = set()
@@ -183,13 +189,18 @@ class Conversation:
                     raise Unavailable("this registry enforces its grants now: connect again")
                 return
             caller.refresh()
+            self._update_views()
             if caller.identity.grants.admin != (caller.usage is None):
                 raise Unavailable("the limits of this client have changed: connect again")
             if self.session:
                 caller.require([Detach(self.session)])
-            self._watches.reconsider(caller)
+            self._watches.reconsider(caller, self._reads)
         except WaypostError as error:
             self._connection.hang_up(error)
+
+    def _update_views(self) -> None:
+        self._reads = self._registry.view(self._caller)
+        self._across = self._reads.across_sites()
 
     # Writes
 
@@ -313,9 +324,9 @@ class Conversation:
             case wire.CHECKS:
                 service = validate_service(wire.decode_text(body))
                 self._require(kind, "see the checks of", service)
-                send(wire.CHECKED, frame_id, wire.encode(checked_of(self._registry, service)))
+                send(wire.CHECKED, frame_id, wire.encode(checked_of(self._reads, service)))
             case wire.WATCH:
-                self._watches.begin(frame_id, wire.decode_watch(body), self._caller)
+                self._watches.begin(frame_id, wire.decode_watch(body), self._caller, self._reads)
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
@@ -354,27 +365,26 @@ class Conversation:
                 )
 
     async def _inspect(self, ask: wire.Inspect) -> bytes:
-        caller, ask = (
-            self._caller,
-            replace(ask, service=ask.service and validate_service(ask.service)),
-        )
-        seen = self._registry.seen_by(caller) if caller and caller.is_limited else self._registry
+        ask = replace(ask, service=ask.service and validate_service(ask.service))
+        insight = self._registry.insight
         match ask.what:
             case "history":
-                return msgspec.json.encode(await seen.insight.history(ask))
+                return msgspec.json.encode(await insight.history(ask))
             case "at":
                 return msgspec.json.encode(
-                    await seen.insight.service_at(validate_service(ask.service), ask.time_ms)
+                    await insight.service_at(validate_service(ask.service), ask.time_ms)
                 )
             case "services":
-                return msgspec.json.encode(await seen.at_site(ask.site).list_from())
+                return msgspec.json.encode(await self._reads.at_site(ask.site).list_from())
             case "overview":
-                return msgspec.json.encode(await seen.insight.overview(seen.status(), ask.limit))
+                return msgspec.json.encode(
+                    await insight.overview(self._registry.status(), ask.limit)
+                )
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
         service, rounds = validate_service(load.service), self._node.load_rounds
         self._require(wire.LOAD, "report the load of", service)
-        if load.id in (self._node.catalog.service(service) or ()):
+        if load.id in (self._reads.catalog.service(service) or ()):
             rounds.report(replace(load, service=service))
         self._connection.send(wire.PACE, frame_id, wire.encode(round(rounds.round_s * 1000)))
 
@@ -399,6 +409,7 @@ class Conversation:
             self._caller = self._connection.visitor.identify(hello.token)
         except Denied as error:  # a client keeps what it knew, and waits for another line
             raise Unauthenticated(error.message) from None
+        self._update_views()
         self.has_greeted = True
         if len(hello.client) > wire.CLIENT_CHARS_MAX:
             raise ProtocolViolation(
@@ -417,7 +428,7 @@ class Conversation:
             self._node.native_addresses,
             self._node.leader,
             0 if self._caller is None else self._node.left_ms(self._caller.until_ms),
-            () if self._node.sites is None else self._node.sites.names,
+            self._reads.site_names,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
 
@@ -561,61 +572,20 @@ class Conversation:
         service = validate_service(request.service)
         if service != request.service:
             request = replace(request, service=service)
-        if self._node.sites is not None:
-            self._resolve_across_sites(frame_id, request, self._node.sites)
-            return
-        if self._caller is not None:
-            self._caller.require_request(wire.RESOLVE, "resolve", service)
-        if request.consistency != "default" or request.min_revision > self._node.revision:
-            self._later(frame_id, wire.RESOLVED, lambda: self._registry.resolve(request))
-            return
-        self._node.require_fresh(request.max_stale_ms, request.min_revision)
-        if request.query.is_plain:
-            body = self._registry.resolved_body(service)
+        reads = self._across
+        is_behind = request.min_revision and request.min_revision > reads.revision
+        if request.consistency == "default" and not is_behind:
+            self._connection.send(wire.RESOLVED, frame_id, reads.resolve_encoded(request))
         else:
-            known, records = self._node.answers.select(service, request.query)
-            body = self._node.resolved_head() + wire.encode(known) + wire.encode(records)
-        self._connection.send(wire.RESOLVED, frame_id, body)
-
-    def _resolve_across_sites(self, frame_id: int, request: wire.Resolve, sites: "Sites") -> None:
-        node, caller, service = self._node, self._caller, request.service
-        require_reading(node, caller, "resolve", service)
-        if request.consistency != "default" or request.min_revision > node.revision:
-            seen = (
-                self._registry.seen_by(caller) if caller and caller.is_limited else self._registry
-            )
-            self._later(frame_id, wire.RESOLVED, lambda: seen.resolve_across_sites(request))
-            return
-        node.require_fresh(request.max_stale_ms, request.min_revision)
-        head = wire.resolved_head(
-            node.revision, sites.age_ms(service, request.max_stale_ms), node.source
-        )
-        answers = sites.merged().answers
-        if request.query.is_plain:
-            tail = answers.native(service)
-        else:
-            tail = b"".join(map(wire.encode, answers.select(service, request.query)))
-        self._connection.send(wire.RESOLVED, frame_id, head + tail)
+            reads.catalog.service(service)  # raises Denied now, and not after the wait
+            self._later(frame_id, wire.RESOLVED, lambda: self._across.resolve(request))
 
     def _list(self, frame_id: int, min_revision: int) -> None:
-        async def list_later() -> wire.Services:
-            return self._shown(await self._registry.list_from(min_revision))
-
-        is_long = self._node.catalog.services.instance_count > _LISTED_AT_ONCE
-        if is_long or min_revision > self._node.revision:
-            self._later(frame_id, wire.SERVICES, list_later)
+        reads = self._reads
+        if reads.catalog.services.instance_count > _LISTED_AT_ONCE or min_revision > reads.revision:
+            self._later(frame_id, wire.SERVICES, lambda: self._reads.list_from(min_revision))
         else:
-            services = self._shown(self._registry.services())
-            self._connection.send(wire.SERVICES, frame_id, wire.encode(services))
-
-    def _shown(self, listed: wire.Services) -> wire.Services:
-        """Leave out the services that the caller may not see."""
-        caller = self._caller
-        if caller is None or not caller.is_limited:
-            return listed
-        who = caller.identity
-        services = [s for s in listed.services if may_ask(who, wire.RESOLVE, s.service)]
-        return replace(listed, services=services)
+            self._connection.send(wire.SERVICES, frame_id, wire.encode(reads.services()))
 
     # What takes a while
 
@@ -729,11 +699,11 @@ class Detaching:
         self._conversation.failed(ticket, error)
 
 
-def checked_of(registry: NodeRegistry, service: str) -> wire.Checked:
+def checked_of(reads: ReadView, service: str) -> wire.Checked:
     """Collect the checks of a service's instances and of the nodes they are on, the worst first."""
-    records = registry.catalog.service(service) or {}
-    states = [state for key in sorted(records) for state in registry.checks(service, key)]
+    records, checks = reads.catalog.service(service) or {}, reads.catalog.checks
+    states = [state for key in sorted(records) for state in checks.own((service, key))]
     nodes = sorted({record.instance.node for record in records.values()} - {""})
-    states += [state for node in nodes for state in registry.node_checks(node)]
+    states += [state for node in nodes for state in checks.of_node(node)]
     states.sort(key=lambda state: -SEVERITIES[state.status])
-    return wire.Checked(registry.revision, states[: wire.CHECKS_PER_ANSWER_MAX], len(states))
+    return wire.Checked(reads.revision, states[: wire.CHECKS_PER_ANSWER_MAX], len(states))

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -11,12 +11,12 @@ from waypost._protocol import wire
 from waypost._protocol.identities import Grants
 from waypost._server.catalog.permissions import denied, may_ask
 from waypost._server.catalog.rows import Records, Row
-from waypost._server.registry.auth.filtered_node import VisibleNode
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Caller
 from waypost._server.registry.diagnostics.consumers import Consumer
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import ALL, Burst, Watcher
+from waypost._server.registry.views.interface import ReadView, WatchOptions
 from waypost.errors import Invalid, Overloaded, Unavailable
 from waypost.model import validate_service
 
@@ -25,12 +25,13 @@ if TYPE_CHECKING:
 
 
 class NativeWatch:
-    """The reader of a watch: a watch of ``node.watches`` on one side, its frames on the other."""
+    """The reader of a watch: a watch of a ``ReadView`` on one side, its frames on the other."""
 
-    __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "watcher")
+    __slots__ = ("_connection", "_id", "_unsent", "consumer", "grants", "reads", "watcher")
 
-    def __init__(self, connection: "NativeConnection", watch_id: int) -> None:
+    def __init__(self, connection: "NativeConnection", watch_id: int, reads: ReadView) -> None:
         self._connection = connection
+        self.reads = reads
         self._id = watch_id
         self._unsent: tuple[int, int, Iterator[Row]] | None = None
         """The revision of a snapshot that is under way, how many rows are left, and those."""
@@ -92,25 +93,27 @@ class NativeWatches:
         """Whether all have confirmed what they were told."""
         return all(each.watcher.seen >= each.watcher.sent for each in self._open.values())
 
-    def reconsider(self, caller: Caller) -> None:
+    def reconsider(self, caller: Caller, reads: ReadView) -> None:
         """Raise ``Denied`` unless the caller may still watch all of them."""
-        if self._open and self._node.sites is not None and self._was_limited != caller.is_limited:
+        if self._open and reads.site_names and self._was_limited != caller.is_limited:
             raise Unavailable("the mode of this registry has changed: connect again")
         for native in self._open.values():
             if native.grants is None:
-                require_reading(self._node, caller, "watch", native.watcher.service)
+                _require_watching(reads, caller, native.watcher.service)
             elif native.grants != caller.identity.grants or not caller.is_limited:
                 raise Unavailable("the grants of this client have changed: connect again")
             native.watcher.sees_by = caller.may_operate(native.watcher.service)
 
-    def begin(self, watch_id: int, watch: wire.Watch, caller: Caller | None) -> None:
+    def begin(
+        self, watch_id: int, watch: wire.Watch, caller: Caller | None, reads: ReadView
+    ) -> None:
         """Open one, and bring it up to date."""
         service = watch.service if watch.service == ALL else validate_service(watch.service)
         limited = caller if caller is not None and caller.is_limited else None
         self._was_limited = limited is not None
         is_partial = watch.partial and service == ALL
         if not is_partial:
-            require_reading(self._node, caller, "watch", service)
+            _require_watching(reads, caller, service)
         self._node.admit("watch")
         if watch_id in self._open:
             raise Invalid(f"id: a watch {watch_id} is open already: take another", field="id")
@@ -122,22 +125,17 @@ class NativeWatches:
         usage = self._usage = None if caller is None else caller.usage
         if usage is not None:
             usage.take("watches", usage.limits.watches)
-        native = NativeWatch(self._connection, watch_id)
+        native = NativeWatch(self._connection, watch_id, reads.across_sites())
         self._open[watch_id] = native
-        node, sites = self._node.across_sites, self._node.sites
-        if limited is not None and (is_partial or sites is not None):
-            node = cast("Node", VisibleNode(node, limited))
-            native.grants = limited.identity.grants if is_partial else None
-        options: dict[str, Any] = {"holds_other_sites": watch.holds_other_sites} if sites else {}
-        native.watcher = node.watches.begin(
-            service,
-            native,
-            0 if watch.holds_other_sites and sites is None else watch.since,
+        if limited is not None and is_partial:
+            native.grants = limited.identity.grants
+        options = WatchOptions(
             confirms=True,
             sees_by=caller is not None and caller.may_operate(service),
             may_be_ahead=bool(self._node.native_addresses),
-            **options,
+            holds_other_sites=watch.holds_other_sites,
         )
+        native.watcher = native.reads.begin_watch(service, native, watch.since, options)
         # Whoever may watch 'orders.b' for the sake of 'orders' must not see the load of 'b/orders'.
         if watch.weights and (limited is None or may_ask(limited.identity, wire.WATCH, service)):
             self._node.load_rounds.listen(service, native.send_weights)
@@ -162,7 +160,7 @@ class NativeWatches:
         """Close one; one that is not open is closed already."""
         native = self._open.pop(watch_id, None)
         if native is not None:
-            self._node.across_sites.watches.end(native.watcher)
+            native.reads.end_watch(native.watcher)
             if native.consumer is not None:
                 self._node.consumers.remove(native.watcher.service, native.consumer)
             self._node.load_rounds.forget(native.watcher.service, native.send_weights)
@@ -173,7 +171,7 @@ class NativeWatches:
         """The client has taken in what it was told up to there."""
         native = self._open.get(watch_id)
         if native is not None:
-            self._node.watches.confirmed(native.watcher, min(revision, native.watcher.sent))
+            native.reads.confirm_watch(native.watcher, min(revision, native.watcher.sent))
 
     def catch_up(self) -> None:
         """Tell each what it missed, as long as the client reads."""
@@ -182,18 +180,14 @@ class NativeWatches:
                 break
             native.send_next_part()
             if not native.is_slow:
-                self._node.watches.catch_up(native.watcher)
+                native.reads.resume_watch(native.watcher)
 
     def end_all(self) -> None:
         for watch_id in list(self._open):
             self.end(watch_id)
 
 
-def require_reading(node: Node, caller: Caller | None, what: str, name: str) -> None:
-    """Raise ``Denied`` unless the caller may resolve the service that a name stands for."""
-    if caller is not None and caller.is_limited:
-        catalog = node.across_sites.catalog
-        if not any(
-            may_ask(caller.identity, wire.RESOLVE, each) for each in catalog.granted_as(name)
-        ):
-            raise denied(caller.identity, f"{what} {name!r}" if name else what)
+def _require_watching(reads: ReadView, caller: Caller | None, name: str) -> None:
+    """Raise ``Denied`` if the service that a name resolves to is hidden from the principal."""
+    if caller is not None and not reads.across_sites().catalog.shows(name):
+        raise denied(caller.identity, f"watch {name!r}" if name else "watch")

@@ -19,7 +19,7 @@ from waypost._server.api.http_server.requests import Parameters
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.api.prometheus.targets import group_of
 from waypost._server.registry.chunking import json_array
-from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import HEALTHS, HealthFilter, Query, validate_service
 
 PATH: Final = "/prometheus/sd"
@@ -32,12 +32,12 @@ _encode = msgspec.json.Encoder().encode
 class PrometheusDoor(HttpDoor[Route[Handler]]):
     """What is mounted under ``/prometheus``."""
 
-    def __init__(self, registry: NodeRegistry) -> None:
-        super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), registry)
+    def __init__(self, reads: ReadView) -> None:
+        super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), reads)
 
-    def seen_by(self, registry: NodeRegistry) -> "PrometheusDoor":
+    def seen_by(self, reads: ReadView) -> "PrometheusDoor":
         """Nothing is kept."""
-        return PrometheusDoor(registry)
+        return PrometheusDoor(reads)
 
     def unknown_route(self, path: str) -> UnknownRoute:
         """Say what is served."""
@@ -55,14 +55,14 @@ class PrometheusDoor(HttpDoor[Route[Handler]]):
         services = map(validate_service, asked.all("service"))
         names = list(dict.fromkeys(services))
         # Nothing spills over here, or two sites would scrape the same instance.
-        registry = self.registry.at_site(asked.one("site"))
-        await registry.make_fresh(Resolve(""))
-        names = names or [each.service for each in (await registry.list_from()).services]
-        return LongAnswer(await json_array(_groups(registry, names, query)), b"application/json")
+        reads = self.reads.at_site(asked.one("site"))
+        await reads.make_fresh(Resolve(""))
+        names = names or [each.service for each in (await reads.list_from()).services]
+        return LongAnswer(await json_array(_groups(reads, names, query)), b"application/json")
 
 
-def _groups(registry: NodeRegistry, services: list[str], query: Query) -> Iterator[bytes]:
+def _groups(reads: ReadView, services: list[str], query: Query) -> Iterator[bytes]:
     for service in services:
-        for record in select(registry.catalog.records(service), query):
+        for record in select(reads.catalog.records(service), query):
             yield _encode(group_of(record))
         yield b""

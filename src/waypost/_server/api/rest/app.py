@@ -29,6 +29,7 @@ from waypost._server.api.rest.openapi import Operation, document
 from waypost._server.api.rest.routes import OPERATIONS, SERVICES_PATH
 from waypost._server.api.rest.streams import EventStreams
 from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, WaypostError
 from waypost.model import PLAIN_QUERY
 
@@ -57,17 +58,19 @@ class JsonDoor(HttpDoor[Operation]):
         streams = [operation for operation in OPERATIONS if operation.is_stream]
         others = [operation for operation in OPERATIONS if not operation.is_stream]
         router = Router([*with_heads(others), *streams], {"service": _SERVICE})
-        super().__init__(router, registry)
+        super().__init__(router, registry.unfiltered)
+        self.registry = registry
+        self._has_sites = bool(self.reads.site_names)
         self.metrics = HttpMetrics()
         self.streams = EventStreams()
-        self._encoded = Cache[_EncodedService](lambda: len(registry.catalog.services) + _SPARE)
+        self._encoded = Cache[_EncodedService](lambda: len(self.reads.catalog.services) + _SPARE)
         self.openapi = document(OPERATIONS)
         """The document of this very door."""
 
-    def seen_by(self, registry: NodeRegistry) -> "JsonDoor":
+    def seen_by(self, reads: ReadView) -> "JsonDoor":
         """Share all that is kept: it is kept by service, and tells nothing of checks."""
         seen = copy.copy(self)
-        seen.registry = registry
+        seen.reads = reads
         return seen
 
     def at_once(self, scope: Scope) -> AtOnce:
@@ -77,15 +80,15 @@ class JsonDoor(HttpDoor[Operation]):
         if not is_plain or not path.startswith(_OF_SERVICES):
             return None
         started = time.perf_counter()
-        name, sites = path[len(_OF_SERVICES) :], self.registry.sites
-        if sites is not None and not sites.find(name).is_plain:
+        name = path[len(_OF_SERVICES) :]
+        if self._has_sites and not self.reads.is_local(name):
             return None
         service = self._encoded_service(name)
         if service is None:
             return None
         if query:
             if "awaited" not in scope:
-                return self.registry.barrier()
+                return self.reads.barrier()
             if scope["awaited"].exception() is not None:
                 return None
             started = scope["awaited_since"]
@@ -112,15 +115,15 @@ class JsonDoor(HttpDoor[Operation]):
     def _whole(self, service: _EncodedService, scope: Scope) -> WholeAnswer:
         if has_current(scope["headers"], service.tag):
             return WholeAnswer(304, service.headers, b"")
-        registry = self.registry
+        reads = self.reads
         body = service_answer(
-            service.name, registry.revision, registry.age_ms, registry.source, service.instances
+            service.name, reads.revision, reads.age_ms, reads.source, service.instances
         )
         return WholeAnswer(200, service.headers, body)
 
     def _encoded_service(self, service: str) -> _EncodedService | None:
         """The instances of a service that may be used, as JSON; None if it is not known."""
-        catalog = self.registry.catalog
+        catalog = self.reads.catalog
         revision = catalog.service_revision(service)
         if revision is None:
             return None
@@ -130,7 +133,9 @@ class JsonDoor(HttpDoor[Operation]):
             instances = msgspec.json.encode([instance_view(record) for record in records])
             tag = etag(instances)
             headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]
-            kept = _EncodedService(self.registry.shown_service(service), instances, tag, headers)
+            kept = _EncodedService(
+                self.reads.summary(service).shown_service, instances, tag, headers
+            )
             self._encoded.put(service, revision, kept)
         return kept
 

@@ -22,13 +22,25 @@ class Call:
     It is checked as far as that needs no knowledge of the operation.
     """
 
-    __slots__ = ("check", "door", "file", "id", "name", "query", "registry", "request", "service")
+    __slots__ = (
+        "check",
+        "door",
+        "file",
+        "id",
+        "name",
+        "query",
+        "reads",
+        "registry",
+        "request",
+        "service",
+    )
 
     def __init__(
         self, door: "JsonDoor", request: Request, parameters: Mapping[str, str], query: Parameters
     ) -> None:
         self.door = door
         self.registry = door.registry
+        self.reads = door.reads
         self.request = request
         self.query = query
         self.name = parameters.get("service", "")

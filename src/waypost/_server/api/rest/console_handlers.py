@@ -171,7 +171,7 @@ async def set_weight(call: Call, body: WeightBody) -> Response:
 
 
 async def list_keys(call: Call, body: None) -> Response:  # noqa: ARG001
-    catalog, prefix = call.registry.catalog, call.query.one("prefix")
+    catalog, prefix = call.reads.catalog, call.query.one("prefix")
     call.registry.note_read(prefix)
     views: list[KeyView] = []
     for pair in islice(catalog.keys.under(prefix), LISTED_MAX + 1):
@@ -186,7 +186,7 @@ async def change_key(call: Call, body: KeyBody) -> Response:
     if body.value is None:
         revision, is_done = await keys.drop(DropKey(body.key, cas=body.revision))
     else:
-        before = call.registry.catalog.keys.find(body.key)
+        before = call.reads.catalog.keys.find(body.key)
         flags = 0 if before is None else before.flags
         revision, is_done = await keys.put(
             PutKey(body.key, body.value.encode(), flags, body.revision)

@@ -44,7 +44,9 @@ from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady, problem_of
 from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition, family
 from waypost._server.api.rest.streams import EventStream
+from waypost._server.registry.auth.principals import CALLER
 from waypost._server.registry.operations.incarnations import validate_incarnation
+from waypost._server.registry.reads.pull_watch import follow
 from waypost._server.transport.dialer import NotDialled
 from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError
 from waypost.model import HEALTHS, HealthFilter, Query, Revision, Source, validate_service
@@ -118,7 +120,7 @@ async def batch(call: Call, body: Batch) -> Response:
     body.check()
     results = await asyncio.gather(*(_result(_perform(call, item)) for item in body.items))
     revision = max((r.revision for r in results if isinstance(r.revision, int)), default=0)
-    return json_answer(BatchReport(revision or call.registry.revision, list(results)))
+    return json_answer(BatchReport(revision or call.reads.revision, list(results)))
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
@@ -162,7 +164,7 @@ def incarnation_of(call: Call) -> int:
 
 def _is_known(call: Call) -> bool:
     try:
-        call.registry.record(call.service, call.id)
+        call.reads.record(call.service, call.id)
     except (UnknownService, UnknownInstance):
         return False
     return True
@@ -187,7 +189,7 @@ async def _dial_back(call: Call) -> tuple[str, ...]:
 
 async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
     """Every service, in numbers."""
-    listed = await call.registry.at_site(call.query.one("site")).list_from()
+    listed = await call.reads.at_site(call.query.one("site")).list_from()
     views = [
         ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
         for s in listed.services
@@ -200,8 +202,8 @@ async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
     query = call.query
     conditions = conditions_of(call, "resolvable")
     site = query.one("site")
-    registry = call.registry.at_site(site) if site else call.registry.across_sites()
-    resolved = await (registry.resolve if site else call.registry.resolve_across_sites)(
+    reads = call.reads.at_site(site) if site else call.reads.across_sites()
+    resolved = await reads.resolve(
         Resolve(
             call.service,
             conditions,
@@ -217,7 +219,7 @@ async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
     headers = {"etag": etag(instances)}
     if has_current(call.request.headers.raw, headers["etag"]):
         return Response(status_code=304, headers=headers)
-    shown = registry.shown_service(call.service)
+    shown = reads.summary(call.service).shown_service
     return Response(
         service_answer(shown, resolved.revision, resolved.age_ms, resolved.source, instances),
         headers=headers,
@@ -269,7 +271,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
     # Of several services: one watch of all, filtered.  A watch for each would have revisions of its
     # own, and no single id from which all of them could resume.
     alone = next(iter(services)) if len(services) == 1 else ""
-    items = call.registry.across_sites().watch(alone, since, services)
+    items = follow(call.reads.across_sites(), CALLER.get(), alone, since, services)
     return EventStream(streams, items, await anext(items), frozenset() if alone else services)
 
 
@@ -344,7 +346,7 @@ async def put_check(call: Call, body: CheckBody) -> Response:
     """Give an instance a check, or replace one; repeating it changes nothing."""
     _validate_incarnation(call)
     (check,) = call.registry.checks_from(call.sender, (body.check(call.check),))
-    known = call.registry.checks(call.service, call.id)
+    known = call.reads.catalog.checks.own((call.service, call.id))
     status = "" if any(state.check.id == check.id for state in known) else body.status
     return json_answer(
         Done(await call.registry.put_check(call.service, call.id, check, status=status))
@@ -368,16 +370,16 @@ async def report_check(call: Call, body: CheckReport) -> Response:
 
 async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
     """Tell the checks of an instance."""
-    call.registry.record(call.service, call.id)
-    states = call.registry.checks(call.service, call.id)
-    answer = ChecksAnswer(revision=call.registry.revision, checks=list(map(check_view, states)))
+    call.reads.record(call.service, call.id)
+    states = call.reads.catalog.checks.own((call.service, call.id))
+    answer = ChecksAnswer(revision=call.reads.revision, checks=list(map(check_view, states)))
     return json_answer(answer)
 
 
 async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
     """Tell one check, and what was found last."""
-    call.registry.record(call.service, call.id)
-    for state in call.registry.checks(call.service, call.id):
+    call.reads.record(call.service, call.id)
+    for state in call.reads.catalog.checks.own((call.service, call.id)):
         if state.check.id == call.check:
             return json_answer(check_view(state))
     raise UnknownCheck(
@@ -387,4 +389,4 @@ async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
 
 def _validate_incarnation(call: Call) -> None:
     """Refuse an older copy of the instance, if it says which one it is."""
-    validate_incarnation(call.registry.catalog, call.service, call.id, incarnation_of(call))
+    validate_incarnation(call.reads.catalog, call.service, call.id, incarnation_of(call))

@@ -24,8 +24,8 @@ import msgspec
 
 from waypost._server.api.xds.endpoints import Locality, XdsEndpoint, localities_of, numeric
 from waypost._server.api.xds.names import name_of, service_of
-from waypost._server.catalog.state import Catalog
 from waypost._server.interop import protobuf
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Record, ServiceName
 
 Kind = str
@@ -180,7 +180,7 @@ _ENCODERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignmen
 class ResourceCache:
     """The encoded resources of one node."""
 
-    def __init__(self, catalog: Callable[[], Catalog]) -> None:
+    def __init__(self, catalog: Callable[[], CatalogReader]) -> None:
         self._catalog = catalog
         self._kept: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
         self._told: set[ServiceName] = set()
@@ -228,7 +228,7 @@ class ResourceCache:
         """Drop everything: it changed, or there are no more streams."""
         self._kept.clear()
 
-    def seen_in(self, catalog: Callable[[], Catalog]) -> "VisibleResources":
+    def seen_in(self, catalog: Callable[[], CatalogReader]) -> "VisibleResources":
         """The same resources, without the services that a catalog hides."""
         return VisibleResources(self, catalog)
 
@@ -251,7 +251,7 @@ class VisibleResources:
     no way to refuse a single resource, and his other calls go on.
     """
 
-    def __init__(self, whole: ResourceCache, catalog: Callable[[], Catalog]) -> None:
+    def __init__(self, whole: ResourceCache, catalog: Callable[[], CatalogReader]) -> None:
         self._whole = whole
         self._catalog = catalog
 

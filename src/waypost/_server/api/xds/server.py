@@ -60,7 +60,7 @@ class XdsServer:
         self._node = node
         self._registry = registry
         self._host = host
-        self.streams = XdsStreams(node)
+        self.streams = XdsStreams(registry.unfiltered)
         self.mode: Mode = "open"
         self._servers: list[grpc.aio.Server] = []
         self._front: TlsFront | None = None
@@ -163,8 +163,8 @@ class XdsServer:
         """The resources that somebody may see."""
         if caller is None:
             return self.streams.cache
-        seen = self._registry.seen_by(caller).across_sites()
-        if caller.identity.grants.admin or seen.catalog.shows(""):
+        seen = self._registry.view(caller).across_sites()
+        if seen.catalog.shows(""):
             return self.streams.cache  # nothing is told of checks here
         return self.streams.cache.seen_in(lambda: seen.catalog)
 
@@ -178,11 +178,11 @@ class XdsServer:
         cluster, _, revision = version.rpartition(".")
         # A node without others is never behind; if it knows less, it started anew.
         if cluster == self._node.cluster and revision.isdecimal() and self._node.native_addresses:
-            await self._registry.make_fresh(Resolve("", min_revision=int(revision)))
+            await self._registry.unfiltered.make_fresh(Resolve("", min_revision=int(revision)))
 
     async def make_certain(self) -> None:
         """Wait until this node knows what any other has told, or raise."""
-        await self._registry.make_fresh(Resolve("", consistency="linearizable"))
+        await self._registry.unfiltered.make_fresh(Resolve("", consistency="linearizable"))
 
 
 class _Conversation:

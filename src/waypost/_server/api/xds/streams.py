@@ -10,7 +10,7 @@ Invariant: while a stream is open, every change reaches ``touch`` of all open st
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from waypost._server.api.xds.delta import DeltaStream
@@ -20,8 +20,8 @@ from waypost._server.api.xds.stream import Nack
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric
-from waypost._server.registry.node import Node
-from waypost._server.registry.reads.watches import ALL, Burst, Watcher
+from waypost._server.registry.reads.watches import ALL, Burst
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import ServiceName
 
@@ -51,13 +51,13 @@ class OpenStream(Protocol):
 class XdsStreams:
     """All streams of one node; the reader of its watch."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self.cache = ResourceCache(lambda: node.across_sites.catalog)
-        if node.sites is not None:
-            node.sites.on_change.append(self._touch)
+    def __init__(self, reads: ReadView) -> None:
+        self._reads = reads
+        across = reads.across_sites()
+        self.cache = ResourceCache(lambda: across.catalog)
+        reads.on_site_change(self._touch)
         self._open: dict[OpenStream, None] = {}
-        self._watcher: Watcher | None = None
+        self._stop: Callable[[], None] | None = None
         self._changed: dict[ServiceName, None] = {}
         self._untold: dict[OpenStream, None] = {}
         self._is_in_round = False
@@ -70,9 +70,8 @@ class XdsStreams:
 
     def begin(self, listener: OpenStream) -> None:
         """Let a stream listen, or raise why not now."""
-        node = self._node
-        node.admit("watch")
-        if node.age_ms == AGE_UNKNOWN_MS:
+        self._reads.admit("watch")
+        if self._reads.age_ms == AGE_UNKNOWN_MS:
             raise Unavailable(
                 "this node has not heard from a leader yet, and would say that services are gone "
                 "which are not: ask another node"
@@ -83,15 +82,14 @@ class XdsStreams:
                 retry_after=5.0,
             )
         self._open[listener] = None
-        if self._watcher is None:
-            revision = node.catalog.revision
-            self._watcher = node.watches.begin(ALL, self, revision, confirms=False)
+        if self._stop is None:
+            self._stop = self._reads.listen(ALL, self)
 
     def end(self, listener: OpenStream) -> None:
         self._open.pop(listener, None)
-        if not self._open and self._watcher is not None:
-            self._node.watches.end(self._watcher)
-            self._watcher = None
+        if not self._open and self._stop is not None:
+            self._stop()
+            self._stop = None
             self.cache.forget_all()
 
     def refusal(self, refusal: Nack, client: str) -> None:

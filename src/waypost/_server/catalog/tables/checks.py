@@ -70,6 +70,10 @@ class CheckTable:
             self._reported, self._reported_at = {}, revision
         return self._reported
 
+    def revision_of(self, service: ServiceName) -> Revision:
+        """Return when a service's checks or nodes last changed, or 0 if they never did."""
+        return self.revisions.get(service, 0)
+
     def own(self, key: InstanceKey) -> States:
         """Tell the checks of an instance itself."""
         held = self.instances.get(key)

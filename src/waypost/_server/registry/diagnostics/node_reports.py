@@ -3,16 +3,14 @@
 import asyncio
 from contextlib import suppress
 from time import monotonic
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
 from waypost._server.registry.diagnostics.consensus_trace import AgreementEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
+from waypost._server.registry.node import Node
 from waypost.errors import WaypostError
-
-if TYPE_CHECKING:
-    from waypost._server.registry.node import Node
 
 REPORT: Final = "report on itself"
 WAIT_S: Final = 0.3
@@ -34,7 +32,7 @@ class NodeReport(msgspec.Struct, omit_defaults=True):
     calls: list[SampledCall] = []
 
 
-def own_report(node: "Node", topic: Topic, service: str) -> NodeReport:
+def own_report(node: Node, topic: Topic, service: str) -> NodeReport:
     engine, status = node.engine, node.engine.member_status
     report = NodeReport(
         node.name,
@@ -57,17 +55,17 @@ def own_report(node: "Node", topic: Topic, service: str) -> NodeReport:
     return report
 
 
-def missing_services(node: "Node") -> list[str]:
-    return node.consumers.missing(node.whole_catalog, node.wall_ms())
+def missing_services(node: Node) -> list[str]:
+    return node.consumers.missing(node.catalog, node.wall_ms())
 
 
-async def answer_peer(node: "Node", _: int, body: bytes) -> bytes:
+async def answer_peer(node: Node, _: int, body: bytes) -> bytes:
     return msgspec.msgpack.encode(
         own_report(node, *msgspec.msgpack.decode(body, type=tuple[Topic, str]))
     )
 
 
-async def gather_reports(node: "Node", topic: Topic, service: str = "") -> list[NodeReport]:
+async def gather_reports(node: Node, topic: Topic, service: str = "") -> list[NodeReport]:
     """The reports of all nodes that answer in time.  Their events get this node's Unix time."""
     peers, to_unix_ms = node.peers, node.wall_ms() - monotonic() * 1000
 

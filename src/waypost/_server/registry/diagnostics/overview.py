@@ -1,7 +1,8 @@
 """The questions of people, each answered with no more than its caller may see."""
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
@@ -20,10 +21,9 @@ from waypost._server.registry.diagnostics import history as past
 from waypost._server.registry.diagnostics.consensus_trace import AgreementEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
 from waypost._server.registry.diagnostics.node_reports import NodeReport, gather_reports
+from waypost._server.registry.node import Node
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import Query, Revision
-
-if TYPE_CHECKING:
-    from waypost._server.registry.node import Node
 
 _SILENT_MS: Final = 1_000
 
@@ -54,9 +54,10 @@ def _may_operate(service: str) -> bool:
 
 
 class Insight:
-    def __init__(self, node: "Node") -> None:
-        """``node`` shows only what the caller may see."""
+    def __init__(self, node: Node, visible: Callable[[], ReadView]) -> None:
+        """``visible`` returns the view of the current task's principal."""
         self._node = node
+        self._visible = visible
         self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
         """The latest filter.  A page asks with the same one every second."""
 
@@ -64,12 +65,12 @@ class Insight:
         self._require(ask.service)
         node = self._node
         return await past.changes_of(
-            node.whole_catalog.history, ask, node.catalog.shows, _may_operate
+            node.catalog.history, ask, self._visible().catalog.shows, _may_operate
         )
 
     async def service_at(self, service: str, time_ms: int) -> PastService:
         self._require(service)
-        return await past.service_at(self._node.whole_catalog, service, time_ms)
+        return await past.service_at(self._node.catalog, service, time_ms)
 
     def _require(self, service: str) -> None:
         self._node.admit("list")
@@ -94,10 +95,10 @@ class Insight:
     async def worst_first(
         self, missing: set[str], name: str = "", query: Query | None = None
     ) -> list[ServiceHealth]:
-        catalog, part = self._node.catalog, name.lower()
+        catalog, part = self._visible().catalog, name.lower()
         names = [*filter(catalog.shows, sorted(missing)), *catalog.service_names()]
         names = [each for each in dict.fromkeys(names) if part in each]
-        kept = self._node.service_healths
+        kept = self._node.answers.healths
         async for each in in_pieces([each for each in names if each not in kept]):
             _ = kept[each]
         if query is not None:
@@ -108,7 +109,7 @@ class Insight:
         )
 
     async def _matching(self, names: list[str], query: Query) -> list[str]:
-        catalog = self._node.whole_catalog
+        catalog = self._node.catalog
         known = self._matched[1] if self._matched[0] == query else {}
         known = {name: known.get(name, (None, False)) for name in names}
         async for name in in_pieces(
@@ -155,7 +156,7 @@ class Insight:
 
     async def graph(self) -> Graph:
         """Like who has changed a service, who watches it is for those who may operate it."""
-        counts, shows = Counter[tuple[str, str]](), self._node.catalog.shows
+        counts, shows = Counter[tuple[str, str]](), self._visible().catalog.shows
         for report in await gather_reports(self._node, "dependencies"):
             for each in report.dependencies:
                 if _may_operate(each.service):
@@ -163,7 +164,7 @@ class Insight:
                         each.processes
                     )
         names = sorted({name for pair in counts for name in pair if shows(name)})
-        services = [self._node.service_healths[name] async for name in in_pieces(names)]
+        services = [self._node.answers.healths[name] async for name in in_pieces(names)]
         return Graph([Dependency(*pair, count) for pair, count in sorted(counts.items())], services)
 
     async def calls(self, service: str) -> SampledCalls:
@@ -171,7 +172,7 @@ class Insight:
             require_request(wire.CLUSTER, "see the calls of", service)
         reports, shows = (
             await gather_reports(self._node, "calls", service),
-            self._node.catalog.shows,
+            self._visible().catalog.shows,
         )
         calls = [
             call if shows(call.consumer) else msgspec.structs.replace(call, consumer="?")

@@ -21,7 +21,6 @@ from waypost._protocol.commands import (
 from waypost._protocol.health_checks import (
     DIALLED_KINDS,
     Check,
-    CheckState,
     CheckStatus,
     NodeEntry,
     NodeName,
@@ -35,7 +34,6 @@ from waypost._protocol.health_checks import (
 from waypost._protocol.wire import Outcomes
 from waypost._server.registry.auth.principals import CALLER, Caller, require
 from waypost._server.registry.node import Node
-from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost.model import InstanceId, Revision, ServiceName
@@ -132,50 +130,6 @@ class CheckVerbs:
         done = await self._write([command])
         unwrap(done.outcomes[0])
         return done.revision
-
-    # Reads
-
-    def checks(self, service: ServiceName, instance_id: InstanceId) -> tuple[CheckState, ...]:
-        """An instance's own checks, ordered by id; ``node_checks`` has those of its node."""
-        return self._node.catalog.checks.own((service, instance_id))
-
-    def node_checks(self, node: NodeName) -> tuple[CheckState, ...]:
-        """The checks of a node, ordered by id."""
-        return self._node.catalog.checks.of_node(node)
-
-    def nodes(self) -> list[NodeEntry]:
-        """The nodes that were registered explicitly, ordered by name."""
-        entries = self._node.catalog.nodes.entries
-        return [entries[name] for name in sorted(entries)]
-
-    def node(self, name: NodeName) -> NodeEntry | None:
-        """Return a node that was registered explicitly, or None."""
-        return self._node.catalog.nodes.entries.get(name)
-
-    def on_node(self, name: NodeName) -> list[tuple[ServiceName, InstanceId]]:
-        """The instances on a node, registered or not, ordered by service and id."""
-        return self._node.catalog.nodes.on(name)
-
-    def checks_revision(self, service: ServiceName = "") -> Revision:
-        """When a check of a service, or the entry or a check of one of its nodes, last changed.
-
-        An empty name stands for all checks.  Returns 0 if none changed since the service exists.
-        """
-        checks = self._node.catalog.checks
-        return checks.revisions.get(service, 0) if service else checks.revision
-
-    def nodes_revision(self) -> Revision:
-        """When the entry of any node last changed."""
-        return self._node.catalog.nodes.revision
-
-    def on_checks(self, listener: CheckListener) -> Callable[[], None]:
-        """Call ``listener(revision, services)`` for each entry that changed a check or a node.
-
-        An empty service name stands for a node itself.  Call the returned function to stop.
-        """
-        listeners = self._node.check_events.listeners
-        listeners.append(listener)
-        return lambda: listeners.remove(listener)
 
 
 def validate_check_command(command: CheckCommand, scripts_on: NodeName = "") -> None:

@@ -13,12 +13,13 @@ from waypost._protocol.commands import Register, RegisterChecked
 from waypost._server.catalog.instances import INCARNATION_MAX, superseded
 from waypost._server.catalog.rows import has_address_of, unpack
 from waypost._server.catalog.state import Catalog
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import InstanceId, ServiceName
 
 
 def validate_incarnation(
-    catalog: Catalog, service: ServiceName, instance_id: InstanceId, incarnation: int
+    catalog: CatalogReader, service: ServiceName, instance_id: InstanceId, incarnation: int
 ) -> None:
     """Raise ``Superseded`` if a newer incarnation has this id; 0 stands for any incarnation."""
     record = (catalog.service(service) or {}).get(instance_id)

@@ -10,7 +10,7 @@ that node is lost.
 
 import secrets
 import uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, assert_never
 
 from waypost._protocol.commands import (
@@ -38,7 +38,6 @@ from waypost._protocol.health_checks import (
 )
 from waypost._server.catalog.lock_sessions import LEASE_TTLS, session_of, unknown_lock_session
 from waypost._server.catalog.permissions import lock_session_id_of
-from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import KEY_BYTES_MAX, PAIR_BYTES, VALUE_BYTES_MAX
 from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost._server.catalog.transactions import (
@@ -51,7 +50,7 @@ from waypost._server.catalog.transactions import (
 from waypost._server.registry.auth.principals import CALLER, require
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
-from waypost._server.registry.reads.key_waits import KeyWaits
+from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid, Rejected, Unavailable, UnknownLockSession, UnknownSession
 from waypost.model import Attachment, Revision, validate_instance
@@ -69,19 +68,11 @@ class Full(Rejected):
 class KeyVerbs:
     """The verbs for keys as one node offers them to its doors."""
 
-    def __init__(self, node: Node, write: Write) -> None:
+    def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:
+        """``visible`` returns the view of the current task's principal."""
         self._node = node
+        self._visible = visible
         self._write = write
-
-    @property
-    def catalog(self) -> Catalog:
-        """This node's state: read it before the event loop goes on."""
-        return self._node.catalog
-
-    @property
-    def waits(self) -> KeyWaits:
-        """The requests that wait for a change."""
-        return self._node.key_waits
 
     # Keys
 
@@ -103,7 +94,7 @@ class KeyVerbs:
             if isinstance(operation, PutKey):
                 self._validate_put(operation)
         if all(is_read(each) for each in operations):
-            return self._node.catalog.revision, rehearse(self._node.whole_catalog, operations)
+            return self._node.catalog.revision, rehearse(self._node.catalog, operations)
         puts = [each for each in operations if isinstance(each, PutKey)]
         self._require_room(puts)
         done = await self._write([Transact(operations)])
@@ -117,7 +108,7 @@ class KeyVerbs:
         """Return what a transaction would do in this node's state, without doing it."""
         _validate_operations(operations)
         require(Transact(operations))
-        return rehearse(self._node.whole_catalog, operations)
+        return rehearse(self._node.catalog, operations)
 
     # Lock sessions
 
@@ -165,7 +156,7 @@ class KeyVerbs:
         """Give a lock session a full lease from now on, or raise ``UnknownLockSession``."""
         require(Attach(session_of(lock_session_id), self._node.name, 0, 0))
         await self._node.freshness.require_majority()
-        lock_session = self.catalog.lock_sessions.find(lock_session_id)
+        lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
         if lock_session is None:  # it may have just been opened at another node
             await self._node.barrier()
             lock_session = self._open_one(lock_session_id)
@@ -193,13 +184,13 @@ class KeyVerbs:
                 else:
                     return
         done = await self._write([Attach(session_id, node.name, lease_ms, lease_ms)])
-        if self.catalog.lock_sessions.find(lock_session.id) is None:
+        if self._visible().catalog.lock_sessions.find(lock_session.id) is None:
             await self._write([Detach(session_id)])  # the lock session had ended
             return
         node.own_session(session_id, Attachment(unwrap(done.outcomes[0])), lease_ms, lease_ms, None)
 
     def _open_one(self, lock_session_id: str) -> LockSession:
-        lock_session = self.catalog.lock_sessions.find(lock_session_id)
+        lock_session = self._visible().catalog.lock_sessions.find(lock_session_id)
         if lock_session is None:
             raise UnknownLockSession(unknown_lock_session(lock_session_id).message)
         return lock_session
@@ -239,17 +230,17 @@ class KeyVerbs:
 
     def _require_room(self, puts: Iterable[PutKey]) -> None:
         """Refuse writes that need more space than is left; replacing a value is always possible."""
-        limit, keys = self._node.settings.keys_bytes_max, self.catalog.keys
-        grows = 0
+        limit, keys = self._node.settings.keys_bytes_max, self._visible().catalog.keys
+        size, grows = self._node.catalog.keys.size, 0
         for put in puts:
             before = keys.find(put.key)
             if before is None:
                 grows += len(put.key.encode()) + len(put.value) + PAIR_BYTES
             else:
                 grows += len(put.value) - len(before.value)
-        if grows > 0 and keys.size + grows > limit:
+        if grows > 0 and size + grows > limit:
             raise Full(
-                f"keys: they take {keys.size >> 10} KiB, and may take {limit >> 10}: remove some, "
+                f"keys: they take {size >> 10} KiB, and may take {limit >> 10}: remove some, "
                 "or start every node with a larger --keys-max"
             )
 

@@ -10,8 +10,8 @@ from typing import Final, Generic, TypeVar
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import in_pieces
-from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.views.interface import ReadView
 from waypost.model import InstanceKey, Record
 
 _Key = TypeVar("_Key", bound=Hashable)
@@ -23,11 +23,9 @@ class InstanceIndex(Generic[_Key]):
 
     is_slow = False
 
-    def __init__(
-        self, registry: NodeRegistry, keys_of: Callable[[Record], Collection[_Key]]
-    ) -> None:
+    def __init__(self, reads: ReadView, keys_of: Callable[[Record], Collection[_Key]]) -> None:
         """``keys_of`` gives the values that an instance is found by, if any."""
-        self._registry = registry
+        self._reads = reads
         self._keys_of = keys_of
         self._stop: Callable[[], None] | None = None
         self._begin_anew()
@@ -51,7 +49,7 @@ class InstanceIndex(Generic[_Key]):
             pass
         hints, found = self._hints.pop(key, {}), list[Record]()
         for place in [hints] if isinstance(hints, tuple) else sorted(hints):
-            record = (self._registry.catalog.service(place[0]) or {}).get(place[1])
+            record = (self._reads.catalog.service(place[0]) or {}).get(place[1])
             if record is not None and key in self._keys_of(record):
                 self._hint(key, place)
                 found.append(record)
@@ -71,7 +69,7 @@ class InstanceIndex(Generic[_Key]):
         for change in burst.changes:
             if change.kind != "down":
                 self._add(change.record)
-        if self._added > 2 * self._registry.catalog.services.instance_count + _SPARE:
+        if self._added > 2 * self._reads.catalog.services.instance_count + _SPARE:
             self._begin_anew()
 
     def send_bookmark(self, revision: int) -> None:
@@ -79,9 +77,9 @@ class InstanceIndex(Generic[_Key]):
 
     def _build(self) -> Iterator[None]:
         if self._stop is None:
-            self._stop = self._registry.listen("", self)
-        for name in self._registry.catalog.service_names():
-            for record in self._registry.catalog.records(name):
+            self._stop = self._reads.listen("", self)
+        for name in self._reads.catalog.service_names():
+            for record in self._reads.catalog.records(name):
                 self._add(record)
                 yield
 

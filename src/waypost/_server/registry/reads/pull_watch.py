@@ -6,14 +6,17 @@ returns therefore costs little.
 """
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import AsyncGenerator, Collection
 from typing import Final
 
 import msgspec
 
 from waypost._protocol.wire import Changes
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.reads.watches import Burst, Watches
+from waypost._server.registry.auth.limits import share_of
+from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.views.interface import ReadView, WatchOptions
 
 FEEDS_MAX: Final = 1024
 _PENDING_CHANGES_MAX: Final = 256
@@ -31,22 +34,12 @@ FeedItem = FeedSnapshot | Changes | int
 class Feed:
     """One watch and the items that its reader has not taken yet."""
 
-    def __init__(
-        self,
-        watches: Watches,
-        service: str,
-        since: int,
-        *,
-        sees_by: bool = False,
-        only: Collection[str] = (),
-    ) -> None:
-        self._watches = watches
+    def __init__(self, reads: ReadView, service: str, since: int, options: WatchOptions) -> None:
+        self._reads = reads
         self._pending: list[FeedItem] = []
         self._pending_changes = 0
         self._wake = asyncio.Event()
-        self._watcher = watches.begin(
-            service, self, since, confirms=False, sees_by=sees_by, only=only
-        )
+        self._watcher = reads.begin_watch(service, self, since, options)
 
     @property
     def is_slow(self) -> bool:
@@ -77,8 +70,29 @@ class Feed:
         item = self._pending.pop(0)
         if not self._pending:
             self._pending_changes = 0
-            self._watches.catch_up(self._watcher)
+            self._reads.resume_watch(self._watcher)
         return item
 
     def close(self) -> None:
-        self._watches.end(self._watcher)
+        self._reads.end_watch(self._watcher)
+
+
+async def follow(
+    reads: ReadView, principal: Caller | None, service: str, since: int, only: Collection[str]
+) -> AsyncGenerator[FeedItem, None]:
+    """Yield a snapshot or the changes after ``since``, and then each later change.
+
+    An empty name follows all services, with snapshots restricted to ``only`` if that is not
+    empty. A slow reader gets the latest state instead of every change in between.
+    """
+    reads.admit("watch")
+    if not await reads.has_reached(since):
+        since = 0
+    sees_by = principal is not None and principal.may_operate(service)
+    with share_of(None if principal is None else principal.usage, "event streams", FEEDS_MAX):
+        feed = Feed(reads, service, since, WatchOptions(sees_by=sees_by, only=only))
+        try:
+            while True:
+                yield await feed.take()
+        finally:
+            feed.close()

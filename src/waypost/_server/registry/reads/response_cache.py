@@ -12,14 +12,14 @@ from collections.abc import Iterable
 from waypost._protocol.diagnostics import ServiceHealth
 from waypost._protocol.queries import select
 from waypost._protocol.wire import ServiceSummary, encode
-from waypost._server.catalog.state import Catalog
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
 
 
 class ServiceHealths(dict[str, ServiceHealth]):
     """Counts the instances of a service when it is first asked for."""
 
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(self, catalog: CatalogReader) -> None:
         self._catalog = catalog
 
     def __missing__(self, service: str) -> ServiceHealth:
@@ -32,13 +32,13 @@ class ServiceHealths(dict[str, ServiceHealth]):
 class EncodedAnswers:
     """The encoded answers of the native door to queries without filters."""
 
-    def __init__(self, catalog: Catalog) -> None:
+    def __init__(self, catalog: CatalogReader) -> None:
         self._catalog = catalog
         self._native: dict[str, bytes] = {}
         self._summaries: dict[str, ServiceSummary] = {}
         self.healths = ServiceHealths(catalog)
 
-    def replace(self, catalog: Catalog) -> None:
+    def replace(self, catalog: CatalogReader) -> None:
         """Forget everything, because the catalog was replaced."""
         self._catalog = catalog
         self._native.clear()

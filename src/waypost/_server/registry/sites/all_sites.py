@@ -1,68 +1,31 @@
-"""All sites that a node knows, and the stand-ins for the node by which its verbs read them."""
+"""All sites that a node knows, and the state that merges their services."""
 
-import asyncio
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from zlib import crc32
 
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.response_cache import EncodedAnswers
-from waypost._server.registry.sites.lookup import Lookup, Lookups, names_at
+from waypost._server.registry.sites.lookup import Lookups, names_at
 from waypost._server.registry.sites.merged_catalog import MergedCatalog
 from waypost._server.registry.sites.merged_watches import MergedWatches
 from waypost._server.registry.sites.site import Site
 from waypost.errors import Invalid
-from waypost.model import Revision, ServiceName
+from waypost.model import ServiceName
 
 _COMBINATIONS_MAX: Final = 64
 
 
-class MergedNode:
-    """A node whose names spill over to other sites.  Its ``revision`` stays that of its log."""
+class MergedSites:
+    """The catalog, cached responses and watches for names that spill over to other sites."""
 
     def __init__(self, node: Node, lookups: Lookups) -> None:
-        self._node = node
         self.lookups = lookups
-        self.catalog = MergedCatalog(node, lookups)
+        self.catalog = MergedCatalog(lambda: node.catalog, lookups)
         self.answers = EncodedAnswers(self.catalog)
-        self.watches = MergedWatches(node, lookups)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._node, name)
-
-
-class SiteNode:
-    """A node that shows one other site in place of its own."""
-
-    source = "follower"
-
-    def __init__(self, node: Node, site: Site) -> None:
-        self._node = node
-        self._site = site
-        self.catalog, self.answers, self.watches = site.catalog, site.answers, site.watches
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._node, name)
-
-    @property
-    def revision(self) -> Revision:
-        return self.catalog.revision
-
-    @property
-    def age_ms(self) -> int:
-        return self._site.age_ms
-
-    @property
-    def leader(self) -> str:
-        return "" if self._site.trouble else self._site.name
-
-    def require_fresh(self, max_stale_ms: int, min_revision: Revision) -> None:  # noqa: ARG002
-        self._site.require_fresh(max_stale_ms)
-
-    def barrier(self) -> "asyncio.Future[None]":
-        return asyncio.ensure_future(self._site.catch_up())
+        self.watches = MergedWatches(lambda: node.revision, lookups)
 
 
 class Sites:
@@ -73,7 +36,7 @@ class Sites:
         self.own_name = own_name
         self.others = {site.name: site for site in others}
         self.names = (own_name, *self.others)
-        self._merged: dict[frozenset[str], MergedNode] = {}
+        self._merged: dict[frozenset[str], MergedSites] = {}
         self.find = self.merged().lookups.find
         """Tell what a name stands for, whoever asks."""
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
@@ -81,9 +44,11 @@ class Sites:
         for site in self.others.values():
             site.on_change = partial(self.changed, site.name)
             site.on_first_snapshot = self.merged().watches.look_at_all
+        node.on_services_changed.append(partial(self.changed, own_name))
+        node.on_status.append(self.warnings)
 
-    def merged(self, always: frozenset[str] = frozenset()) -> MergedNode:
-        """The node with spill-over, and with all instances of the sites in ``always``."""
+    def merged(self, always: frozenset[str] = frozenset()) -> MergedSites:
+        """Return the merged state that includes all instances of the sites in ``always``."""
         if always not in self._merged:
             if len(self._merged) >= _COMBINATIONS_MAX:
                 raise Invalid(
@@ -92,19 +57,17 @@ class Sites:
                     field="regions",
                 )
             lookups = Lookups(lambda: self._node.catalog, self.own_name, self.others, always)
-            self._merged[always] = MergedNode(self._node, lookups)
+            self._merged[always] = MergedSites(self._node, lookups)
         return self._merged[always]
 
-    def node_of(self, name: str) -> Node | SiteNode:
-        """The node that shows one site alone."""
-        if name == self.own_name:
-            return self._node
+    def other(self, name: str) -> Site:
+        """Return another site by name, or raise ``Invalid``."""
         if name not in self.others:
             known = ", ".join(self.names)
             raise Invalid(
                 f"site: {name[:80]!r} is not known here: use one of {known}", field="site"
             )
-        return SiteNode(self._node, self.others[name])
+        return self.others[name]
 
     def changed(self, site: str, services: Collection[ServiceName]) -> None:
         """These services have changed at a site, which may be this one."""
@@ -116,20 +79,9 @@ class Sites:
         for listener in self.on_change:
             listener(names)
 
-    def age_ms(self, name: ServiceName, max_stale_ms: int = -1) -> int:
-        """How old the answer for a name may be; raises ``TooStale`` if a copy is too old."""
-        sites = self.find(name).sites
-        for site in sites:
-            site.require_fresh(max_stale_ms)
-        return max([self._node.age_ms, *(site.age_ms for site in sites)])
-
-    async def catch_up(self, name: ServiceName) -> None:
-        """Wait for all that was acknowledged at the sites which a name stands for."""
-        for site in self.find(name).sites:
-            await site.catch_up()
-
-    def checksum(self, found: Lookup) -> int:
+    def checksum(self, name: ServiceName) -> int:
         """A number that is the same on all nodes that know the same instances."""
+        found = self.find(name)
         catalogs = [site.catalog for site in found.sites]
         if found.includes_here:
             catalogs.append(self._node.catalog)

@@ -3,34 +3,39 @@
 Its revisions only tell caches that something has changed.  They mean nothing to another node.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
-from typing import Any
 
-from waypost._server.catalog.history import History
-from waypost._server.catalog.rows import unpack
-from waypost._server.catalog.state import Catalog
-from waypost._server.registry.node import Node
+from waypost._protocol.health_checks import CheckState, NodeName
+from waypost._protocol.identities import Mode
+from waypost._server.catalog.rows import Row, unpack
+from waypost._server.catalog.tables.events import EventLog
+from waypost._server.registry.reads.catalog_reader import (
+    CatalogReader,
+    CheckReader,
+    HistoryReader,
+    KeyReader,
+    LockSessionReader,
+    NodeReader,
+    ServiceCounts,
+)
 from waypost._server.registry.sites.lookup import Lookups
 from waypost.model import Change, Health, InstanceId, Record, Revision, ServiceName
 
 
-class MergedCatalog(Catalog):
-    """For reading only.  All but the instances is this site's own."""
+class MergedCatalog:
+    """A ``CatalogReader`` with the instances of all sites. Everything else is this site's own."""
 
     spans_sites = True
 
-    def __init__(self, node: Node, lookups: Lookups) -> None:
-        self._node = node
+    def __init__(self, here: Callable[[], CatalogReader], lookups: Lookups) -> None:
+        self._here = here
         self._lookups = lookups
-        self.history = _MergedHistory(node, self, lookups)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._node.catalog, name)
+        self.history: HistoryReader = _MergedHistory(here, self, lookups)
 
     @property
-    def revision(self) -> Revision:  # type: ignore[override]
-        return self._node.catalog.revision + self._lookups.version
+    def revision(self) -> Revision:
+        return self._here().revision + self._lookups.version
 
     def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
         found = self._lookups.find(name)
@@ -40,31 +45,99 @@ class MergedCatalog(Catalog):
         return self._lookups.find(name).instances
 
     def service_names(self) -> list[ServiceName]:
-        catalogs = [self._node.catalog, *(site.catalog for site in self._lookups.sites.values())]
-        return sorted({name for each in catalogs for name in each.services.by_name})
+        elsewhere = (site.catalog.services.by_name for site in self._lookups.sites.values())
+        return sorted({*self._here().service_names(), *chain(*elsewhere)})
 
     def records(self, name: ServiceName) -> Iterator[Record]:
+        return map(unpack, self.rows(name))
+
+    def rows(self, name: ServiceName) -> list[Row]:
         instances = self._lookups.find(name).instances
-        return map(unpack, list(instances.rows.values()) if instances else [])
+        return list(instances.rows.values()) if instances else []
 
     def service_revision(self, name: ServiceName) -> Revision | None:
         found = self._lookups.find(name)
         return found.version if found.instances else None
 
+    def since(self, name: ServiceName, revision: Revision) -> list[Change] | None:  # noqa: ARG002
+        """Return None, because no log orders the changes of several sites."""
+        return None
+
     def declared(self, record: Record) -> tuple[Health, str]:
-        return (record.health, record.why) if record.site else self._node.catalog.declared(record)
+        return (record.health, record.why) if record.site else self._here().declared(record)
+
+    # This site's own
+
+    @property
+    def now_ms(self) -> int:
+        return self._here().now_ms
+
+    @property
+    def mode(self) -> Mode:
+        return self._here().mode
+
+    @property
+    def services(self) -> ServiceCounts:
+        return self._here().services
+
+    @property
+    def nodes(self) -> NodeReader:
+        return self._here().nodes
+
+    @property
+    def checks(self) -> CheckReader:
+        return self._here().checks
+
+    @property
+    def keys(self) -> KeyReader:
+        return self._here().keys
+
+    @property
+    def lock_sessions(self) -> LockSessionReader:
+        return self._here().lock_sessions
+
+    @property
+    def events(self) -> EventLog:
+        return self._here().events
+
+    def shows(self, name: ServiceName) -> bool:  # noqa: ARG002
+        return True
+
+    def shows_checks(self, name: ServiceName) -> bool:  # noqa: ARG002
+        return True
+
+    def ttl_ms_of(self, record: Record) -> int:
+        return self._here().ttl_ms_of(record)
+
+    def check_on(self, node: NodeName, check_id: str) -> CheckState | None:
+        return self._here().check_on(node, check_id)
 
 
-class _MergedHistory(History):
+class _MergedHistory:
     """No history of other sites is kept, so all that has spilled over counts as new."""
 
-    def __init__(self, node: Node, catalog: MergedCatalog, lookups: Lookups) -> None:
-        self._node = node
+    def __init__(
+        self, here: Callable[[], CatalogReader], catalog: MergedCatalog, lookups: Lookups
+    ) -> None:
+        self._here = here
         self._catalog = catalog
         self._lookups = lookups
 
+    @property
+    def revision(self) -> Revision:
+        return self._here().history.revision
+
+    @property
+    def floor(self) -> Revision:
+        return self._here().history.floor
+
+    def containing(
+        self, parts: Collection[bytes], after: Revision
+    ) -> Iterator[tuple[int, Change] | None]:
+        return self._here().history.containing(parts, after)
+
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
-        here = self._node.catalog.history.at_or_after(at_ms)
+        here = self._here().history.at_or_after(at_ms)
         if here is None:
             return None
         names = self._catalog.service_names()

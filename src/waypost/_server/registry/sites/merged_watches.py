@@ -12,12 +12,12 @@ nothing is passed on to a third one.
 import asyncio
 from collections.abc import Callable, Collection, Iterable
 from time import thread_time
-from typing import Any, Final
+from typing import Final
 
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher
 from waypost._server.registry.sites.lookup import Lookups
+from waypost._server.registry.views.interface import WatchOptions
 from waypost.model import ServiceName, resolvable
 
 RETRY_S: Final = 0.05
@@ -27,36 +27,30 @@ REST: Final = 4
 
 
 class MergedWatches:
-    """Stands in for the node's ``Watches``."""
+    """Adds the instances of other sites to the watches of this site."""
 
-    def __init__(self, node: Node, lookups: Lookups) -> None:
-        self._node = node
+    def __init__(self, revision: Callable[[], int], lookups: Lookups) -> None:
+        self._revision = revision
         self._lookups = lookups
         self._by_name: dict[ServiceName, set[_MergingReader]] = {}
         self._outdated: set[_MergingReader] = set()
         self._round: asyncio.Handle | None = None
         self._rests_until = 0.0
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._node.watches, name)
-
     def begin(
         self,
         service: str,
         reader: Reader,
-        since: int,
-        *,
-        shows: Callable[[ServiceName], bool] = lambda _: True,
-        holds_other_sites: bool = False,
-        **options: Any,
+        options: WatchOptions,
+        begin_here: Callable[[Reader], Watcher],
     ) -> Watcher:
-        """``shows`` is asked each time, because the meaning of ``orders.b`` may change."""
-        names: Collection[ServiceName] = options.get("only", ()) if service == ALL else [service]
+        """Start a watch. ``begin_here`` starts the underlying watch of this site."""
+        names = options.only if service == ALL else [service]
         if not names:
-            return self._node.watches.begin(service, reader, since, **options)
-        merging = _MergingReader(reader, names, self._lookups, shows)
-        merging.holds_other_sites = holds_other_sites
-        merging.watcher = self._node.watches.begin(service, merging, since, **options)
+            return begin_here(reader)
+        merging = _MergingReader(reader, names, self._lookups, options.shows)
+        merging.holds_other_sites = options.holds_other_sites
+        merging.watcher = begin_here(merging)
         for name in names:
             self._by_name.setdefault(name, set()).add(merging)
         if merging.is_resuming:
@@ -64,8 +58,8 @@ class MergedWatches:
             self._plan_round()
         return merging.watcher
 
-    def end(self, watcher: Watcher) -> None:
-        self._node.watches.end(watcher)
+    def forget(self, watcher: Watcher) -> None:
+        """Stop following other sites for a watch that has ended."""
         if isinstance(reader := watcher.reader, _MergingReader):
             self._outdated.discard(reader)
             for name in self._by_name.keys() & reader.names:
@@ -89,7 +83,7 @@ class MergedWatches:
 
     def _send_round(self) -> None:
         self._round, began_s = None, thread_time()
-        revision = self._node.revision
+        revision = self._revision()
         self._outdated -= {each for each in list(self._outdated) if each.bring_up(revision)}
         rest_s = max(REST * (thread_time() - began_s), RETRY_S if self._outdated else 0)
         self._rests_until = asyncio.get_running_loop().time() + rest_s

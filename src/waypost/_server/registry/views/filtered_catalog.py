@@ -1,14 +1,14 @@
-"""The catalog as one caller sees it: what he may not see is not in it.
+"""A catalog restricted to one identity's grants.
 
-Whoever asks for one service or key that is hidden from him is refused; a list leaves it out.  Of a
-check that he may not change, he sees how it is, and not where it looks or what it found: there may
-be passwords in that.
+Reading a hidden service or key by name raises ``Denied``, and lists omit hidden entries. A check
+that the identity may not change shows its status but not its target or output, which may contain
+passwords.
 
-Nothing can be read here but what stands here, so what is added to the catalog is hidden at first.
-Revisions are those of the whole catalog: they tell that something changed, and not what.
+These classes inherit nothing from the catalog, so they expose only the members written here.
+Revisions are those of the whole catalog. They show that something changed, but not which entry.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 
 from msgspec import structs
@@ -17,45 +17,64 @@ from waypost._protocol import wire
 from waypost._protocol.commands import CloseLockSession, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import Identity
-from waypost._server.catalog.history import History
 from waypost._server.catalog.permissions import denied, may, may_ask
-from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.checks import CheckTable, States
+from waypost._server.catalog.rows import Row
+from waypost._server.catalog.tables.checks import States
 from waypost._server.catalog.tables.events import EventLog
-from waypost._server.catalog.tables.keys import KeyTable, Pair
-from waypost._server.catalog.tables.lock_sessions import LockSession, LockSessionTable
-from waypost._server.catalog.tables.nodes import NodeTable
-from waypost._server.catalog.tables.services import ServiceTable
+from waypost._server.catalog.tables.keys import Pair
+from waypost._server.catalog.tables.lock_sessions import LockSession
+from waypost._server.registry.reads.catalog_reader import (
+    CatalogReader,
+    CheckReader,
+    HistoryReader,
+    KeyReader,
+    LockSessionReader,
+    NodeReader,
+    ServiceCounts,
+)
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.model import Change, Health, InstanceId, InstanceKey, Record, Revision, ServiceName
 
 
-class VisibleCatalog(Catalog):
+class FilteredCatalog:
     """The part of a catalog that an identity may see: good until the next ``apply``."""
 
-    def __init__(self, whole: Catalog, identity: Identity) -> None:
+    def __init__(self, whole: CatalogReader, identity: Identity) -> None:
         self._whole = whole
         self._identity = identity
-        self._spans_sites = whole.spans_sites
         self._shows_all = may_ask(identity, wire.WATCH)
-        self.revision, self.now_ms, self.serial = whole.revision, whole.now_ms, whole.serial
-        self.services = _VisibleServices(whole.services)
-        self.sessions = whole.sessions  # they name no service, and no id of one is of use to others
-        self.nodes = _VisibleNodes(whole.nodes, self)
-        self.checks = _VisibleChecks(whole.checks, self)
-        self.keys = _VisibleKeys(whole.keys, identity)
-        self.lock_sessions = _VisibleLockSessions(whole.lock_sessions, identity)
+        self._last_shown = OWN_SERVICE
+        """A request checks the same name several times, and matching grants is its main cost."""
+        self.revision, self.now_ms = whole.revision, whole.now_ms
+        self.mode, self.spans_sites = whole.mode, whole.spans_sites
+        self.services = _FilteredServices(whole.services)
+        self.nodes = _FilteredNodes(whole.nodes, self)
+        self.checks = _FilteredChecks(whole.checks, self)
+        self.keys = _FilteredKeys(whole.keys, identity)
+        self.lock_sessions = _FilteredLockSessions(whole.lock_sessions, identity)
         self.events = whole.events if may(identity, FireEvent("", "")) else EventLog()
-        self.history = _VisibleHistory(whole.history, self)
+        self.history = _FilteredHistory(whole.history, self)
+
+    def is_current(self, whole: CatalogReader, identity: Identity) -> bool:
+        """Return whether this was made from the present state of a catalog and an identity."""
+        is_same = self._whole is whole and self._identity is identity
+        return is_same and self.revision == whole.revision
 
     def shows(self, name: ServiceName) -> bool:
-        # Every client is told the nodes of the registry anyway.
-        is_shown = self._shows_all or name == OWN_SERVICE
-        if is_shown or not self._spans_sites:
-            return is_shown or may_ask(self._identity, wire.RESOLVE, name)
-        return any(
-            map(partial(may_ask, self._identity, wire.RESOLVE), self._whole.granted_as(name))
-        )
+        # Every client learns the registry's own nodes when it connects.
+        if self._shows_all or name in (self._last_shown, OWN_SERVICE):
+            return True
+        if self.spans_sites:
+            may_resolve = partial(may_ask, self._identity, wire.RESOLVE)
+            return any(map(may_resolve, self._whole.granted_as(name)))
+        if not may_ask(self._identity, wire.RESOLVE, name):
+            return False
+        self._last_shown = name
+        return True
+
+    def granted_as(self, name: ServiceName) -> tuple[ServiceName, ...]:
+        self.require(name)
+        return self._whole.granted_as(name)
 
     def shows_checks(self, name: ServiceName) -> bool:
         return may_ask(self._identity, wire.CHECKS, name)
@@ -86,15 +105,29 @@ class VisibleCatalog(Catalog):
         return self._whole.since(name, revision)
 
     def declared(self, record: Record) -> tuple[Health, str]:
+        self.require(record.instance.service)
         return self._whole.declared(record)
 
+    def rows(self, name: ServiceName) -> list[Row]:
+        self.require(name)
+        return self._whole.rows(name)
 
-class _VisibleServices(ServiceTable):
+    def ttl_ms_of(self, record: Record) -> int:
+        self.require(record.instance.service)
+        return self._whole.ttl_ms_of(record)
+
+    def check_on(self, node: NodeName, check_id: str) -> CheckState | None:
+        states = list(self.checks.of_node(node))
+        for key in sorted(self.checks.owners(node, check_id)):
+            if key in self.nodes.with_id(node, key[1]):  # otherwise it is just leaving the node
+                states += self.checks.own(key)
+        return next((state for state in states if state.check.id == check_id), None)
+
+
+class _FilteredServices:
     """How many services there are: what is kept of them is bounded by that."""
 
-    __slots__ = ("_whole",)
-
-    def __init__(self, whole: ServiceTable) -> None:
+    def __init__(self, whole: ServiceCounts) -> None:
         self._whole = whole
         self.instance_count = whole.instance_count
 
@@ -102,24 +135,25 @@ class _VisibleServices(ServiceTable):
         return len(self._whole)
 
 
-class _VisibleNodes(NodeTable):
+class _FilteredNodes:
     """The nodes that have an instance which is shown; all of them to who sees all services."""
 
-    __slots__ = ("_catalog", "_whole")
-
-    def __init__(self, whole: NodeTable, catalog: VisibleCatalog) -> None:
+    def __init__(self, whole: NodeReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
         self._catalog = catalog
         self.revision = whole.revision
 
     @property
-    def entries(self) -> Mapping[NodeName, NodeEntry]:  # type: ignore[override]
+    def entries(self) -> Mapping[NodeName, NodeEntry]:
         entries = self._whole.entries
         return entries if self._catalog.shows("") else _SomeEntries(entries, self.has_any)
 
     def spellings(self, folded: NodeName) -> list[NodeName]:
         names = self._whole.spellings(folded)
         return names if self._catalog.shows("") else [each for each in names if self.has_any(each)]
+
+    def on(self, name: NodeName) -> list[InstanceKey]:
+        return sorted(self.each_on(name))
 
     def each_on(self, name: NodeName) -> Iterator[InstanceKey]:
         return (key for key in self._whole.each_on(name) if self._catalog.shows(key[0]))
@@ -135,7 +169,9 @@ class _VisibleNodes(NodeTable):
 class _SomeEntries(Mapping[NodeName, NodeEntry]):
     """Finds the entry of a node that is shown without looking at the others."""
 
-    def __init__(self, whole: dict[NodeName, NodeEntry], shows: Callable[[NodeName], bool]) -> None:
+    def __init__(
+        self, whole: Mapping[NodeName, NodeEntry], shows: Callable[[NodeName], bool]
+    ) -> None:
         self._whole = whole
         self._shows = shows
 
@@ -151,16 +187,14 @@ class _SomeEntries(Mapping[NodeName, NodeEntry]):
         return sum(1 for _ in self)
 
 
-class _VisibleChecks(CheckTable):
-    __slots__ = ("_catalog", "_whole")
-
-    def __init__(self, whole: CheckTable, catalog: VisibleCatalog) -> None:
+class _FilteredChecks:
+    def __init__(self, whole: CheckReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
         self._catalog = catalog
-        self.revision, self.revisions = whole.revision, whole.revisions
+        self.revision = whole.revision
 
     @property
-    def nodes(self) -> dict[NodeName, States]:  # type: ignore[override]
+    def nodes(self) -> dict[NodeName, States]:
         found = self._whole.nodes
         shown = found if self._catalog.shows("") else filter(self._catalog.nodes.has_any, found)
         return {name: self.of_node(name) for name in shown}
@@ -172,9 +206,12 @@ class _VisibleChecks(CheckTable):
     def of_node(self, node: NodeName) -> States:
         return self._shown(self._whole.of_node(node))
 
-    def find(self, key: InstanceKey, node: NodeName, check_id: str) -> CheckState | None:
-        states = self.of_node(node) if node else self.own(key)
-        return next((state for state in states if state.check.id == check_id), None)
+    @property
+    def instances(self) -> list[InstanceKey]:
+        return [key for key in self._whole.instances if self._catalog.shows(key[0])]
+
+    def revision_of(self, service: ServiceName) -> Revision:
+        return self._whole.revision_of(service) if self._catalog.shows(service) else 0
 
     def owners(self, node: NodeName, check_id: str) -> Iterable[InstanceKey]:
         return [key for key in self._whole.owners(node, check_id) if self._catalog.shows(key[0])]
@@ -192,13 +229,11 @@ def _without_secrets(state: CheckState) -> CheckState:
     return structs.replace(state, check=check, output="")
 
 
-class _VisibleKeys(KeyTable):
-    __slots__ = ("_identity", "_whole")
-
-    def __init__(self, whole: KeyTable, identity: Identity) -> None:
+class _FilteredKeys:
+    def __init__(self, whole: KeyReader, identity: Identity) -> None:
         self._whole = whole
         self._identity = identity
-        self.revision, self.size = whole.revision, whole.size
+        self.revision = whole.revision
 
     def find(self, key: str) -> Pair | None:
         if not may(self._identity, ReadKey(key)):
@@ -211,6 +246,9 @@ class _VisibleKeys(KeyTable):
     def revision_under(self, prefix: str) -> Revision:
         return self._whole.revision_under(prefix)
 
+    def has_changed_under(self, prefix: str, revision: Revision) -> bool:
+        return self._whole.has_changed_under(prefix, revision)
+
     def nearest(self, prefix: str) -> str:
         return self._whole.nearest(prefix)
 
@@ -218,12 +256,10 @@ class _VisibleKeys(KeyTable):
         return may(self._identity, ReadKey(key))
 
 
-class _VisibleLockSessions(LockSessionTable):
+class _FilteredLockSessions:
     """The lock sessions that somebody may end: his own, as a rule."""
 
-    __slots__ = ("_identity", "_whole")
-
-    def __init__(self, whole: LockSessionTable, identity: Identity) -> None:
+    def __init__(self, whole: LockSessionReader, identity: Identity) -> None:
         self._whole = whole
         self._identity = identity
         self.revision = whole.revision
@@ -238,12 +274,17 @@ class _VisibleLockSessions(LockSessionTable):
         return may(self._identity, CloseLockSession(lock_session_id))
 
 
-class _VisibleHistory(History):
-    __slots__ = ("_catalog", "_whole")
-
-    def __init__(self, whole: History, catalog: VisibleCatalog) -> None:
+class _FilteredHistory:
+    def __init__(self, whole: HistoryReader, catalog: FilteredCatalog) -> None:
         self._whole = whole
         self._catalog = catalog
+        self.revision, self.floor = whole.revision, whole.floor
+
+    def containing(
+        self, parts: Collection[bytes], after: Revision
+    ) -> Iterator[tuple[int, Change] | None]:
+        changes, shows = self._whole.containing(parts, after), self._catalog.shows
+        return (each for each in changes if not each or shows(each[1].record.instance.service))
 
     def at_or_after(self, at_ms: int) -> Iterator[Change] | None:
         found, shows = self._whole.at_or_after(at_ms), self._catalog.shows

@@ -1,0 +1,6 @@
+"""Read views: the interface through which the APIs read the registry.
+
+``interface`` defines ``ReadView``. ``unfiltered`` implements it for this site, for another site and
+for all sites merged, and ``filtered`` restricts any of those to one principal's grants. The APIs
+import only the interface, and get an instance from ``NodeRegistry.view``.
+"""

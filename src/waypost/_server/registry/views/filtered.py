@@ -1,0 +1,187 @@
+"""A read view restricted to one principal's grants.
+
+Revisions, ages, counts and the cluster's members are the same for every principal. They show that
+something changed, but not which service or key.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection
+
+from msgspec.structs import replace
+
+from waypost._protocol.wire import Resolve, ServiceSummary
+from waypost._server.catalog.rows import Records
+from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.reads.check_listeners import CheckListener
+from waypost._server.registry.reads.key_waits import KeyWaits
+from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher
+from waypost._server.registry.views.filtered_catalog import FilteredCatalog
+from waypost._server.registry.views.interface import Location, ReadView, WatchOptions
+from waypost._server.registry.writes.admission import Kind
+from waypost.model import Query, Record, Revision, ServiceName, Source
+
+
+def filtered_for(whole: ReadView, principal: Caller | None) -> ReadView:
+    """Return a view restricted to a principal's grants, or ``whole`` if no grants apply."""
+    if principal is None or not principal.is_limited or principal.identity.grants.admin:
+        return whole
+    return FilteredView(whole, principal)
+
+
+class FilteredView(ReadView):
+    """The part of another view that a principal may see. It follows changes of the grants."""
+
+    def __init__(self, whole: ReadView, principal: Caller) -> None:
+        self._whole = whole
+        self._principal = principal
+        self._catalog = FilteredCatalog(whole.catalog, principal.identity)
+        self._siblings: dict[ReadView, FilteredView] = {}
+
+    # Filtered
+
+    @property
+    def catalog(self) -> FilteredCatalog:
+        whole, identity = self._whole.catalog, self._principal.identity
+        if not self._catalog.is_current(whole, identity):
+            self._catalog = FilteredCatalog(whole, identity)
+        return self._catalog
+
+    def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
+        self.catalog.require(service)
+        return self._whole.select(service, query)
+
+    def summary(self, service: ServiceName) -> ServiceSummary:
+        self.catalog.require(service)
+        return self._whole.summary(service)
+
+    def resolve_encoded(self, request: Resolve) -> bytes:
+        self.catalog.require(request.service)
+        return self._whole.resolve_encoded(request)
+
+    def begin_watch(
+        self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
+    ) -> Watcher:
+        if service != ALL:
+            self.catalog.require(service)
+        elif not self._shows(ALL):
+            reader = _FilteredReader(reader, self._shows)
+        return self._whole.begin_watch(service, reader, since, replace(options, shows=self._shows))
+
+    def on_checks(self, listener: CheckListener) -> Callable[[], None]:
+        return self._whole.on_checks(
+            lambda revision, names: listener(
+                revision, [n for n in names if not n or self._shows(n)]
+            )
+        )
+
+    def at_site(self, name: str) -> "FilteredView":
+        return self._filtered(self._whole.at_site(name))
+
+    def across_sites(self, always: frozenset[str] = frozenset()) -> "FilteredView":
+        return self._filtered(self._whole.across_sites(always))
+
+    def is_local(self, name: ServiceName) -> bool:
+        # A hidden name looks like an unknown one.
+        return self._whole.is_local(name) or not self.across_sites().catalog.shows(name)
+
+    def locate(self, name: ServiceName) -> Location:
+        self.across_sites().catalog.require(name)
+        return self._whole.locate(name)
+
+    def checksum(self, name: ServiceName) -> int:
+        self.across_sites().catalog.require(name)
+        return self._whole.checksum(name)
+
+    def age_ms_of(self, name: ServiceName, max_stale_ms: int = -1) -> int:
+        self.catalog.require(name)
+        return self._whole.age_ms_of(name, max_stale_ms)
+
+    async def catch_up(self, name: ServiceName) -> None:
+        self.catalog.require(name)
+        await self._whole.catch_up(name)
+
+    def on_site_change(self, listener: Callable[[Collection[ServiceName]], None]) -> None:
+        across = self.across_sites()
+        self._whole.on_site_change(lambda names: listener(list(filter(across._shows, names))))
+
+    def _shows(self, name: ServiceName) -> bool:
+        return self.catalog.shows(name)
+
+    def _filtered(self, whole: ReadView) -> "FilteredView":
+        if whole is self._whole:
+            return self
+        if whole not in self._siblings:
+            self._siblings[whole] = FilteredView(whole, self._principal)
+        return self._siblings[whole]
+
+    # The same for every principal
+
+    @property
+    def name(self) -> str:
+        return self._whole.name
+
+    @property
+    def leader(self) -> str:
+        return self._whole.leader
+
+    @property
+    def source(self) -> Source:
+        return self._whole.source
+
+    @property
+    def revision(self) -> Revision:
+        return self._whole.revision
+
+    @property
+    def age_ms(self) -> int:
+        return self._whole.age_ms
+
+    @property
+    def key_waits(self) -> KeyWaits:
+        return self._whole.key_waits
+
+    @property
+    def site_names(self) -> tuple[str, ...]:
+        return self._whole.site_names
+
+    def servers(self) -> list[tuple[str, str]]:
+        return self._whole.servers()
+
+    def admit(self, kind: Kind) -> None:
+        self._whole.admit(kind)
+
+    def barrier(self) -> "asyncio.Future[None]":
+        return self._whole.barrier()
+
+    def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
+        self._whole.require_fresh(max_stale_ms, min_revision)
+
+    def end_watch(self, watcher: Watcher) -> None:
+        self._whole.end_watch(watcher)
+
+    def confirm_watch(self, watcher: Watcher, revision: Revision) -> None:
+        self._whole.confirm_watch(watcher, revision)
+
+    def resume_watch(self, watcher: Watcher) -> None:
+        self._whole.resume_watch(watcher)
+
+
+class _FilteredReader:
+    """Passes only the records and changes of visible services to a reader."""
+
+    def __init__(self, reader: Reader, shows: Callable[[ServiceName], bool]) -> None:
+        self._reader = reader
+        self._shows = shows
+        self.send_bookmark = reader.send_bookmark
+
+    @property
+    def is_slow(self) -> bool:
+        return self._reader.is_slow
+
+    def send_snapshot(self, revision: int, records: Records) -> None:
+        self._reader.send_snapshot(revision, records.only(self._shows))
+
+    def send_burst(self, burst: Burst) -> None:
+        changes = [each for each in burst.changes if self._shows(each.record.instance.service)]
+        if changes:  # otherwise the next bookmark advances the reader
+            self._reader.send_burst(Burst(burst.revision, changes))

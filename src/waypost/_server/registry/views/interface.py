@@ -1,0 +1,293 @@
+"""The interface through which the APIs read the registry.
+
+``ReadView`` has no state. Its concrete methods use only its abstract members, so a view that
+filters the abstract members filters everything, and a new abstract member cannot be used until
+``FilteredView`` implements it.
+"""
+
+import asyncio
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+import msgspec
+
+from waypost._protocol.wire import Resolve, Resolved, Services, ServiceSummary
+from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.registry.reads.check_listeners import CheckListener
+from waypost._server.registry.reads.key_waits import KeyWaits
+from waypost._server.registry.reads.watches import Reader, Watcher
+from waypost._server.registry.writes.admission import Kind
+from waypost.errors import Unavailable, UnknownInstance, UnknownService
+from waypost.model import InstanceId, Query, Record, Revision, ServiceName, Source
+
+WAIT_STEP_S: Final = 0.01
+"""How often a read polls for a revision that its client saw on another node."""
+WAIT_STEPS: Final = 20
+"""A healthy follower catches up well within these steps. After them, another node is better."""
+
+
+class RemoteSite(Protocol):
+    """Another site."""
+
+    @property
+    def name(self) -> str:
+        """The site's name."""
+        ...
+
+    @property
+    def cluster(self) -> str:
+        """The id of the site's registry, or empty until its first snapshot arrives."""
+        ...
+
+
+class Location(Protocol):
+    """The sites that a service name resolves to. ``Lookup`` describes the fields."""
+
+    @property
+    def service(self) -> ServiceName: ...
+    @property
+    def instances(self) -> Mapping[InstanceId, Record] | None: ...
+    @property
+    def sites(self) -> Sequence[RemoteSite]: ...
+    @property
+    def includes_here(self) -> bool: ...
+    @property
+    def is_plain(self) -> bool: ...
+    @property
+    def version(self) -> int: ...
+
+
+class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Options of a watch."""
+
+    confirms: bool = False
+    """Whether the reader confirms the revisions that it has applied."""
+    may_be_ahead: bool = False
+    """Whether the start revision may come from another node of the same cluster."""
+    sees_by: bool = False
+    """Whether changes name their author."""
+    only: Collection[ServiceName] = ()
+    """Restricts the snapshots of a watch on all services to these."""
+    holds_other_sites: bool = False
+    """Whether the client has cached instances of other sites."""
+    shows: Callable[[ServiceName], bool] = lambda _: True
+    """Checked on each change, because ``orders.b`` may come to mean a hidden service."""
+
+
+class ReadView(ABC):
+    """The registry as one principal sees it, at one site or across sites.
+
+    Reading a hidden service or key by name raises ``Denied``, and lists omit hidden entries.
+    """
+
+    # The node and its freshness
+
+    @property
+    @abstractmethod
+    def name(self) -> str:
+        """The name of this node."""
+
+    @property
+    @abstractmethod
+    def leader(self) -> str:
+        """The name of the leader, or empty if none is known."""
+
+    @property
+    @abstractmethod
+    def source(self) -> Source:
+        """Whether results come from the leader or from a follower."""
+
+    @property
+    @abstractmethod
+    def revision(self) -> Revision:
+        """The revision of the log that results reflect."""
+
+    @property
+    @abstractmethod
+    def age_ms(self) -> int:
+        """An upper bound on how far results lag behind the committed log."""
+
+    @abstractmethod
+    def servers(self) -> list[tuple[str, str]]:
+        """Return each member's name and native address, or nothing for a node without peers."""
+
+    @abstractmethod
+    def admit(self, kind: Kind) -> None:
+        """Raise unless the node can take a request of this kind now."""
+
+    @abstractmethod
+    def barrier(self) -> "asyncio.Future[None]":
+        """Wait until the view includes every write acknowledged before this call."""
+
+    @abstractmethod
+    def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
+        """Raise ``TooStale`` unless the view meets both bounds."""
+
+    # Lookups
+
+    @property
+    @abstractmethod
+    def catalog(self) -> CatalogReader:
+        """The current state. Get it again after each ``await``."""
+
+    @abstractmethod
+    def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
+        """Return whether a service is known, and its matching records ordered by id."""
+
+    @abstractmethod
+    def summary(self, service: ServiceName) -> ServiceSummary:
+        """Return the summary of a known service."""
+
+    @abstractmethod
+    def resolve_encoded(self, request: Resolve) -> bytes:
+        """Return an encoded ``Resolved`` without waiting, or raise ``TooStale``."""
+
+    # Watches
+
+    @abstractmethod
+    def begin_watch(
+        self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
+    ) -> Watcher:
+        """Bring a reader up to date, then send it each change. An empty name means all services."""
+
+    @abstractmethod
+    def end_watch(self, watcher: Watcher) -> None:
+        """Stop a watch."""
+
+    @abstractmethod
+    def confirm_watch(self, watcher: Watcher, revision: Revision) -> None:
+        """Record that a reader has applied everything up to a revision."""
+
+    @abstractmethod
+    def resume_watch(self, watcher: Watcher) -> None:
+        """Send a reader the changes that it missed while it was slow."""
+
+    @abstractmethod
+    def on_checks(self, listener: CheckListener) -> Callable[[], None]:
+        """Call ``listener(revision, services)`` for each entry that changes a check or a node.
+
+        An empty service name stands for a node itself. Call the returned function to stop.
+        """
+
+    @property
+    @abstractmethod
+    def key_waits(self) -> KeyWaits:
+        """Wake-ups for keys, lock sessions and events. They carry no data."""
+
+    # Sites
+
+    @property
+    @abstractmethod
+    def site_names(self) -> tuple[str, ...]:
+        """This site's name followed by the others, or nothing if the node knows no other site."""
+
+    @abstractmethod
+    def at_site(self, name: str) -> "ReadView":
+        """Return the view of one site's services, or this view for an empty name."""
+
+    @abstractmethod
+    def across_sites(self, always: frozenset[str] = frozenset()) -> "ReadView":
+        """Return the view in which names spill over to other sites and ``orders.b`` resolves.
+
+        The instances of the sites in ``always`` are included even if this site has healthy ones.
+        """
+
+    @abstractmethod
+    def is_local(self, name: ServiceName) -> bool:
+        """Return whether a name resolves as it would without other sites."""
+
+    @abstractmethod
+    def locate(self, name: ServiceName) -> Location:
+        """Return the sites that a name resolves to. The node must know other sites."""
+
+    @abstractmethod
+    def checksum(self, name: ServiceName) -> int:
+        """Return a checksum of a name's instances across sites that is equal on all nodes."""
+
+    @abstractmethod
+    def age_ms_of(self, name: ServiceName, max_stale_ms: int = -1) -> int:
+        """Return the age of a name's instances, or raise ``TooStale`` if a remote copy is older."""
+
+    @abstractmethod
+    async def catch_up(self, name: ServiceName) -> None:
+        """Wait for the writes acknowledged at the sites that a name spills over to in this view."""
+
+    @abstractmethod
+    def on_site_change(self, listener: Callable[[Collection[ServiceName]], None]) -> None:
+        """Call a listener with the names whose instances across sites may have changed."""
+
+    # Built on the members above
+
+    async def resolve(self, request: Resolve) -> Resolved:
+        """Return the instances of a service, as fresh as the request demands."""
+        await self.make_fresh(request)
+        if request.consistency == "linearizable":
+            await self.catch_up(request.service)
+        known, records = self.select(request.service, request.query)
+        age_ms = self.age_ms_of(request.service, request.max_stale_ms)
+        return Resolved(self.revision, age_ms, self.source, known, records)
+
+    async def make_fresh(self, request: Resolve) -> None:
+        """Wait until the view is as fresh as a request demands, or raise ``TooStale``."""
+        if request.consistency == "linearizable":
+            await self.barrier()
+        for _ in range(WAIT_STEPS):
+            if self.revision >= request.min_revision:
+                break
+            await asyncio.sleep(WAIT_STEP_S)
+        self.require_fresh(request.max_stale_ms, request.min_revision)
+
+    async def has_reached(self, revision: Revision, wait_s: float = 0.0) -> bool:
+        """Wait for a revision that a client saw on another node. Return False if it never existed.
+
+        In that case the registry was recreated or restored, and the client must start over.
+
+        Raises:
+            TooStale: No majority responded in time, so this node may only be behind.
+        """
+        if revision <= self.revision:
+            return True
+        with contextlib.suppress(TimeoutError, Unavailable):
+            async with asyncio.timeout(max(wait_s, WAIT_STEPS * WAIT_STEP_S)):
+                await self.barrier()
+                return revision <= self.revision
+        self.require_fresh(-1, revision)
+        return True
+
+    def record(self, service: ServiceName, instance_id: InstanceId) -> Record:
+        """Return one instance, or raise ``UnknownService`` or ``UnknownInstance``."""
+        instances = self.catalog.service(service)
+        if instances is None:
+            raise UnknownService(f"no instance of {service!r} is registered: check the name")
+        record = instances.get(instance_id)
+        if record is None:
+            raise UnknownInstance(
+                f"{service!r} has no instance {instance_id!r}: it may have expired; register it "
+                "again"
+            )
+        return record
+
+    def services(self) -> Services:
+        """Return the summary of every service."""
+        self.admit("list")
+        summaries = [self.summary(name) for name in self.catalog.service_names()]
+        return Services(self.revision, self.age_ms, self.source, summaries)
+
+    async def list_from(self, min_revision: Revision = 0) -> Services:
+        """List the services at ``min_revision`` or later, yielding to the event loop."""
+        await self.make_fresh(Resolve("", min_revision=min_revision))
+        self.admit("list")
+        listed = Services(self.revision, self.age_ms, self.source, [])
+        async for name in in_pieces(self.catalog.service_names()):
+            if self.catalog.service(name) is not None:
+                listed.services.append(self.summary(name))
+        return listed
+
+    def listen(self, service: ServiceName, reader: Reader) -> Callable[[], None]:
+        """Send a reader each change from now on. Call the returned function to stop."""
+        watcher = self.begin_watch(service, reader, self.revision, WatchOptions())
+        return partial(self.end_watch, watcher)

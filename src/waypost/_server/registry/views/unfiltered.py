@@ -1,0 +1,264 @@
+"""Read views that show everything: of this site, of another site, and of all sites merged."""
+
+import asyncio
+from collections.abc import Callable, Collection
+
+from waypost._protocol import wire
+from waypost._server.registry.freshness import AGE_UNKNOWN_MS
+from waypost._server.registry.node import Node
+from waypost._server.registry.reads.catalog_reader import CatalogReader
+from waypost._server.registry.reads.check_listeners import CheckListener
+from waypost._server.registry.reads.key_waits import KeyWaits
+from waypost._server.registry.reads.response_cache import EncodedAnswers
+from waypost._server.registry.reads.watches import Reader, Watcher, Watches
+from waypost._server.registry.sites.all_sites import MergedSites, Sites
+from waypost._server.registry.sites.site import Site
+from waypost._server.registry.views.interface import Location, ReadView, WatchOptions
+from waypost._server.registry.writes.admission import Kind
+from waypost.errors import Invalid, TooStale
+from waypost.model import Query, Record, Revision, ServiceName, Source
+
+
+class LocalView(ReadView):
+    """This site's catalog. The subclasses replace the services and keep the rest."""
+
+    def __init__(self, node: Node, sites: Sites | None) -> None:
+        self._node = node
+        self._sites = sites
+        self._answers: EncodedAnswers = node.answers
+        self._watches: Watches = node.watches
+        self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
+        """The revision, the age and the encoded first fields of the latest ``Resolved``."""
+        self._local = self
+        self._at_site: dict[str, ReadView] = {}
+        self._across: dict[frozenset[str], ReadView] = {}
+
+    @property
+    def name(self) -> str:
+        return self._node.name
+
+    @property
+    def leader(self) -> str:
+        return self._node.leader
+
+    @property
+    def source(self) -> Source:
+        return "leader" if self._node.writes.leads else "follower"
+
+    @property
+    def revision(self) -> Revision:
+        return self._node.catalog.revision
+
+    @property
+    def age_ms(self) -> int:
+        return self._node.freshness.age_ms()
+
+    def servers(self) -> list[tuple[str, str]]:
+        status = self._node.engine.status
+        if len(status.members) != len(status.addresses):
+            return []
+        return sorted(zip(status.members, status.addresses, strict=True))
+
+    def admit(self, kind: Kind) -> None:
+        self._node.admit(kind)
+
+    def barrier(self) -> "asyncio.Future[None]":
+        return self._node.freshness.barrier()
+
+    def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:
+        if 0 <= max_stale_ms < self.age_ms:
+            raise TooStale(
+                f"{_shown_age(self.age_ms)}, and the request "
+                f"allows at most {max_stale_ms} ms: ask the leader, or allow more"
+            )
+        if min_revision > self._node.catalog.revision:
+            raise TooStale(
+                f"this node is at revision {self.revision}, and {min_revision} has been "
+                "seen elsewhere: ask again in a moment, or another node"
+            )
+
+    @property
+    def catalog(self) -> CatalogReader:
+        return self._node.catalog
+
+    def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
+        return self._answers.select(service, query)
+
+    def summary(self, service: ServiceName) -> wire.ServiceSummary:
+        return self._answers.summary(service)
+
+    def resolve_encoded(self, request: wire.Resolve) -> bytes:
+        service, revision = request.service, self.revision
+        if request.max_stale_ms >= 0 or request.min_revision > revision:
+            self.require_fresh(request.max_stale_ms, request.min_revision)
+        age_ms = self.age_ms_of(service, request.max_stale_ms)
+        head_revision, head_age_ms, head = self._head
+        if head_revision != revision or head_age_ms != age_ms:
+            head = wire.resolved_head(revision, age_ms, self.source)
+            self._head = (revision, age_ms, head)
+        if request.query.is_plain:
+            return head + self._answers.native(service)
+        known, records = self._answers.select(service, request.query)
+        return head + wire.encode(known) + wire.encode(records)
+
+    def begin_watch(
+        self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
+    ) -> Watcher:
+        # Only a snapshot removes the instances of other sites from the client's cache.
+        return self._begin(service, reader, 0 if options.holds_other_sites else since, options)
+
+    def _begin(
+        self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
+    ) -> Watcher:
+        return self._watches.begin(
+            service,
+            reader,
+            since,
+            confirms=options.confirms,
+            may_be_ahead=options.may_be_ahead,
+            sees_by=options.sees_by,
+            only=options.only,
+        )
+
+    def end_watch(self, watcher: Watcher) -> None:
+        self._watches.end(watcher)
+
+    def confirm_watch(self, watcher: Watcher, revision: Revision) -> None:
+        self._watches.confirmed(watcher, revision)
+
+    def resume_watch(self, watcher: Watcher) -> None:
+        self._watches.catch_up(watcher)
+
+    def on_checks(self, listener: CheckListener) -> Callable[[], None]:
+        listeners = self._node.check_events.listeners
+        listeners.append(listener)
+        return lambda: listeners.remove(listener)
+
+    @property
+    def key_waits(self) -> KeyWaits:
+        return self._node.key_waits
+
+    @property
+    def site_names(self) -> tuple[str, ...]:
+        return () if self._sites is None else self._sites.names
+
+    def at_site(self, name: str) -> ReadView:
+        if not name:
+            return self
+        name, sites, local = name.lower(), self._require_sites(), self._local
+        if name == sites.own_name:
+            return local
+        if name not in local._at_site:
+            local._at_site[name] = SiteView(local, sites.other(name))
+        return local._at_site[name]
+
+    def across_sites(self, always: frozenset[str] = frozenset()) -> ReadView:
+        if self._sites is None:
+            return self
+        local = self._local
+        if always not in local._across:
+            local._across[always] = MergedView(local, self._sites.merged(always))
+        return local._across[always]
+
+    def is_local(self, name: ServiceName) -> bool:
+        return self._sites is None or self._sites.find(name).is_plain
+
+    def locate(self, name: ServiceName) -> Location:
+        return self._require_sites().find(name)
+
+    def checksum(self, name: ServiceName) -> int:
+        return self._require_sites().checksum(name)
+
+    def age_ms_of(self, name: ServiceName, max_stale_ms: int = -1) -> int:  # noqa: ARG002
+        return self._node.freshness.age_ms()
+
+    async def catch_up(self, name: ServiceName) -> None:
+        """Do nothing, because names spill over only in a ``MergedView``."""
+
+    def on_site_change(self, listener: Callable[[Collection[ServiceName]], None]) -> None:
+        if self._sites is not None:
+            self._sites.on_change.append(listener)
+
+    def _require_sites(self) -> Sites:
+        if self._sites is None:
+            raise Invalid("site: this node knows no sites: start it with --site", field="site")
+        return self._sites
+
+
+class SiteView(LocalView):
+    """This node's copy of another site, with that site's revision and age."""
+
+    def __init__(self, local: LocalView, site: Site) -> None:
+        super().__init__(local._node, local._sites)
+        self._local, self._site = local, site
+        self._answers, self._watches = site.answers, site.watches
+
+    @property
+    def leader(self) -> str:
+        return "" if self._site.trouble else self._site.name
+
+    @property
+    def source(self) -> Source:
+        return "follower"
+
+    @property
+    def revision(self) -> Revision:
+        return self._site.catalog.revision
+
+    @property
+    def age_ms(self) -> int:
+        return self._site.age_ms
+
+    @property
+    def catalog(self) -> CatalogReader:
+        return self._site.catalog
+
+    def barrier(self) -> "asyncio.Future[None]":
+        return asyncio.ensure_future(self._site.catch_up())
+
+    def require_fresh(self, max_stale_ms: int = -1, min_revision: Revision = 0) -> None:  # noqa: ARG002
+        self._site.require_fresh(max_stale_ms)
+
+    def age_ms_of(self, name: ServiceName, max_stale_ms: int = -1) -> int:  # noqa: ARG002
+        return self._site.age_ms
+
+
+class MergedView(LocalView):
+    """All sites, with names that spill over. Its ``revision`` is that of this site's log."""
+
+    def __init__(self, local: LocalView, merged: MergedSites) -> None:
+        super().__init__(local._node, local._sites)
+        self._local, self._merged = local, merged
+        self._answers = merged.answers
+
+    @property
+    def catalog(self) -> CatalogReader:
+        return self._merged.catalog
+
+    def begin_watch(
+        self, service: ServiceName, reader: Reader, since: Revision, options: WatchOptions
+    ) -> Watcher:
+        return self._merged.watches.begin(
+            service, reader, options, lambda merging: self._begin(service, merging, since, options)
+        )
+
+    def end_watch(self, watcher: Watcher) -> None:
+        super().end_watch(watcher)
+        self._merged.watches.forget(watcher)
+
+    def age_ms_of(self, name: ServiceName, max_stale_ms: int = -1) -> int:
+        age_ms = self._node.freshness.age_ms()
+        for site in self._merged.lookups.find(name).sites:
+            site.require_fresh(max_stale_ms)
+            age_ms = max(age_ms, site.age_ms)
+        return age_ms
+
+    async def catch_up(self, name: ServiceName) -> None:
+        for site in self._merged.lookups.find(name).sites:
+            await site.catch_up()
+
+
+def _shown_age(age_ms: int) -> str:
+    if age_ms == AGE_UNKNOWN_MS:
+        return "this node has not heard from a leader yet, so the age of its data is unknown"
+    return f"this node's data may be {age_ms} ms old"

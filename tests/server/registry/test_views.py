@@ -1,0 +1,270 @@
+"""Every member of the read interface hides the services and keys that a principal may not see."""
+
+import ast
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import waypost._server.api
+from waypost._protocol.commands import FireEvent, OpenLockSession, PutKey
+from waypost._protocol.health_checks import Check, NodeEntry
+from waypost._protocol.identities import Grants, Identity
+from waypost._protocol.wire import Resolve
+from waypost._server.catalog.rows import Records, pack
+from waypost._server.catalog.state import Catalog
+from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.registry.auth.principals import OperatorCaller
+from waypost._server.registry.operations.services import NodeRegistry
+from waypost._server.registry.reads import catalog_reader
+from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.sites.all_sites import Sites
+from waypost._server.registry.sites.merged_catalog import MergedCatalog
+from waypost._server.registry.sites.site import Site
+from waypost._server.registry.views.filtered import FilteredView
+from waypost._server.registry.views.filtered_catalog import FilteredCatalog
+from waypost._server.registry.views.interface import ReadView, WatchOptions
+from waypost._server.registry.views.unfiltered import LocalView, MergedView, SiteView
+from waypost.errors import Denied
+from waypost.model import AT_SITE, PLAIN_QUERY, Instance, Record
+
+SECRET = "secret"
+"""The name of the hidden service, its node, its check, a key, a lock session and an event."""
+AT_B = f"{SECRET}{AT_SITE}b"
+RECORD = Record(Instance(SECRET, "i", "127.0.0.1", 1, node=SECRET), "passing", 0, "", False, "", 0)
+
+
+class Recorder:
+    """A watch reader that records everything it receives."""
+
+    is_slow = False
+
+    def __init__(self) -> None:
+        self.received: list[object] = []
+
+    def send_snapshot(self, revision: int, records: Records) -> None:
+        self.received += records.rows()
+
+    def send_burst(self, burst: Burst) -> None:
+        self.received += burst.changes
+
+    def send_bookmark(self, revision: int) -> None:
+        pass
+
+
+def watched(view: ReadView, service: str, only: tuple[str, ...] = ()) -> list[object]:
+    recorder = Recorder()
+    view.end_watch(view.begin_watch(service, recorder, 0, WatchOptions(only=only)))
+    return recorder.received
+
+
+REFUSED: dict[str, Callable[[ReadView], object]] = {
+    "select": lambda v: v.select(SECRET, PLAIN_QUERY),
+    "summary": lambda v: v.summary(SECRET),
+    "resolve": lambda v: v.resolve(Resolve(SECRET)),
+    "resolve_encoded": lambda v: v.resolve_encoded(Resolve(SECRET)),
+    "record": lambda v: v.record(SECRET, "i"),
+    "begin_watch": lambda v: watched(v, SECRET),
+    "listen": lambda v: v.listen(SECRET, Recorder()),
+    "locate": lambda v: v.locate(AT_B),
+    "checksum": lambda v: v.checksum(SECRET),
+    "age_ms_of": lambda v: v.age_ms_of(SECRET),
+    "catch_up": lambda v: v.catch_up(SECRET),
+    "at_site": lambda v: v.at_site("b").record(SECRET, "i"),
+    "across_sites": lambda v: v.across_sites(frozenset("b")).record(AT_B, "i"),
+    "catalog.service": lambda v: v.catalog.service(SECRET),
+    "catalog.service_revision": lambda v: v.catalog.service_revision(SECRET),
+    "catalog.records": lambda v: v.catalog.records(SECRET),
+    "catalog.rows": lambda v: v.catalog.rows(SECRET),
+    "catalog.since": lambda v: v.catalog.since(SECRET, 0),
+    "catalog.granted_as": lambda v: v.catalog.granted_as(SECRET),
+    "catalog.declared": lambda v: v.catalog.declared(RECORD),
+    "catalog.ttl_ms_of": lambda v: v.catalog.ttl_ms_of(RECORD),
+    "checks.own": lambda v: v.catalog.checks.own((SECRET, "i")),
+    "keys.find": lambda v: v.catalog.keys.find(SECRET),
+}
+"""Members that raise ``Denied`` for a hidden name."""
+
+OMITTED: dict[str, Callable[[ReadView], object]] = {
+    "services": lambda v: v.services(),
+    "list_from": lambda v: v.list_from(),
+    "begin_watch": lambda v: watched(v, "") + watched(v, "", (SECRET, "web")),
+    "is_local": lambda v: v.is_local(AT_B) or SECRET,
+    "catalog.shows": lambda v: v.catalog.shows(SECRET) and SECRET,
+    "catalog.shows_checks": lambda v: v.catalog.shows_checks(SECRET) and SECRET,
+    "catalog.service_names": lambda v: v.catalog.service_names(),
+    "catalog.check_on": lambda v: v.catalog.check_on(SECRET, SECRET),
+    "catalog.events": lambda v: v.catalog.events.latest,
+    "nodes.entries": lambda v: v.catalog.nodes.entries,
+    "nodes.spellings": lambda v: v.catalog.nodes.spellings(SECRET),
+    "nodes.on": lambda v: v.catalog.nodes.on(SECRET),
+    "nodes.each_on": lambda v: v.catalog.nodes.each_on(SECRET),
+    "nodes.with_id": lambda v: v.catalog.nodes.with_id(SECRET, "i"),
+    "checks.nodes": lambda v: v.catalog.checks.nodes,
+    "checks.instances": lambda v: v.catalog.checks.instances,
+    "checks.revision_of": lambda v: v.catalog.checks.revision_of(SECRET) and SECRET,
+    "checks.of_node": lambda v: [state.output for state in v.catalog.checks.of_node(SECRET)],
+    "checks.owners": lambda v: v.catalog.checks.owners(SECRET, SECRET),
+    "keys.under": lambda v: v.catalog.keys.under(""),
+    "lock_sessions.all": lambda v: v.catalog.lock_sessions.all(),
+    "history.at_or_after": lambda v: v.catalog.history.at_or_after(v.catalog.now_ms),
+    "history.containing": lambda v: v.catalog.history.containing([pack(SECRET)], 0),
+}
+"""Members whose result omits hidden entries."""
+
+TESTED_SEPARATELY = {"on_checks", "on_site_change", "lock_sessions.find"}
+TABLES = {
+    "catalog": catalog_reader.CatalogReader,
+    "services": catalog_reader.ServiceCounts,
+    "nodes": catalog_reader.NodeReader,
+    "checks": catalog_reader.CheckReader,
+    "keys": catalog_reader.KeyReader,
+    "lock_sessions": catalog_reader.LockSessionReader,
+    "history": catalog_reader.HistoryReader,
+}
+SAME_FOR_ALL = {
+    *("name", "leader", "source", "revision", "age_ms", "servers", "site_names", "admit"),
+    *("barrier", "require_fresh", "make_fresh", "has_reached", "key_waits"),
+    *("end_watch", "confirm_watch", "resume_watch"),
+    *("catalog.now_ms", "catalog.mode", "catalog.spans_sites", "services.instance_count"),
+    *("keys.revision_under", "keys.has_changed_under", "keys.nearest", "history.floor"),
+    *(f"{table}.revision" for table in TABLES if table != "services"),
+}
+"""Members that return no stored entry. Adding one here needs a security review."""
+
+
+@asynccontextmanager
+async def registry_with_secrets() -> AsyncIterator[tuple[NodeRegistry, ReadView]]:
+    """Yield a registry of two sites, and the view of a principal that may only resolve ``web``."""
+
+    async def caught_up() -> None:
+        pass
+
+    node = await open_node(NodeConfig(), on_fatal=print)
+    other = Site("b", "", caught_up)
+    other.cluster = "b"
+    other.update(1, {SECRET: {"i": other.row_of(RECORD)}})
+    registry = NodeRegistry(node, sites=Sites(node, "a", [other]))
+    try:
+        await registry.keys.put(PutKey(SECRET, b""))
+        await registry.keys.fire(FireEvent("0" * 36, SECRET))
+        await registry.put_node(NodeEntry(SECRET, "127.0.0.1"))
+        await registry.keys.open(OpenLockSession("", SECRET, SECRET, 0, "release", 0, (), ()))
+        await registry.register(RECORD.instance, ttl_ms=0)
+        check = Check(SECRET, kind="manual")
+        await registry.put_check(
+            "", "", Check("disk", kind="manual"), node=SECRET, output=SECRET, status="passing"
+        )
+        await registry.put_check(SECRET, "i", check, status="warning")
+        principal = OperatorCaller(node)
+        principal.identity = Identity("web", Grants(resolve=("web",)), 1)
+        principal.is_limited = True
+        yield registry, registry.view(principal)
+    finally:
+        await node.stop()
+
+
+async def result_of(read: Callable[[ReadView], object], view: ReadView) -> str:
+    result: Any = read(view)
+    if inspect.isawaitable(result):
+        result = await result
+    if isinstance(result, Mapping):
+        result = dict(result)
+    return repr(list(result) if isinstance(result, Iterator) else result)
+
+
+def public_members(cls: type) -> set[str]:
+    return {name for name in vars(cls) if not name.startswith("_")}
+
+
+def test_every_member_of_the_interface_is_classified() -> None:
+    members = public_members(ReadView)
+    members |= {f"{table}.{name}" for table, cls in TABLES.items() for name in public_members(cls)}
+    members -= {"catalog", *(f"catalog.{table}" for table in TABLES)}
+
+    assert members == {*REFUSED, *OMITTED, *TESTED_SEPARATELY, *SAME_FOR_ALL}
+
+
+@pytest.mark.parametrize("member", REFUSED)
+async def test_hidden_name_is_denied(member: str) -> None:
+    async with registry_with_secrets() as (registry, view):
+        await result_of(REFUSED[member], registry.unfiltered)
+        for each in (view, view.at_site("b"), view.across_sites()):
+            with pytest.raises(Denied):
+                await result_of(REFUSED[member], each)
+
+
+@pytest.mark.parametrize("member", OMITTED)
+async def test_hidden_entry_is_omitted(member: str) -> None:
+    async with registry_with_secrets() as (registry, view):
+        assert SECRET in await result_of(OMITTED[member], registry.unfiltered)
+        for each in (view, view.at_site("b"), view.across_sites()):
+            assert SECRET not in await result_of(OMITTED[member], each)
+
+
+async def test_lock_session_of_another_principal_is_not_found() -> None:
+    async with registry_with_secrets() as (registry, view):
+        (session,) = registry.unfiltered.catalog.lock_sessions.all()
+
+        assert view.catalog.lock_sessions.find(session.id) is None
+
+
+async def test_listeners_get_no_changes_of_hidden_services() -> None:
+    def subscribe(view: ReadView) -> list[list[object]]:
+        recorder, checks, sites = Recorder(), list[object](), list[object]()
+        view.listen("", recorder)
+        view.on_checks(lambda _, names: checks.extend(names))
+        view.on_site_change(sites.extend)
+        return [recorder.received, checks, sites]
+
+    async with registry_with_secrets() as (registry, view):
+        whole, filtered = subscribe(registry.unfiltered), subscribe(view)
+        await registry.report_check(SECRET, "i", SECRET, "critical")
+
+        assert all(SECRET in repr(received) for received in whole)
+        assert SECRET not in repr(filtered)
+
+
+def test_views_neither_forward_nor_inherit_unfiltered_members() -> None:
+    for cls in (FilteredView, FilteredCatalog, MergedCatalog, LocalView, SiteView, MergedView):
+        assert not hasattr(cls, "__getattr__")
+        assert not issubclass(cls, Catalog)
+    assert FilteredView.__bases__ == (ReadView,)
+
+
+MAY_READ_UNFILTERED = {
+    "consul/app.py": "the default view, which the dispatcher replaces for each principal",
+    "eureka/app.py": "likewise",
+    "rest/app.py": "likewise",
+    "dns/server.py": "replaced by the view of the identity 'dns' while grants are enforced",
+    "xds/server.py": "the shared resource cache, which each stream reads through its own view",
+    "nacos/app.py": "logins, and the default view",
+    "nacos/server.py": "the shared host lists, which check the principal on each request",
+    "nacos/connected_client.py": "the auth mode, and the client's own standby registrations",
+    "nacos/logins.py": "identities",
+    "nacos/registrations.py": "conflicts between writes",
+    "native/handler.py": "writes and the auth mode",
+    "native/watch.py": "the client's own session",
+}
+
+
+def test_only_reviewed_api_modules_reach_unfiltered_state() -> None:
+    def is_unfiltered(node: ast.AST) -> bool:
+        if not isinstance(node, ast.Attribute):
+            return False
+        is_on_node = ast.unparse(node.value).endswith("node")
+        return node.attr == "unfiltered" or (
+            is_on_node and node.attr in ("catalog", "answers", "watches")
+        )
+
+    root = Path(waypost._server.api.__file__).parent
+    modules = {
+        path.relative_to(root).as_posix()
+        for path in root.rglob("*.py")
+        if any(map(is_unfiltered, ast.walk(ast.parse(path.read_text(encoding="utf-8")))))
+    }
+
+    assert modules == set(MAY_READ_UNFILTERED)
