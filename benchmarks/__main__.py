@@ -7,7 +7,7 @@ crash   from the SIGKILL of a provider to a consumer's view without it; a change
         watchers; a hundred SIGKILLs of the registry under load
 crowd   thousands of clients on three nodes: how soon all are back when nodes fail
 tls     a secured cluster: a flood of handshakes, a node lost with 1,000 clients, a revocation;
-        with --against, the CPU of a request by TLS beside a plain one of the other build
+        with --against, the CPU time of a request with and without TLS, in both builds
 dns     queries a second by dnsperf, and how many are lost (needs it: Debian dnsperf)
 scale   a million instances on one node
 growth  what each operation of each door costs at 100, 10,000 and 1,000,000 instances

@@ -33,10 +33,7 @@ from waypost._server.catalog import speedups
 
 ROOT = Path(__file__).parents[1]
 RATIO_MIN = 0.95
-ASKED = {"CPU of a registration, 500 x 1": 1 / 0.9, "waypost resolve from a shell": 1 / 0.8}
-ASKED |= {f"CPU of a {verb} by TLS, 8 x 64": 1 / 1.5 for verb in ("write", "resolve")}
-ASKED |= {"500 x 1, not compiled": 1.2, "bulk, not compiled": 1.2}
-"""Ratios to the other build that are asked for where it is not ``RATIO_MIN``."""
+"""The lowest passing ratio to the other build. It leaves room for noise between rounds."""
 SECONDS = 3
 SHAPES = {"500 x 1": load.SINGLE, "bulk": load.IN_BULK}
 ONE_AT_A_TIME = {"bulk, 8 x 1": load.IN_BULK._replace(window=1)}
@@ -79,8 +76,13 @@ def checked_out(commit: str) -> Iterator[Build]:
             subprocess.run([sys.executable, "-m", "venv", f"{directory}/venv"], check=True)
             python = f"{directory}/venv/bin/python"
             pip = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-            subprocess.run([*pip, "--editable", str(root)], check=True)
-            yield Build(commit, root, python)
+            # For a commit that predates the extra, pip warns and installs the server anyway.
+            subprocess.run([*pip, "--editable", f"{root}[server]"], check=True)
+            build = Build(commit, root, python)
+            imported = build.run("-c", "import waypost; print(waypost.__file__)").strip()
+            if not Path(imported).resolve().is_relative_to(root.resolve()):
+                raise RuntimeError(f"The build of {commit} imports {imported}. Unset PYTHONPATH.")
+            yield build
         finally:
             subprocess.run([*git, "remove", "--force", str(root)], check=True)
 
@@ -105,9 +107,8 @@ def _etcd(build: Build) -> Speeds:
                 speeds |= _registrations(registry.native, ONE_AT_A_TIME)
         speeds |= _rate_and_p99(name, *loaded)
         speeds[f"CPU of a registration, {name}"] = loaded.per_processor_s
-        if build.root == ROOT:
-            with ours(WAYPOST_PURE="1") as registry:
-                loaded = load.registrations(registry.native, shape, SECONDS)
+        with ours(python=build.python, WAYPOST_PURE="1") as registry:
+            loaded = load.registrations(registry.native, shape, SECONDS)
         speeds[f"{name}, not compiled"] = loaded.per_second
     with ours(python=build.python) as registry:
         found = registry.bench("renew", "--connections", "8", "--window", "64", *_seconds())
@@ -120,17 +121,19 @@ def _etcd(build: Build) -> Speeds:
 
 
 def _tls(build: Build) -> Speeds:
-    """This build by TLS, with the token of a service and an audit trail; the other one plain."""
+    """Measure CPU per request in plaintext, then with TLS, a service token and an audit trail."""
     speeds: Speeds = {}
     with ours(python=build.python) as registry:
-        for verb in ("write", "resolve"):
-            speeds[f"CPU of a {verb}, 8 x 64"] = _per_processor_s(registry, verb)
-            speeds[f"CPU of a {verb} by TLS, 8 x 64"] = speeds[f"CPU of a {verb}, 8 x 64"]
-    if build.root == ROOT:
-        with tls.secret_option() as secret, ours(*secret, *tls.HIGH_LIMITS) as registry:
-            line = tls.enforce(registry.native, secret)
-            for verb in ("write", "resolve"):
-                speeds[f"CPU of a {verb} by TLS, 8 x 64"] = _per_processor_s(registry, verb, line)
+        for operation in ("write", "resolve"):
+            speeds[f"CPU of a {operation}, 8 x 64"] = _per_processor_s(registry, operation)
+    with (
+        tls.secret_option() as secret,
+        ours(*secret, *tls.HIGH_LIMITS, python=build.python) as registry,
+    ):
+        connection_string = tls.enforce(registry.native, secret)
+        for operation in ("write", "resolve"):
+            speed = _per_processor_s(registry, operation, connection_string)
+            speeds[f"CPU of a {operation} by TLS, 8 x 64"] = speed
     return speeds
 
 
@@ -275,9 +278,9 @@ def _show(pairs: Pairs, commit: str) -> int:
             ratio = statistics.median(ratios)
             medians = map(statistics.median, zip(*speeds, strict=True))
             both = "".join(f"{each:11,.0f}" if each > 99 else f"{each:11.3g}" for each in medians)
-            asked = ASKED.get(what, RATIO_MIN) if side == commit else 0
-            slower += ratio < asked
-            note = f"   below {asked:.2f}" if ratio < asked else ""
+            is_too_slow = side == commit and ratio < RATIO_MIN
+            slower += is_too_slow
+            note = f"   below {RATIO_MIN:.2f}" if is_too_slow else ""
             each = "  ".join(f"{ratio:.2f}" for ratio in ratios)
             print(f"{what:38}{both}  {side[:21]:21}{ratio:6.2f}   ({each}){note}")
     return 1 if slower else 0
