@@ -14,7 +14,7 @@ WORKERS ?= 4
 LIGHT = -p no:schemathesis
 
 .PHONY: help demo demo-cluster demo-doors
-.PHONY: test test-processes test-clients test-doors test-deploy prove bench wheels format clean
+.PHONY: test test-processes test-clients test-doors test-deploy test-floors prove bench wheels format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## What can be made
@@ -28,7 +28,7 @@ $(VENV)/.made:
 
 $(VENV)/.package: $(VENV)/.made pyproject.toml setup.py $(wildcard src/waypost/_server/catalog/speedups/*.[ch])
 	rm -f src/waypost/_server/catalog/speedups/*.so
-	$(BIN)/python -m pip install --quiet --editable .
+	$(BIN)/python -m pip install --quiet --editable '.[server]'
 	@touch $@
 
 $(VENV)/.demo: $(VENV)/.made pyproject.toml
@@ -68,10 +68,13 @@ test-deploy: WORKERS = 3
 test-deploy: $(STAMP)  ## The same, with the servers of docs/deploy.md, deploy/ and the console
 	$(PYTEST) $(LIGHT) tests/system/deploy tests/system/console
 
+test-floors: $(STAMP)  ## Test the base install, and the oldest version of every dependency
+	$(BIN)/python -m tests.floors
+
 prove: $(STAMP)  ## Look for rare faults for MINUTES=60
 	$(BIN)/python -m tests.prove --minutes $(MINUTES)
 
-check: $(STAMP)  ## Formatting, lint, floors and types
+check: $(STAMP)  ## Formatting, lint, layers and types
 	$(MAKE) --jobs 2 --output-sync=target check-with-pyright check-with-the-others
 
 check-with-pyright:  # takes longer than all others together

@@ -27,6 +27,7 @@ from urllib.parse import urlsplit
 from waypost._client.blocking import BlockingRegistration, BlockingService, live_service_of
 from waypost._client.check import Check
 from waypost._client.connect import connect
+from waypost._client.extras import require_server
 from waypost._client.options import TIMEOUT_S
 from waypost._client.service import LiveService
 from waypost._protocol.host_port import url_host
@@ -516,6 +517,7 @@ def _origin(url: str) -> str:
 
 
 def _start_embedded() -> "StandaloneThread":
+    require_server()
     from waypost._server.app import StandaloneThread
     from waypost._server.config import ServerConfig
 

@@ -7,7 +7,6 @@ commit waits for an fsync, an election for a scheduler that lets the node run.
 import asyncio
 import contextlib
 import os
-import resource
 import shutil
 import ssl
 import time
@@ -23,6 +22,7 @@ from waypost._cli.options import json_option
 from waypost._cli.port_holder import bind_error, find_holder
 from waypost._client.connect import ADDRESS_VARIABLE
 from waypost._client.connection import ClientOrigin, Connection, open_connection
+from waypost._client.extras import require_server
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
@@ -95,6 +95,8 @@ def doctor(
     \b
     Exit codes: 0 nothing must be done, 5 something must be.
     """
+    if data_dir is not None:
+        require_server()
     ports = {"native port": port, "HTTP port": http_port, "DNS port": dns_port}
     found = [*check_clock(), check_files()]
     found += [check_port(name, number) for name, number in ports.items()]
@@ -154,6 +156,10 @@ def check_clock() -> list[Finding]:
 
 def check_files() -> Finding:
     """How many files, and so connections, a registry may have open: it asks for all it can get."""
+    try:
+        import resource
+    except ImportError:  # Windows
+        return Finding("open files", "note", "this system does not report a limit")
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     if most == resource.RLIM_INFINITY:
         return Finding("open files", "good", "no limit")

@@ -18,6 +18,7 @@ import click
 from waypost import __version__
 from waypost._cli import exits
 from waypost._cli.terminal import warn
+from waypost._client.extras import require_server, server_problem
 from waypost._server.catalog import speedups
 from waypost.errors import WaypostError, did_you_mean
 
@@ -50,6 +51,8 @@ COMMANDS: Final = {
     "xds-bootstrap": "waypost._cli.xds_bootstrap:xds_bootstrap",
 }
 """In the order in which a newcomer needs them."""
+SERVER_COMMANDS: Final = ("serve", "snapshot", "sync", "demo", "bench")
+"""The commands that need the extra ``waypost[server]``."""
 _GC_YOUNG: Final = 50_000
 """So many new objects before the next collection."""
 _REMEDIES: Final = {
@@ -84,10 +87,23 @@ class LazyCommands(click.Group):
         """Import one; None if there is none of that name."""
         if cmd_name not in COMMANDS:
             return None
+        if cmd_name in SERVER_COMMANDS and server_problem():
+            return _unavailable_command(cmd_name)
         module, _, name = COMMANDS[cmd_name].partition(":")
         command = getattr(importlib.import_module(module), name)
         assert isinstance(command, click.Command)
         return command
+
+
+def _unavailable_command(name: str) -> click.Command:
+    """Build a command that accepts any arguments and fails with the install instructions."""
+    return click.Command(
+        name,
+        callback=require_server,
+        short_help="Needs the extra waypost[server].",
+        add_help_option=False,
+        context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
+    )
 
 
 @click.command(

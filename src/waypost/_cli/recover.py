@@ -9,6 +9,7 @@ import click
 from waypost._cli import exits, output
 from waypost._cli.options import Word, json_option
 from waypost._cli.terminal import say
+from waypost._client.extras import require_server
 
 if TYPE_CHECKING:
     from waypost._server.cluster.disaster_recovery import Recovery, Survivor
@@ -44,6 +45,7 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
     \b
     Exit codes: 0 written, 5 not written because nobody agreed.
     """
+    require_server()
     from waypost._server.cluster.disaster_recovery import force, plan
 
     recovery = plan(directories, engine=engine or "")

@@ -121,7 +121,10 @@ def _when_unread() -> "asyncio.Future[int]":
         unread.set_result(exits.PIPE_CLOSED)
 
     if stat.S_ISFIFO(os.fstat(stdout).st_mode):
-        loop.add_reader(stdout, gone)  # the writing end of a pipe is only ever "ready" by an error
+        # The write end of a pipe becomes readable only when its reader is gone. Windows cannot
+        # poll a pipe, so there the next write fails instead.
+        with contextlib.suppress(NotImplementedError):
+            loop.add_reader(stdout, gone)
     return unread
 
 

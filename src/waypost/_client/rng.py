@@ -14,4 +14,5 @@ draw: Final = _random.random
 """Return a random number from 0 up to, but not including, 1."""
 
 # Without this, processes forked from one parent would all draw the same numbers.
-os.register_at_fork(after_in_child=_random.seed)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_random.seed)

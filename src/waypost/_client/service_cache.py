@@ -50,7 +50,7 @@ _decode = msgspec.msgpack.Decoder(CachedService).decode
 def directory_default() -> Path:
     """Where caches belong (XDG Base Directory Specification)."""
     base = os.environ.get("XDG_CACHE_HOME", "")
-    return (Path(base) if base.startswith("/") else Path.home() / ".cache") / "waypost"
+    return (Path(base) if Path(base).is_absolute() else Path.home() / ".cache") / "waypost"
 
 
 class ServiceCache:

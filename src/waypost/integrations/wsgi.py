@@ -31,7 +31,7 @@ def registered(app: _App, name: str, **options: Unpack[HookOptions]) -> _App:
     registration = ServerRegistration(name, meter, options)
     stop_signal = StopSignal(lambda: registration.stop(drain=True))
     stop_signal.hold_hypercorn()
-    if threading.current_thread() is threading.main_thread():
+    if threading.current_thread() is threading.main_thread() and hasattr(signal, "SIGURG"):
         # The server sets its handler later, and then only a signal makes the main thread run our
         # code.  SIGURG is the one that programs ignore, and Go's runtime uses it in the same way.
         signal.signal(signal.SIGURG, lambda _, __: stop_signal.hold())

@@ -36,6 +36,9 @@ _HOMES = {"InstanceView": "waypost._protocol.json_views", "Provider": "waypost.t
 
 def registry() -> "RegistryContext":
     """Start a registry: ``with`` gives a ``TemporaryRegistry``, ``async with`` one to await."""
+    from waypost._client.extras import require_server
+
+    require_server()
     from waypost.testing._registry import RegistryContext
 
     return RegistryContext()

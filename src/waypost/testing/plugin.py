@@ -23,9 +23,12 @@ def waypost_registry(
 
     What clients keep for a later start goes to a temporary directory instead of ``~/.cache``.
     """
+    from waypost._client.extras import server_problem
     from waypost.integrations._outbound.balancer import close_shared_clients
     from waypost.testing import registry
 
+    if problem := server_problem():
+        pytest.fail(problem, pytrace=False)
     with registry() as temporary:
         monkeypatch.setenv("WAYPOST", temporary.address)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path_factory.mktemp("waypost-cache")))

@@ -23,14 +23,6 @@ NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
 DESCENDANTS_S: Final = 30.0
 """How long the processes that a program leaves behind may take to finish their own work."""
-_OWN_SIGNALS: Final = frozenset(
-    {
-        *(signal.SIGKILL, signal.SIGSTOP),  # nobody can catch them
-        *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU),  # about this process
-        *(signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL),  # it is broken
-        *(signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP),
-    }
-)
 _PROBE_EVERY_S: Final = 0.05
 _PROBE_TIMEOUT_S: Final = 0.5
 
@@ -65,7 +57,13 @@ class Program:
     def pass_signals_on(self, but: Container[int]) -> None:
         """From now on, pass on the signals that this process receives, ``but`` for some."""
         loop = asyncio.get_running_loop()
-        for number in signal.valid_signals() - _OWN_SIGNALS:
+        own_signals = {
+            *(signal.SIGKILL, signal.SIGSTOP),  # cannot be caught
+            *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU),  # about this process
+            *(signal.SIGABRT, signal.SIGBUS, signal.SIGFPE, signal.SIGILL),  # this process crashed
+            *(signal.SIGSEGV, signal.SIGSYS, signal.SIGTRAP),
+        }
+        for number in signal.valid_signals() - own_signals:
             if number not in but:
                 loop.add_signal_handler(number, self._pass_on, number)
 

@@ -12,6 +12,7 @@ when one does), and it is left running when the registration is lost to a newer 
 
 import asyncio
 import contextlib
+import os
 import signal
 import socket
 from collections.abc import Sequence
@@ -152,6 +153,11 @@ def register(
     or another instance took the id over; with a program: the program's, or
     128 + the signal that ended it, 126 or 127 if it cannot be run.
     """
+    if command and not hasattr(os, "fork"):
+        raise click.UsageError(
+            "Running a program after '--' is not supported on Windows. Start the program "
+            "separately, and register it without '--'."
+        )
     details["meta"] = dict(meta)
     details["checks"] = _checks(checks, check_interval, check_timeout, details["port"])
     provider = _Provider(name, details, drain_s=drain_s, is_json=not output.is_for_people())
@@ -230,12 +236,11 @@ class _Provider:
 
     async def run(self, server: str) -> int:
         """Run until it is over; returns the exit code."""
-        loop = asyncio.get_running_loop()
         ends = {signal.SIGTERM, signal.SIGINT, self._stop_signal or signal.SIGTERM}
-        if self._keeper is None:
+        if self._keeper is None and hasattr(signal, "SIGHUP"):
             ends.add(signal.SIGHUP)
         for number in ends:
-            loop.add_signal_handler(number, self._signals.put_nowait, number)
+            _queue_signal(number, self._signals)
         async with waypost.connect(server) as registry:
             # Nothing awaits this: what is out of bounds is raised before anything is started.
             registry.register(self._name, **self._details)
@@ -398,6 +403,20 @@ class _Provider:
                 output.print_json({"event": event, **instance})
             else:
                 click.echo(visible(text), err=self._program is not None)
+
+
+def _queue_signal(number: int, queue: asyncio.Queue[int]) -> None:
+    """Put the signal's number into the queue whenever this process receives the signal."""
+    loop = asyncio.get_running_loop()
+    try:
+        loop.add_signal_handler(number, queue.put_nowait, number)
+    except NotImplementedError:  # Windows
+
+        def handle(*_: object) -> None:
+            if not loop.is_closed():
+                loop.call_soon_threadsafe(queue.put_nowait, number)
+
+        signal.signal(number, handle)
 
 
 async def _cancelled(task: "asyncio.Task[_T]") -> None:

@@ -31,8 +31,6 @@ from typing import Final, NoReturn
 START: Final = 0
 END_S_MAX: Final = 5.0
 """How long the program may take to end once the wrapper is gone; then it is killed."""
-_JOB_CONTROL: Final = (signal.SIGTSTP, signal.SIGCONT)
-"""What a terminal sends to every process of a job, and what no process passes on to its workers."""
 _SET_DEATH_SIGNAL: Final = 1
 _SET_NAME: Final = 15
 _SET_SUBREAPER: Final = 36
@@ -136,7 +134,8 @@ class _Keeper:
                 self._start()
             elif byte == signal.SIGKILL:
                 self._kill_at = 0.0
-            elif byte in _JOB_CONTROL and self._program is not None:
+            elif byte in (signal.SIGTSTP, signal.SIGCONT) and self._program is not None:
+                # Like a terminal, signal the whole job. Servers don't forward these to workers.
                 _send(os.killpg, self._program.pid, byte)
             else:
                 self._send(byte)

@@ -56,6 +56,8 @@ def _written(path: Path, content: bytes) -> Path:
 
 
 def _sync_names(folder: Path) -> None:
+    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open or sync a directory
+        return
     file = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(file)

@@ -61,6 +61,8 @@ def link_socket(data_dir: str, host: str) -> Path | None:
 
 def operator_line(data_dir: Path) -> str:
     """Ask the node of a data directory for a connection string; raises ``OSError``."""
+    if not hasattr(socket, "AF_UNIX"):
+        raise OSError("this system has no Unix sockets")
     with socket.socket(socket.AF_UNIX) as asking, _short_name(data_dir / SOCKET_FILE) as name:
         asking.settimeout(_TIMEOUT_S)
         asking.connect(name)
@@ -72,6 +74,8 @@ def operator_line(data_dir: Path) -> str:
 
 def find_operator_line() -> str:
     """The same for the node on this machine; empty if there is none that lets this user in."""
+    if not hasattr(socket, "AF_UNIX") or not hasattr(os, "geteuid"):  # Windows
+        return ""
     links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []
     for data_dir in (*links, _USUAL_DATA_DIR):
         with contextlib.suppress(OSError):

@@ -10,6 +10,7 @@ import socket
 import ssl
 import stat
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from waypost._client.registration import EVERYWHERE
@@ -20,6 +21,8 @@ _PROBE: Final = (
     f"GET {PROBE_PATH} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()
 )
 _PROBE_S: Final = 1.0
+_DESCRIPTORS: Final = Path("/dev/fd")
+"""Lists the open files of this process. Windows has no equivalent."""
 
 
 class Listening(NamedTuple):
@@ -45,6 +48,8 @@ class AddressSearch:
 
     def __call__(self) -> Listening | None:
         """Look once.  This blocks."""
+        if not _DESCRIPTORS.is_dir():
+            return Listening("", self._port) if self._port and _accepts(self._port) else None
         names = sorted(_listening_sockets().values(), key=str)  # all workers must find the same
         for found in map(Listening.at, names):
             if self._port is not None and found.port in (self._port, 0):
@@ -61,6 +66,8 @@ class AddressSearch:
 
 def has_unaccepted_connections() -> bool:
     """A server that stops resets them, and their callers cannot know that nothing was done."""
+    if not _DESCRIPTORS.is_dir():
+        return False
     waiting = select.poll()
     for descriptor in _listening_sockets():
         waiting.register(descriptor, select.POLLIN)
@@ -69,7 +76,7 @@ def has_unaccepted_connections() -> bool:
 
 def _listening_sockets() -> dict[int, Any]:
     names: dict[int, Any] = {}
-    for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
+    for descriptor in map(int, os.listdir(_DESCRIPTORS)):  # noqa: PTH208
         with suppress(OSError):
             if stat.S_ISSOCK(os.fstat(descriptor).st_mode):
                 # With this flag Python leaves the socket's mode alone, whatever its default
@@ -82,6 +89,14 @@ def _listening_sockets() -> dict[int, Any]:
                 finally:
                     borrowed.detach()
     return names
+
+
+def _accepts(port: int) -> bool:
+    """Return whether a server on this machine accepts connections on the port."""
+    for host in ("127.0.0.1", "::1", socket.gethostname()):
+        with suppress(OSError), socket.create_connection((host, port), _PROBE_S):
+            return True
+    return False
 
 
 def _is_ours(name: Any, is_tls: bool) -> bool:

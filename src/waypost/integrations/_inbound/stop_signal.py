@@ -90,4 +90,7 @@ _under_hypercorn: list[StopSignal] = []
 
 def signal_main_thread(number: int) -> None:
     """A signal to the process may reach another thread, and leave the main one asleep."""
-    signal.pthread_kill(threading.main_thread().ident or 0, number)
+    if hasattr(signal, "pthread_kill"):
+        signal.pthread_kill(threading.main_thread().ident or 0, number)
+    elif number:  # Windows, where 0 is not a valid signal
+        signal.raise_signal(number)

@@ -6,7 +6,6 @@ worker that dies, so another one goes on with the same instance.
 """
 
 import errno
-import fcntl
 import hashlib
 import logging
 import multiprocessing
@@ -14,6 +13,7 @@ import os
 import sys
 import tempfile
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -62,6 +62,8 @@ class SupervisedWorker(SoleWorker):
     """One of the processes that a server starts and replaces."""
 
     def __init__(self, path: Path) -> None:
+        import fcntl  # not at the top, because Windows imports this module too
+
         self._path = path
         self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         status = os.fstat(self._file)
@@ -83,11 +85,11 @@ class SupervisedWorker(SoleWorker):
 
     def others_serve(self) -> bool:
         is_alone = self._lock(_SERVING)
-        fcntl.lockf(self._file, fcntl.LOCK_UN, 1, _SERVING)
+        self._unlock(_SERVING)
         return not is_alone
 
     def resign(self) -> None:
-        fcntl.lockf(self._file, fcntl.LOCK_UN, 1, _REGISTRAR)
+        self._unlock(_REGISTRAR)
 
     def close(self) -> None:
         with suppress(OSError):
@@ -96,7 +98,14 @@ class SupervisedWorker(SoleWorker):
                 self._path.unlink()
         os.close(self._file)
 
+    def _unlock(self, byte: int) -> None:
+        import fcntl
+
+        fcntl.lockf(self._file, fcntl.LOCK_UN, 1, byte)
+
     def _lock(self, byte: int) -> bool:
+        import fcntl
+
         try:
             fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
         except (BlockingIOError, PermissionError):
@@ -108,6 +117,8 @@ def join_workers(service: str, port: int) -> SoleWorker:
     """Count this process among those of its server."""
     parent = multiprocessing.parent_process()
     if parent is None and "gunicorn.arbiter" not in sys.modules:
+        return SoleWorker()
+    if find_spec("fcntl") is None:  # Windows has no shared locks, so each worker registers itself
         return SoleWorker()
     server = (
         os.uname().nodename,

@@ -1,0 +1,28 @@
+"""Detection of the optional dependencies in the extra ``waypost[server]``."""
+
+from importlib.util import find_spec
+from typing import Final
+
+from waypost.errors import Rejected
+
+_SERVER_MODULES: Final = ("httptools", "starlette", "zstandard")
+"""The server cannot be imported without these. It falls back to asyncio without uvloop."""
+
+
+def server_problem() -> str:
+    """Return why the server cannot run here and how to fix that, or "" if it can run."""
+    if find_spec("fcntl") is None:
+        return "The Waypost server does not run on Windows. Use Linux, WSL or a container."
+    if not all(map(find_spec, _SERVER_MODULES)):
+        # Waypost is on no package index, where its bare name could match someone else's package.
+        return (
+            "The server's dependencies are not installed. Run pip install './waypost[server]', "
+            "where ./waypost is your clone of the repository."
+        )
+    return ""
+
+
+def require_server() -> None:
+    """Raise ``Rejected`` if the server cannot run here. Call this before importing it."""
+    if problem := server_problem():
+        raise Rejected(problem)
