@@ -4,7 +4,7 @@ import functools
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
@@ -16,8 +16,14 @@ from waypost.errors import Invalid, Unavailable, none_of
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
 _F = TypeVar("_F", bound=Callable[..., Any])
 
+# Before click 8.2, Choice is not generic, and get_missing_message is called without a context.
+if TYPE_CHECKING:
+    _Choice = click.Choice[str]
+else:
+    _Choice = click.Choice
 
-class Word(click.Choice[str]):
+
+class Word(_Choice):
     """One of some words; the message about a wrong one names the word that is nearest."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
@@ -27,7 +33,7 @@ class Word(click.Choice[str]):
         except click.BadParameter:
             self.fail(none_of(str(value), map(str, self.choices)), param, ctx)
 
-    def get_missing_message(self, param: click.Parameter, ctx: click.Context | None) -> str:  # noqa: ARG002
+    def get_missing_message(self, param: click.Parameter, ctx: click.Context | None = None) -> str:  # noqa: ARG002
         """Name the words, in one line."""
         return f"Choose from {', '.join(self.choices)}"
 

@@ -1,0 +1,133 @@
+"""Test the base install, and the oldest version of every dependency that pyproject.toml allows.
+
+    make test-floors
+
+Waypost is built without a compiler and installed into a clean environment. Each stage then installs
+the lower bounds of some extras and runs the tests that exercise them. There are several stages
+because some extras need newer versions of packages that others also use.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+import venv
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from packaging.requirements import Requirement
+from packaging.version import Version
+
+ROOT = Path(__file__).parents[1]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
+OLD_APPLICATION = ("fastapi==0.110.0", "django==4.2", "pyopenssl==24.0.0")
+"""The base install must resolve beside these."""
+TEST_TOOLS = ("pytest<9.2", "pytest-timeout", "hypothesis", "opentelemetry-sdk", "protobuf")
+
+
+class Stage(NamedTuple):
+    extras: tuple[str, ...]
+    tests: tuple[str, ...]
+    """Paths below ``tests/``."""
+    keywords: str
+    """An expression for ``pytest -k``."""
+    sync_backend: str
+    """Only imported, because its tests need a real server that is slow to start."""
+
+
+STAGES = (
+    Stage(
+        extras=(
+            *("server", "consul", "etcd", "nacos", "zookeeper"),
+            *("aiohttp", "grpc", "httpx", "otel", "requests"),
+        ),
+        tests=(
+            "cli/test_main.py",
+            "cli/test_resolve.py",
+            "cli/test_words.py",
+            "integrations",
+            "protocol",
+            "server/api/consul/test_filters.py",
+            "server/api/nacos/test_grpc.py",
+            "server/api/rest/test_connection.py",
+            "server/api/rest/test_routes.py",
+            "server/pki",
+            "server/registry/test_history.py",
+        ),
+        # The first two need the next stage. The others expect a newer library's wording.
+        keywords="not urllib3 and not orca_load_report and not polcy and not "
+        "(certificate_is_verified and requests)",
+        sync_backend="zookeeper",
+    ),
+    Stage(
+        extras=("kubernetes", "mcp", "urllib3", "xds"),
+        tests=("integrations", "server/api/xds/test_server.py", "system/deploy/test_agents.py"),
+        keywords="urllib3 or orca_load_report or certificate_is_verified or not integrations",
+        sync_backend="kubernetes",
+    ),
+)
+
+
+def floors(requirements: Iterable[str]) -> list[str]:
+    """Pin each package to its lower bound, or to the highest one if it is listed several times."""
+    versions: dict[str, list[Version]] = {}
+    for requirement in map(Requirement, requirements):
+        if requirement.name != PROJECT["name"]:
+            (bound,) = (spec.version for spec in requirement.specifier if spec.operator == ">=")
+            versions.setdefault(requirement.name, []).append(Version(bound))
+    return [f"{name}=={max(bounds)}" for name, bounds in versions.items()]
+
+
+def run(*command: str | Path, **variables: str) -> None:
+    """Run a command in the repository, and exit if it fails."""
+    print("$", *command, flush=True)
+    if code := subprocess.call(command, cwd=ROOT, env=os.environ | variables):
+        sys.exit(code)
+
+
+def build_wheel(directory: Path) -> Path:
+    """Build from a copy, so that the checkout's build products are neither used nor changed."""
+    source = directory / "source"
+    shutil.copytree(ROOT / "src", source / "src", ignore=shutil.ignore_patterns("*.so", "*.pyc"))
+    for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    pip_wheel = (sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps")
+    run(*pip_wheel, "--wheel-dir", directory, source, CC="false")
+    (wheel,) = directory.glob("*.whl")
+    return wheel
+
+
+def main(directory: Path) -> None:
+    untested = EXTRAS.keys() - {extra for stage in STAGES for extra in stage.extras}
+    assert not untested, f"Add these extras to a stage: {untested}"
+    venv.create(directory / "venv", symlinks=True)
+    python = directory / "venv/bin/python"
+    install = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet")
+    install += ("--only-binary", ":all:", "--no-compile")
+    pytest = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
+    wheel = build_wheel(directory)
+
+    run(*install, "--dry-run", wheel, *OLD_APPLICATION)
+    run(*install, wheel, *floors(PROJECT["dependencies"]))
+    run(python, "-c", "from waypost._client.extras import server_problem; assert server_problem()")
+    base_tests = ("-p", "no:schemathesis", "tests/system/processes/test_base_install.py")
+    run(sys.executable, *pytest, *base_tests, BASE_PYTHON=str(python))
+
+    for stage in STAGES:
+        requirements = [line for extra in stage.extras for line in EXTRAS[extra]]
+        if "server" in stage.extras:
+            requirements += PROJECT["dependencies"]
+        run(*install, *floors(requirements), *TEST_TOOLS)
+        run(python, "-c", f"import waypost._server.sync.backends.{stage.sync_backend}")
+        # Old releases use APIs that Python has deprecated since.
+        options = ("-W", "ignore::DeprecationWarning", "-k", stage.keywords)
+        run(python, *pytest, *options, *(f"tests/{path}" for path in stage.tests))
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        main(Path(temporary))
