@@ -25,7 +25,8 @@ ROOT = Path(__file__).parents[1]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
 OLD_APPLICATION = ("fastapi==0.110.0", "django==4.2", "pyopenssl==24.0.0")
-"""The base install must resolve beside these."""
+"""The base install must work beside these, without replacing them or their dependencies."""
+PYTEST = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
 TEST_TOOLS = ("pytest<9.2", "pytest-timeout", "hypothesis", "opentelemetry-sdk", "protobuf")
 
 
@@ -101,31 +102,58 @@ def build_wheel(directory: Path) -> Path:
     return wheel
 
 
-def main(directory: Path) -> None:
+def create_environment(directory: Path) -> Path:
+    """Create an empty virtual environment, and return its Python."""
+    venv.create(directory, symlinks=True)
+    return directory / "bin/python"
+
+
+def install(python: Path, *requirements: str | Path) -> None:
+    options = ("--quiet", "--only-binary", ":all:", "--no-compile")
+    run(sys.executable, "-m", "pip", "--python", python, "install", *options, *requirements)
+
+
+def installed(python: Path) -> set[str]:
+    """Return the names and versions of the packages in an environment."""
+    return {path.name for path in python.parents[1].glob("lib/*/site-packages/*.dist-info")}
+
+
+def check_base_install(python: Path, *options: str) -> None:
+    """Run the clients with this Python, and the server with the development environment."""
+    names = {package.partition("-")[0] for package in installed(python)}
+    assert not names & {"httptools", "uvloop", "zstandard"}, names
+    tests = ("-p", "no:schemathesis", "tests/system/processes/test_base_install.py")
+    run(sys.executable, *PYTEST, *tests, *options, BASE_PYTHON=str(python))
+
+
+def check_beside_old_application(python: Path, wheel: Path) -> None:
+    install(python, *OLD_APPLICATION)
+    before = installed(python)
+    install(python, wheel)
+    assert not (replaced := before - installed(python)), f"Installing Waypost replaced {replaced}"
+    check_base_install(python, "-k", "unix and (plain_classes or secured_node)")
+
+
+def check_floors(python: Path, wheel: Path) -> None:
     untested = EXTRAS.keys() - {extra for stage in STAGES for extra in stage.extras}
     assert not untested, f"Add these extras to a stage: {untested}"
-    venv.create(directory / "venv", symlinks=True)
-    python = directory / "venv/bin/python"
-    install = (sys.executable, "-m", "pip", "--python", python, "install", "--quiet")
-    install += ("--only-binary", ":all:", "--no-compile")
-    pytest = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
-    wheel = build_wheel(directory)
-
-    run(*install, "--dry-run", wheel, *OLD_APPLICATION)
-    run(*install, wheel, *floors(PROJECT["dependencies"]))
-    run(python, "-c", "from waypost._client.extras import server_problem; assert server_problem()")
-    base_tests = ("-p", "no:schemathesis", "tests/system/processes/test_base_install.py")
-    run(sys.executable, *pytest, *base_tests, BASE_PYTHON=str(python))
-
+    install(python, wheel, *floors(PROJECT["dependencies"]))
+    check_base_install(python)
     for stage in STAGES:
         requirements = [line for extra in stage.extras for line in EXTRAS[extra]]
         if "server" in stage.extras:
             requirements += PROJECT["dependencies"]
-        run(*install, *floors(requirements), *TEST_TOOLS)
+        install(python, *floors(requirements), *TEST_TOOLS)
         run(python, "-c", f"import waypost._server.sync.backends.{stage.sync_backend}")
         # Old releases use APIs that Python has deprecated since.
         options = ("-W", "ignore::DeprecationWarning", "-k", stage.keywords)
-        run(python, *pytest, *options, *(f"tests/{path}" for path in stage.tests))
+        run(python, *PYTEST, *options, *(f"tests/{path}" for path in stage.tests))
+
+
+def main(directory: Path) -> None:
+    wheel = build_wheel(directory)
+    check_beside_old_application(create_environment(directory / "application"), wheel)
+    check_floors(create_environment(directory / "floors"), wheel)
 
 
 if __name__ == "__main__":

@@ -116,7 +116,11 @@ def that_the_registry_signed_for_another_purpose() -> x509.Certificate:
         genuine.serial_number,
         genuine.not_valid_before_utc,
         genuine.not_valid_after_utc,
-        [each for each in genuine.extensions if each.oid != certificates.REGISTRY_OF_NODE],
+        [
+            each
+            for each in genuine.extensions
+            if each.oid.dotted_string != certificates.REGISTRY_OF_NODE
+        ],
     )
     return builder.sign(REGISTRY, hashes.SHA256())
 

@@ -35,9 +35,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from waypost.errors import Invalid
 
 SigningKey = ec.EllipticCurvePrivateKey
-REGISTRY_OF_NODE: Final = x509.ObjectIdentifier("2.25.319923966416164619129701922861794796112")
+REGISTRY_OF_NODE: Final = "2.25.319923966416164619129701922861794796112"
 """The extension with the registry's public key.  An identifier below 2.25 is a random number, which
-needs no entry in a list (X.667)."""
+needs no entry in a list (X.667). This is a string because clients import this module, and
+cryptography before version 44 rejects an ``ObjectIdentifier`` with such a large number."""
 _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 """Of the curve P-256 (FIPS 186-5)."""
 _DRAWN_BYTES: Final = 48
@@ -110,13 +111,12 @@ def registry_certificate(key: SigningKey, issuer: SigningKey | None = None) -> x
 def node_certificate(name: str, key: SigningKey, registry: SigningKey) -> x509.Certificate:
     """Sign the key of a node."""
     uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    oid = x509.ObjectIdentifier(REGISTRY_OF_NODE)
     builder = (
         _certificate(_name(name), key.public_key(), registry)
         .add_extension(x509.BasicConstraints(False, None), True)
         .add_extension(x509.ExtendedKeyUsage(uses), False)
-        .add_extension(
-            x509.UnrecognizedExtension(REGISTRY_OF_NODE, _encoded(registry.public_key())), False
-        )
+        .add_extension(x509.UnrecognizedExtension(oid, _encoded(registry.public_key())), False)
     )
     return builder.sign(registry, hashes.SHA256())
 
@@ -182,7 +182,7 @@ def is_signed_by(certificate: x509.Certificate, key: ec.EllipticCurvePublicKey) 
 def registry_of_node(certificate: x509.Certificate) -> str:
     """The fingerprint of the registry that has signed a node's certificate; empty for any other."""
     for extension in certificate.extensions:
-        if extension.oid == REGISTRY_OF_NODE:
+        if extension.oid.dotted_string == REGISTRY_OF_NODE:
             encoded = extension.value.public_bytes()
             key = load_der_public_key(encoded)
             if isinstance(key, ec.EllipticCurvePublicKey) and is_signed_by(certificate, key):

@@ -5,35 +5,90 @@ certificate, so three things are left to check: it has a registry's public key, 
 fingerprint, and it has signed the certificate.  No authority and no clock is asked.
 
 It does not matter who carried the bytes: whoever passes them on cannot read them.
+
+This module reads the certificate's DER encoding itself, because cryptography before version 44
+cannot parse the identifier of the registry key's extension. The reader need not be strict. OpenSSL
+has already parsed the certificate, and the registry must have signed the bytes that hold both keys.
 """
 
 from functools import lru_cache
 from typing import Final
 
-from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
-from waypost._protocol.certificates import REGISTRY_OF_NODE, fingerprint_of, is_signed_by
+from waypost._protocol.certificates import fingerprint_of
 from waypost.errors import Unavailable
 
 _NODES_KEPT: Final = 64
+_REGISTRY_OF_NODE: Final = bytes.fromhex("06146983e1af8ed6ffbbaab6f583c2b686fffa94c450")
+"""The DER encoding of ``certificates.REGISTRY_OF_NODE``."""
 
 
 @lru_cache(_NODES_KEPT)
 def check_node(certificate: bytes, fingerprint: str) -> None:
     """Raise ``Unavailable`` unless this certificate is of a node of that registry."""
     try:
-        shown = x509.load_der_x509_certificate(certificate)
-        registry = shown.extensions.get_extension_for_oid(REGISTRY_OF_NODE).value.public_bytes()
-    except Exception:  # noqa: BLE001 - a stranger has sent it, and it may be wrong in any way
+        signed, signature, registry = _parse(certificate)
+    except ValueError:
         raise _impostor(fingerprint, "it shows no certificate of a node") from None
     if fingerprint_of(registry) != fingerprint:
         raise _impostor(fingerprint, f"it is of the registry {fingerprint_of(registry)}")
     key = load_der_public_key(registry)
     assert isinstance(key, ec.EllipticCurvePublicKey), "the registry with this fingerprint made it"
-    if not is_signed_by(shown, key):
-        raise _impostor(fingerprint, "the registry has not signed its certificate")
+    try:
+        key.verify(signature, signed, ec.ECDSA(hashes.SHA256()))
+    except InvalidSignature:
+        raise _impostor(fingerprint, "the registry has not signed its certificate") from None
+
+
+def _parse(certificate: bytes) -> tuple[bytes, bytes, bytes]:
+    """Return the signed part, the signature and the registry's public key (RFC 5280, section 4.1).
+
+    Raises:
+        ValueError: The certificate is malformed or does not contain a registry key.
+    """
+    signed, _algorithm, signature = _children(certificate)
+    *_, last_field = _children(signed)
+    (extensions,) = _children(last_field)
+    for extension in _children(extensions):
+        oid, *_, value = _children(extension)
+        if oid == _REGISTRY_OF_NODE:
+            # The first byte of a bit string is its number of unused bits.
+            return signed, _content(signature)[1:], _content(value)
+    raise ValueError("The certificate has no registry key.")
+
+
+def _children(element: bytes) -> list[bytes]:
+    """Split the content of a DER element into the elements that it contains."""
+    children: list[bytes] = []
+    rest = _content(element)
+    while rest:
+        _, end = _bounds(rest)
+        children.append(rest[:end])
+        rest = rest[end:]
+    return children
+
+
+def _content(element: bytes) -> bytes:
+    start, end = _bounds(element)
+    return element[start:end]
+
+
+def _bounds(data: bytes) -> tuple[int, int]:
+    """Return the start and end of the first DER element's content (X.690, section 8.1.3)."""
+    _tag, length = data[:2]
+    start = 2
+    if length == 0x80:
+        raise ValueError("DER does not allow an indefinite length.")
+    if length > 0x80:  # the low bits are the number of length bytes that follow
+        start += length - 0x80
+        length = int.from_bytes(data[2:start], "big")
+    if start + length > len(data):
+        raise ValueError("The DER element is truncated.")
+    return start, start + length
 
 
 def _impostor(fingerprint: str, why: str) -> Unavailable:
