@@ -44,7 +44,7 @@ STAGES = (
     Stage(
         extras=(
             *("server", "consul", "etcd", "nacos", "zookeeper"),
-            *("aiohttp", "grpc", "httpx", "otel", "requests"),
+            *("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3"),
         ),
         tests=(
             "cli/test_main.py",
@@ -59,15 +59,18 @@ STAGES = (
             "server/pki",
             "server/registry/test_history.py",
         ),
-        # The first two need the next stage. The others expect a newer library's wording.
-        keywords="not urllib3 and not orca_load_report and not polcy and not "
-        "(certificate_is_verified and requests)",
+        # The first test needs the next stage. The second expects the wording of a newer click.
+        keywords="not orca_load_report and not polcy",
         sync_backend="zookeeper",
     ),
     Stage(
-        extras=("kubernetes", "mcp", "urllib3", "xds"),
-        tests=("integrations", "server/api/xds/test_server.py", "system/deploy/test_agents.py"),
-        keywords="urllib3 or orca_load_report or certificate_is_verified or not integrations",
+        extras=("kubernetes", "mcp", "xds"),
+        tests=(
+            "integrations/test_grpc.py",
+            "server/api/xds/test_server.py",
+            "system/deploy/test_agents.py",
+        ),
+        keywords="orca_load_report or not integrations",
         sync_backend="kubernetes",
     ),
 )
