@@ -27,7 +27,7 @@ EXTRAS: dict[str, list[str]] = PROJECT["optional-dependencies"]
 OLD_APPLICATION = ("fastapi==0.110.0", "django==4.2", "pyopenssl==24.0.0")
 """The base install must work beside these, without replacing them or their dependencies."""
 PYTEST = ("-m", "pytest", "--quiet", "--durations=3", "-p", "no:cacheprovider")
-TEST_TOOLS = ("pytest<9.2", "pytest-timeout", "hypothesis", "opentelemetry-sdk", "protobuf")
+TEST_TOOLS = ("pytest<9.2", "pytest-timeout", "hypothesis", "opentelemetry-sdk")
 
 
 class Stage(NamedTuple):
@@ -43,7 +43,7 @@ class Stage(NamedTuple):
 STAGES = (
     Stage(
         extras=(
-            *("server", "consul", "etcd", "nacos", "zookeeper"),
+            *("server", "consul", "etcd", "nacos", "xds", "zookeeper"),
             *("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3"),
         ),
         tests=(
@@ -56,21 +56,17 @@ STAGES = (
             "server/api/nacos/test_grpc.py",
             "server/api/rest/test_connection.py",
             "server/api/rest/test_routes.py",
+            "server/api/xds/test_server.py",
             "server/pki",
             "server/registry/test_history.py",
         ),
-        # The first test needs the next stage. The second expects the wording of a newer click.
-        keywords="not orca_load_report and not polcy",
+        keywords="not polcy",  # that case expects the wording of a newer click
         sync_backend="zookeeper",
     ),
     Stage(
-        extras=("kubernetes", "mcp", "xds"),
-        tests=(
-            "integrations/test_grpc.py",
-            "server/api/xds/test_server.py",
-            "system/deploy/test_agents.py",
-        ),
-        keywords="orca_load_report or not integrations",
+        extras=("kubernetes", "mcp"),
+        tests=("system/deploy/test_agents.py",),
+        keywords="stays_with_its_replica",
         sync_backend="kubernetes",
     ),
 )

@@ -22,7 +22,7 @@ LONG = "orders-7d9f8b6c5d-x2x4z.payments.svc.shops.invalid"
         ("serve --without cnsul", "did you mean 'consul'?"),
         ("cluster switch --engine rfat", "did you mean 'raft'?"),
         ("cluster switch", "Choose from raft, paxos, etcd"),
-        ("resolve orders --max-stale 2days", "write 500ms, 2s, 1.5m, 24h or 30d"),
+        ("resolve orders --max-stale 2days", "Write 500ms, 2s, 1m30s, 24h, 30d"),
         ("register web --host 10.0.0.1:8080 --port 80", "has a port in it: give '10.0.0.1'"),
         ("register web --host http://10.0.0.1 --port 80", "is a URL: give its host alone"),
     ],
