@@ -56,17 +56,13 @@ async def test_connections_are_served_while_a_large_registry_is_compared() -> No
             seen_in.add(turns)
             return copy
 
-    async def run() -> None:
-        nonlocal turns
-        entries = [SideEntry("i", Instance(f"s{n}", "i", "h", 80)) for n in range(5_000)]
-        source, target = Forgetful("consul://a", *entries), Target("consul://b")
-        running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
-        while not target.writes:
-            await asyncio.sleep(0)
-            turns += 1
-        running.cancel()
-
-    await run()
+    entries = [SideEntry("i", Instance(f"s{n}", "i", "h", 80)) for n in range(5_000)]
+    source, target = Forgetful("consul://a", *entries), Target("consul://b")
+    running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
+    while not target.writes:
+        await asyncio.sleep(0)
+        turns += 1
+    running.cancel()
     assert len(seen_in) > 2
 
 

@@ -1,4 +1,4 @@
-"""Tests as stories: coroutines that are told on the loop of the cluster that they are about."""
+"""Helpers that follow a watch and record its changes."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

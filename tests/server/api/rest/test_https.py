@@ -115,25 +115,21 @@ async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renew
                         count += 1
         return count
 
-    async def test() -> None:
-        nonlocal is_over
-        async with mounted(https_port=0, tls_files=files) as server:
-            await server.register("web", "w-1")
-            async with client_of(server, AUTHORITY_PEM) as client, asyncio.TaskGroup() as group:
-                asking = [group.create_task(ask(server)) for _ in range(4)]
-                async with client.stream("GET", "/api/v1/watch") as stream:
-                    lines = stream.aiter_lines()
-                    await anext(lines)
-                    write_own(tmp_path, in_days(90))
-                    while len(seen) < 2:
-                        await asyncio.sleep(0.01)
-                    await server.register("web", "w-2")
-                    while "w-2" not in await anext(lines):
-                        pass
-                is_over = True
-            assert sum(task.result() for task in asking) > 10
-
-    await test()
+    async with mounted(https_port=0, tls_files=files) as server:
+        await server.register("web", "w-1")
+        async with client_of(server, AUTHORITY_PEM) as client, asyncio.TaskGroup() as group:
+            asking = [group.create_task(ask(server)) for _ in range(4)]
+            async with client.stream("GET", "/api/v1/watch") as stream:
+                lines = stream.aiter_lines()
+                await anext(lines)
+                write_own(tmp_path, in_days(90))
+                while len(seen) < 2:
+                    await asyncio.sleep(0.01)
+                await server.register("web", "w-2")
+                while "w-2" not in await anext(lines):
+                    pass
+            is_over = True
+        assert sum(task.result() for task in asking) > 10
 
 
 @pytest.mark.parametrize("options", [{"https_port": 0}, {"xds_tls_port": 0}])

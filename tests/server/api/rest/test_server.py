@@ -150,16 +150,12 @@ async def test_signals_and_log_handlers_stay_as_they_were(tmp_path: Path) -> Non
     logging.getLogger().addHandler(handler)
     signals = [signal.getsignal(s) for s in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
 
-    async def main() -> None:
+    try:
         async with opened() as world:
             assert await alive(world.host, world.port)
             now = [signal.getsignal(s) for s in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)]
-            assert now == signals or signal.getsignal(signal.SIGINT) != signals[0]
-            assert now[1:] == signals[1:]
+            assert now == signals
             logging.getLogger("somebody").error("still written")
-
-    try:
-        await main()
         assert handler in logging.getLogger().handlers
         assert "still written\n" in path.read_text()
     finally:

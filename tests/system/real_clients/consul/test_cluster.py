@@ -37,20 +37,15 @@ def agents(cluster: ClusterProcesses) -> Iterator[Agents]:
         there.close()
 
 
-def test_the_same_id_at_every_server_at_once_is_as_many_instances(
+async def test_the_same_id_at_every_server_at_once_is_as_many_instances(
     cluster: ClusterProcesses, agents: Agents
 ) -> None:
     nodes = list(cluster.nodes.values())
     body = {"ID": "web", "Name": "web", "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}}
 
-    async def register_all() -> None:
-        puts = (
-            asyncio.to_thread(agents.put, node, "agent/service/register", body) for node in nodes
-        )
-        for answer in await asyncio.gather(*puts):
-            assert answer.status_code == 200, answer.text
-
-    asyncio.run(register_all())
+    puts = (asyncio.to_thread(agents.put, node, "agent/service/register", body) for node in nodes)
+    for answer in await asyncio.gather(*puts):
+        assert answer.status_code == 200, answer.text
 
     for node in nodes:
         assert list(agents.get(node, "agent/services").json()) == ["web"]
@@ -102,7 +97,7 @@ def test_what_one_server_has_written_another_reads_consistently(
         assert answer.headers["x-consul-effective-consistency"] == "consistent"
 
 
-def test_without_a_majority_reads_go_on_and_say_so(
+async def test_without_a_majority_reads_go_on_and_say_so(
     cluster: ClusterProcesses, agents: Agents
 ) -> None:
     left, one, other = cluster.nodes.values()
@@ -119,14 +114,11 @@ def test_without_a_majority_reads_go_on_and_say_so(
     assert int(answer.headers["x-consul-lastcontact"]) > 0
     begun = time.monotonic()
 
-    async def ask_for_more() -> None:
-        read, written = await asyncio.gather(
-            asyncio.to_thread(agents.get, left, "health/service/web?consistent"),
-            asyncio.to_thread(agents.put, left, "agent/service/register", body),
-        )
-        assert read.status_code == 500
-        assert read.text.startswith("No cluster leader")
-        assert written.status_code == 500
-
-    asyncio.run(ask_for_more())
+    read, written = await asyncio.gather(
+        asyncio.to_thread(agents.get, left, "health/service/web?consistent"),
+        asyncio.to_thread(agents.put, left, "agent/service/register", body),
+    )
+    assert read.status_code == 500
+    assert read.text.startswith("No cluster leader")
+    assert written.status_code == 500
     assert time.monotonic() - begun < 25

@@ -80,12 +80,13 @@ class Writer:
             self.changes += answer.status_code == 200
 
 
-def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
+async def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
     tmp_path: Path,
 ) -> None:
     cluster = ClusterProcesses(tmp_path)
 
-    async def story() -> None:
+    try:
+        cluster.start()
         nodes = list(cluster.nodes.values())
         paths = [f"{key}?" for key in KEYS] + [f"{prefix}?recurse&" for prefix in PREFIXES]
         followers = [Follower(nodes, path, n % 3) for n, path in enumerate(paths * 3)]
@@ -113,10 +114,6 @@ def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
             await asyncio.gather(writing, *running, return_exceptions=True)
         assert writer.changes > 100
         assert min(each.answers for each in followers) > 10
-
-    try:
-        cluster.start()
-        asyncio.run(story())
     finally:
         cluster.stop()
 
