@@ -48,6 +48,28 @@ async def test_a_sync_goes_on_after_a_write_has_failed() -> None:
     running.cancel()
 
 
+async def test_sync_stops_if_cancelled_while_a_write_fails() -> None:
+    is_writing = asyncio.Event()
+
+    class Target(Forgetful):
+        async def put(self, copy: SideEntry) -> None:
+            is_writing.set()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise ConnectionError
+
+    source = Forgetful("consul://a", SideEntry("i", Instance("s", "i", "h", 80)))
+    target = Target("consul://b")
+    running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
+    await is_writing.wait()
+
+    running.cancel()
+
+    await asyncio.wait([running], timeout=5)
+    assert running.cancelled()
+
+
 async def test_connections_are_served_while_a_large_registry_is_compared() -> None:
     turns, seen_in = 0, set[int]()
 

@@ -308,7 +308,14 @@ async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
     In Python 3.11.2, such a failure leaves its task marked as being cancelled, and the next
     ``asyncio.timeout`` that expires there raises ``CancelledError``.
     """
-    return await asyncio.create_task(work)
+    try:
+        return await asyncio.create_task(work)
+    except Exception as error:
+        # A TaskGroup that fails while it is being cancelled raises only its own errors. The
+        # callers retry after an error, so they would never stop.
+        if (caller := asyncio.current_task()) and caller.cancelling():
+            raise asyncio.CancelledError from error
+        raise
 
 
 def _warn_of_other_names(source: Side, target: Side) -> None:
