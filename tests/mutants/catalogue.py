@@ -361,7 +361,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "            self._rounds.read(requester, token, state.commit)\n"
         "\n"
         "    def serve(self) -> None:\n"
-        '        """Answer the reads that are confirmed."""\n'
+        '        """Respond to the reads that a quorum has confirmed."""\n'
         "        if self._state.sealed:\n"
         "            self.fail_reads()\n"
         "            return\n",
@@ -371,7 +371,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "            self._rounds.read(requester, token, state.commit)\n"
         "\n"
         "    def serve(self) -> None:\n"
-        '        """Answer the reads that are confirmed."""\n',
+        '        """Respond to the reads that a quorum has confirmed."""\n',
     ),
     # Disks
     Mutant(

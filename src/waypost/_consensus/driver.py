@@ -1,15 +1,15 @@
-"""Performs the steps of a member of the log: the same code runs in a node and in the simulator.
+"""The driver that executes a member's steps, in both the server and the simulator.
 
-Every input goes to the ``Member``, and is followed by ``run``.  That takes each ``Step`` that is
-due, and performs it through the ``Environment``: the disk, the network and the timers.  Messages
-leave before this node's own write is durable; the core holds back those that must wait for it.
+After passing an input to the ``Member``, call ``run``. It executes each pending ``Step`` through
+the ``Environment``, which provides the disk, the network and the timers. Messages are sent before
+the local write is durable, because the core holds back any message that depends on the write.
 
-Loading the state of a snapshot takes a while.  Until it is loaded, committed entries and answers
-wait in their order.  Everything else goes on: the node writes, votes and acknowledges.
+Loading a snapshot takes time. Committed entries and results are queued in order until it finishes,
+while the node continues to write, vote and acknowledge.
 
-Invariants: committed entries reach the state machine in the order of their indexes, each once.  A
-read is answered once everything that it must see is applied.  If applying an entry gives the member
-new inputs, the steps that follow from them come after the present one.
+Invariants: Committed entries reach the state machine exactly once, in index order. A read completes
+only after every entry that it must observe has been applied. If applying an entry produces new
+inputs for the member, the resulting steps run after the current step.
 """
 
 from collections import deque
@@ -33,71 +33,71 @@ from waypost._consensus.epochs.peer_messages import PeerMessage
 
 
 class StateMachine(Protocol):
-    """Applies committed entries."""
+    """The state machine to which the driver applies committed entries."""
 
     def committed(self, index: Index, payload: bytes | memoryview, token: Token) -> None:
-        """Apply the batch at ``index``; ``token`` is 0 unless it was appended here."""
+        """Apply the batch at ``index``. The request id is 0 unless this node proposed the batch."""
         ...
 
     def caught_up(self, token: Token) -> None:
-        """Everything that the read ``token`` must see has been applied."""
+        """Complete a read, now that every entry that it must observe has been applied."""
         ...
 
 
 class Environment(Protocol):
-    """The disk, the network and the timers of a node."""
+    """A node's disk, network and timers, and its callbacks for driver events."""
 
     def send(self, messages: tuple[tuple[Nid, PeerMessage], ...]) -> None:
-        """Send messages to other nodes, or drop them."""
+        """Send messages to other nodes. Delivery is best effort."""
         ...
 
     def write(self, write: Write) -> None:
-        """Write to the disk, and call ``Member.persisted`` once this is durable."""
+        """Start a disk write, and call ``Member.persisted`` once it is durable."""
         ...
 
     def send_snapshot(self, nid: Nid, index: Index) -> None:
-        """Send another node the newest snapshot, and call ``Member.snapshot_sent``."""
+        """Send the latest snapshot to another node, then call ``Member.snapshot_sent``."""
         ...
 
     def load(self, snap: Snap) -> None:
-        """Start to load the state of a snapshot on this disk, and call ``Driver.loaded``."""
+        """Start loading a local snapshot, and call ``Driver.loaded`` when it is loaded."""
         ...
 
     def moved(self, status: MemberStatus) -> None:
-        """The role, leader, epoch or release changes; ``Driver.status`` is replaced after this."""
+        """Handle a role, leader, epoch or release change before ``Driver.status`` is updated."""
         ...
 
     def changed(self, status: MemberStatus) -> None:
-        """The status has changed, and everything that the same step answers has been answered."""
+        """Handle a status change after the results of the same step have been delivered."""
         ...
 
     def not_committed(self, done: Done) -> None:
-        """A batch is not in the log, or its outcome is unknown."""
+        """Handle a batch that was not committed or whose outcome is unknown."""
         ...
 
     def change_answered(self, done: Done) -> None:
-        """The outcome of a change of epochs; its token is negative, unlike that of a batch."""
+        """Handle the result of an epoch change. Epoch changes use negative request ids."""
         ...
 
     def read_failed(self, token: Token) -> None:
-        """No majority has confirmed this read."""
+        """Handle a read that no quorum confirmed."""
         ...
 
     def not_applied(self, error: Exception) -> None:
-        """The state machine failed at the entry after ``Driver.applied``, so it cannot go on."""
+        """Handle a fatal state machine error at the entry after ``Driver.applied``."""
         ...
 
     def retired(self) -> None:
-        """This node is no longer a member, and no peer needs it."""
+        """Handle the retirement of this node, which is no longer a member or needed by any peer."""
         ...
 
     def settled(self) -> None:
-        """Every step is performed: set the timer to ``Member.deadline``."""
+        """Set the timer to ``Member.deadline``. This is called after all pending steps have run."""
         ...
 
 
 class Driver:
-    """Performs the steps of one member."""
+    """Executes the steps of one member."""
 
     def __init__(
         self,
@@ -108,47 +108,47 @@ class Driver:
         applied: Index,
         pump: Callable[[], bool],
     ) -> None:
-        """``applied`` is the last entry that the state machine has applied.
+        """Create a driver for a state machine that has applied the log up to index ``applied``.
 
-        ``pump`` is called when no step is due.  It does the environment's other work, and returns
-        whether there may be new steps now.
+        ``pump`` is called when no step is pending. It does the environment's other work and returns
+        True if that may have produced new steps.
         """
         self.member = member
         self.applied = applied
-        """Index of the last entry that was applied."""
+        """The index of the last applied entry."""
         self.applied_bytes = 0
-        """How many bytes of the log were applied since this was last set to 0."""
+        """The number of log bytes applied since this counter was last reset."""
         self.status = member.status
         """The status of the member when its role, leader, epoch or release last changed."""
         self.is_over = False
-        """No more steps are performed."""
+        """True once the driver has stopped executing steps."""
         self._environment = environment
         self._machine = machine
         self._pump = pump
         self._now: Ns = 0
         self._is_running = False
-        self._tokens: dict[Index, Token] = {}  # of this node's batches that will be applied next
+        self._tokens: dict[Index, Token] = {}  # Request ids of committed local batches, by index.
         self._loading: Snap | None = None
         self._backlog: deque[Step] = deque()
 
     @property
     def is_loading(self) -> bool:
-        """Whether the state of a snapshot is being loaded."""
+        """True while a snapshot is being loaded."""
         return self._loading is not None
 
     @property
     def loading(self) -> Index:
-        """Index of the snapshot that is being loaded; 0 if there is none."""
+        """The index of the snapshot being loaded, or 0 if there is none."""
         return 0 if self._loading is None else self._loading.index
 
     def run(self, now: Ns) -> None:
-        """Perform every step that is due; ``now`` is the time that the member was last given.
+        """Execute all pending steps. ``now`` must be the last time passed to the member.
 
-        While this runs, give the member no later time, or call ``run`` again.
+        A callback that passes a later time to the member must call ``run`` again with that time.
         """
         self._now = now
         if self._is_running:
-            return  # called from within a step: the loop below goes on after it
+            return  # This is a reentrant call. The outer loop runs the new steps.
         self._is_running = True
         try:
             self._perform_all()
@@ -203,7 +203,7 @@ class Driver:
                 return
             self.member.applied(self._now, self.applied)
         for token, index in step.reads:
-            assert index <= self.applied, "a read was confirmed above what is applied"
+            assert index <= self.applied, "A read index must not exceed the applied index."
             self._machine.caught_up(token)
         for token in step.reads_failed:
             self._environment.read_failed(token)
@@ -212,7 +212,7 @@ class Driver:
         if done.token < 0:
             self._environment.change_answered(done)
         elif done.what == "committed":
-            assert done.index > self.applied, "a batch of ours was applied as somebody else's"
+            assert done.index > self.applied, "A local batch was applied before its result arrived."
             self._tokens[done.index] = done.token
         else:
             self._environment.not_committed(done)
@@ -227,24 +227,24 @@ class Driver:
     # Snapshots
 
     def loaded(self, now: Ns, revision: Index) -> None:
-        """The state of the snapshot is loaded: apply what came meanwhile.  ``run`` must follow.
+        """Finish loading a snapshot and apply the queued steps. The caller must then call ``run``.
 
-        ``revision`` is the last entry that changed this state.
+        ``revision`` is the index of the last entry that changed the snapshot's state.
         """
         snap, self._loading = self._loading, None
-        assert snap is not None, "nothing was being loaded"
-        assert revision <= snap.index, f"the snapshot at {snap.index} holds entry {revision}"
+        assert snap is not None, "No snapshot is being loaded."
+        assert revision <= snap.index, f"Snapshot {snap.index} contains the later entry {revision}."
         self.applied, self.applied_bytes = snap.index, 0
         self._now = now
         self.member.applied(now, snap.index)
-        self._is_running = True  # steps that this causes must wait for the older ones
+        self._is_running = True  # New steps must wait until the queued steps have run.
         try:
             self._work_off()
         finally:
             self._is_running = False
 
     def _work_off(self) -> None:
-        """Apply the steps that wait, up to the next snapshot that must be loaded."""
+        """Apply the queued steps, stopping at the next snapshot that must be loaded."""
         backlog = self._backlog
         while backlog and not self.is_over:
             restore = backlog[0].restore
@@ -255,5 +255,5 @@ class Driver:
             self._apply(backlog.popleft())
 
     def capture(self) -> tuple[Snap, Epoch]:
-        """Return the position and the epoch of a snapshot that is taken right now."""
+        """Return the metadata and the epoch for a snapshot of the current state."""
         return self.member.snap(self.applied), self.member.status.epoch

@@ -43,7 +43,7 @@ def test_time_does_not_go_back(engine: str) -> None:
     core = core_of(engine)
     core.tick(10)
 
-    with pytest.raises(AssertionError, match="time went back"):
+    with pytest.raises(AssertionError, match="Time went backward"):
         core.tick(9)
 
 
@@ -51,7 +51,7 @@ def test_time_does_not_go_back(engine: str) -> None:
 def test_leadership_goes_to_members_only(engine: str) -> None:
     core = core_of(engine)
 
-    with pytest.raises(Invalid, match="node 9 is not a member of epoch 1"):
+    with pytest.raises(Invalid, match="Node 9 is not a member of epoch 1"):
         core.transfer(0, 9)
 
 
@@ -100,11 +100,11 @@ def test_no_snapshot_is_taken_above_what_is_durable_here(engine: str) -> None:
     core = core_of(engine)
     core.propose(0, b"x", 1)
 
-    with pytest.raises(AssertionError, match="not applied"):
+    with pytest.raises(AssertionError, match="beyond the applied index"):
         core.snap(1)
     assert core.snap(0) == NO_SNAP
 
 
 def test_a_heartbeat_that_is_no_fraction_of_the_timeout_is_refused() -> None:
-    with pytest.raises(AssertionError, match="a third of T"):
+    with pytest.raises(AssertionError, match="a third of the election timeout"):
         Settings(election=100, heartbeat=50)

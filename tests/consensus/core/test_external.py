@@ -80,10 +80,10 @@ def test_what_was_proposed_and_is_not_in_the_log_by_the_seal_never_will_be() -> 
 
 def test_an_entry_that_does_not_follow_is_refused() -> None:
     core = started()
-    with pytest.raises(CorruptData, match="entry 3 of the external log came after 1"):
+    with pytest.raises(CorruptData, match="Entry 3 arrived after entry 1"):
         core.entry(1, 3, KIND_BATCH, b"a hole before it")
     core.entry(1, 2, KIND_SEAL, b"the way on")
-    with pytest.raises(CorruptData, match="ends this epoch's log"):
+    with pytest.raises(CorruptData, match="which ends the epoch"):
         core.entry(1, 3, KIND_BATCH, b"after the end")
 
 

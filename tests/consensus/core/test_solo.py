@@ -332,7 +332,7 @@ def test_no_snapshot_is_taken_of_what_is_not_applied() -> None:
     assert write is not None
     core.persisted(0, write.seq)
 
-    with pytest.raises(AssertionError, match="not applied"):
+    with pytest.raises(AssertionError, match="beyond the applied index"):
         core.snap(1)
 
 
@@ -344,7 +344,7 @@ def test_a_snapshot_of_another_log_is_not_taken_for_this_one() -> None:
     core.persisted(0, write.seq)
     core.applied(0, 1)
 
-    with pytest.raises(AssertionError, match="not of this log"):
+    with pytest.raises(AssertionError, match="does not belong to this log"):
         core.compact(Snap(1, Ballot(9, 9, 9), KIND_BATCH, 1))
 
 
@@ -354,18 +354,18 @@ def test_nothing_is_applied_that_is_not_committed_and_nothing_twice() -> None:
     write = ready(core).write
     assert write is not None
 
-    with pytest.raises(AssertionError, match="applied 1 is outside 0 to 0"):
+    with pytest.raises(AssertionError, match="Applied index 1 is outside 0 to 0"):
         core.applied(0, 1)
     core.persisted(0, write.seq)
     core.applied(0, 1)
-    with pytest.raises(AssertionError, match="applied 0 is outside 1 to 1"):
+    with pytest.raises(AssertionError, match="Applied index 0 is outside 1 to 1"):
         core.applied(0, 0)
 
 
 def test_a_write_that_was_never_handed_out_cannot_be_durable() -> None:
     core = started()
 
-    with pytest.raises(AssertionError, match="never handed out"):
+    with pytest.raises(AssertionError, match="never issued"):
         core.persisted(0, 1)
 
 
@@ -373,7 +373,7 @@ def test_time_does_not_go_back() -> None:
     core = started()
     core.tick(10)
 
-    with pytest.raises(AssertionError, match="time went back"):
+    with pytest.raises(AssertionError, match="Time went backward"):
         core.tick(9)
 
 
@@ -388,11 +388,11 @@ def test_it_waits_for_nobody() -> None:
 def test_a_message_to_a_cluster_of_one_breaks_the_protocol() -> None:
     core = started()
 
-    with pytest.raises(ProtocolViolation, match="node 2 sent Hard"):
+    with pytest.raises(ProtocolViolation, match="Node 2 sent Hard"):
         core.receive(0, 2, Hard())
-    with pytest.raises(ProtocolViolation, match="cluster of one"):
+    with pytest.raises(ProtocolViolation, match="single-node cluster"):
         core.snapshot_staged(0, 2, Snap(1, Ballot(1, 1, 2), 0, 0))
-    with pytest.raises(AssertionError, match="was not asked"):
+    with pytest.raises(AssertionError, match="was never requested"):
         core.snapshot_sent(0, 2, 1, True)
 
 
@@ -400,7 +400,7 @@ def test_leadership_goes_to_nobody_else() -> None:
     core = started()
 
     core.transfer(0, 1)
-    with pytest.raises(Invalid, match="node 2 is not a member"):
+    with pytest.raises(Invalid, match="Node 2 is not a member"):
         core.transfer(0, 2)
 
 

@@ -155,7 +155,7 @@ def test_a_file_that_finds_no_space_is_not_left_behind(
 def test_a_second_user_of_a_directory_is_told_who_has_it(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
 
-    with pytest.raises(Invalid, match=f"in use by process {os.getpid()}: stop that process"):
+    with pytest.raises(Invalid, match=f"in use by process {os.getpid()}\\. Stop that process"):
         RealDisk(tmp_path)
 
     disk.shut()
@@ -177,7 +177,7 @@ def test_a_second_process_is_told_who_has_the_directory_and_gets_it_when_that_on
     ) as other:
         assert other.stdout is not None
         assert other.stdout.readline() == "locked\n"
-        with pytest.raises(Invalid, match=f"in use by process {other.pid}:"):
+        with pytest.raises(Invalid, match=f"in use by process {other.pid}\\."):
             RealDisk(tmp_path)
         other.kill()
         other.wait()

@@ -179,6 +179,6 @@ def test_a_directory_of_a_newer_version_is_refused_with_the_way_out(tmp_path: Pa
         crc = zlib.crc32(data[start : start + 508])
         data[start + 508 : start + 512] = crc.to_bytes(4, "little")
     path.write_bytes(data)
-    with pytest.raises(CorruptData, match="upgrade Waypost"):
+    with pytest.raises(CorruptData, match="Upgrade Waypost"):
         Wal.open(disk, cluster=SAMPLE_CLUSTER, node=SAMPLE_NODE, snap=None)
     disk.shut()

@@ -76,7 +76,7 @@ def test_a_bad_batch_header_below_the_watermark_costs_nothing_when_its_frames_ar
     wal, boot = opened(scene.disk)
 
     assert frames(boot) == scene.scribe.states[-1].frames
-    assert wal.notes == (f"{scene.file}: offset {BODY_START + 1536}: rot in the header of a batch",)
+    assert wal.notes == (f"A batch header is corrupt ({scene.file}, offset {BODY_START + 1536})",)
 
 
 def test_a_bad_batch_header_below_the_watermark_makes_missing_indexes_faulty() -> None:
@@ -94,7 +94,9 @@ def test_a_single_node_stops_at_rot_and_says_from_where_on_writes_are_lost() -> 
     scene = Scene()
     zeroed(scene, scene.batches()[1].offset, 2 * SECTOR)
 
-    assert "rot in the header of a batch. Acknowledged writes from entry 3 on" in scene.refused()
+    message = scene.refused()
+    assert message.startswith("A batch header is corrupt")
+    assert "Acknowledged writes from entry 3 on" in message
 
 
 def test_no_batch_and_only_zeros_beyond_the_watermark_is_the_end_of_the_log() -> None:
@@ -113,7 +115,7 @@ def test_a_batch_whose_beginning_never_arrived_is_the_end_of_the_log() -> None:
     wal, boot = opened(scene.disk)
 
     assert frames(boot) == scene.frames_before(2)
-    assert "cut a torn batch" in wal.notes[0]
+    assert "A torn batch was discarded" in wal.notes[0]
 
 
 def test_a_bad_batch_header_that_no_torn_write_explains_is_suspect() -> None:
@@ -134,7 +136,7 @@ def test_a_suspect_tail_of_a_single_node_names_file_offset_and_flag() -> None:
 
     message = scene.refused()
 
-    assert f"{scene.file}: offset {offset}: " in message
+    assert f"({scene.file}, offset {offset})" in message
     assert "Acknowledged writes from entry 4 on may be lost" in message
     assert "--accept-data-loss" in message
 
@@ -158,7 +160,9 @@ def test_a_rotten_payload_below_the_watermark_stops_a_single_node() -> None:
     scene = Scene()
     scene.disk.flip(scene.file, scene.entry_at(0, 1) + HEADER_BYTES + 5)
 
-    assert "rot in a batch of 3 frames. Acknowledged writes from entry 2 on" in scene.refused()
+    message = scene.refused()
+    assert message.startswith("A batch of 3 frames is corrupt")
+    assert "Acknowledged writes from entry 2 on" in message
 
 
 def test_a_payload_with_a_missing_sector_beyond_the_watermark_is_torn_and_its_batch_cut() -> None:
@@ -168,14 +172,14 @@ def test_a_payload_with_a_missing_sector_beyond_the_watermark_is_torn_and_its_ba
     wal, boot = opened(scene.disk)
 
     assert frames(boot) == scene.frames_before(2)
-    assert "cut a torn batch" in wal.notes[0]
+    assert "A torn batch was discarded" in wal.notes[0]
 
 
 def test_a_payload_that_no_torn_write_explains_is_suspect() -> None:
     scene = Scene()
     scene.disk.flip(scene.file, scene.entry_at(2, 0) + HEADER_BYTES + 5)
 
-    assert "damage that no torn write leaves" in scene.refused()
+    assert "A torn write cannot explain this damage" in scene.refused()
     assert scene.reported().suspect
 
 
@@ -218,7 +222,7 @@ def test_a_frame_header_that_no_torn_write_explains_is_suspect() -> None:
     scene = Scene()
     scene.disk.flip(scene.file, scene.entry_at(2, 1) + 10)
 
-    assert "damage that no torn write leaves" in scene.refused()
+    assert "A torn write cannot explain this damage" in scene.refused()
 
 
 def test_a_frame_that_belongs_elsewhere_is_not_believed_although_it_is_whole() -> None:
@@ -331,7 +335,7 @@ def test_a_later_batch_moves_the_watermark_over_the_one_before() -> None:
     scene = Scene()
     scene.disk.flip(scene.file, scene.entry_at(1, 0) + HEADER_BYTES + 5)
 
-    assert "rot" in scene.refused()
+    assert "is corrupt" in scene.refused()
 
 
 def test_an_idle_mark_moves_the_watermark_over_the_last_batch() -> None:
@@ -360,7 +364,7 @@ def test_a_start_moves_the_watermark_over_all_that_it_found() -> None:
     scene.file = segments(scene.disk)[0]
     scene.disk.flip(scene.file, scene.batches()[0].body + HEADER_BYTES + 5)
 
-    assert "rot" in scene.refused()
+    assert "is corrupt" in scene.refused()
 
 
 def test_a_sealed_segment_is_durable_to_its_end() -> None:

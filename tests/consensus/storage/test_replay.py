@@ -211,7 +211,7 @@ def test_a_lost_mark_of_an_installed_snapshot_still_starts_the_log_behind_it() -
 
     assert frames(boot) == (entry.frame,)
     assert boot.faulty == ()
-    with pytest.raises(CorruptData, match="entries 1 to 1000 are in no snapshot"):
+    with pytest.raises(CorruptData, match="Entries 1 to 1000 are in no snapshot"):
         scene.boot()
 
 
@@ -265,7 +265,7 @@ def test_a_wrong_chain_without_any_damage_is_not_trusted_either() -> None:
     wal, boot = opened(scene.disk, has_peers=True)
 
     assert boot.faulty == (1, 2)
-    assert wal.notes[0].endswith("entry 3 does not follow the one before it")
+    assert wal.notes[0].startswith("Entry 3 does not follow the previous entry")
 
 
 def test_a_log_that_is_cut_before_its_beginning_is_empty() -> None:

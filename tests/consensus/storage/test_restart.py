@@ -71,9 +71,9 @@ def test_an_entry_that_ends_in_zeros_is_not_taken_for_reserved_space() -> None:
 def test_another_nodes_directory_is_refused() -> None:
     disk, _, _ = written()
 
-    with pytest.raises(Invalid, match="belongs to node 1 of cluster 0xc1, and this is node 2"):
+    with pytest.raises(Invalid, match="belongs to node 1 of cluster 0xc1, but this is node 2"):
         Wal.open(disk, cluster=CLUSTER, node=2)
-    with pytest.raises(Invalid, match="and this is node 1 of cluster 0x7"):
+    with pytest.raises(Invalid, match="but this is node 1 of cluster 0x7"):
         Wal.open(disk, cluster=7, node=NODE)
 
 
@@ -87,7 +87,7 @@ def test_a_newer_format_is_refused_by_name() -> None:
         disk.damage(file, start, bytes(copy))
 
     with pytest.raises(
-        CorruptData, match=r"written in format 9, and this version .* reads format 2: upgrade"
+        CorruptData, match=r"has format 9, but this version .* reads format 2\. Upgrade"
     ):
         opened(disk)
 
@@ -107,7 +107,7 @@ def test_the_newest_segment_without_a_head_stops_the_node() -> None:
     disk.damage(file, 0, bytes(2 * SECTOR))
 
     for has_peers in (False, True):
-        with pytest.raises(CorruptData, match=f"{file}: offset 0: both copies"):
+        with pytest.raises(CorruptData, match=rf"Both copies .* \({file}, offset 0\)"):
             opened(disk, has_peers=has_peers)
 
 
@@ -170,14 +170,14 @@ def test_promises_of_a_lost_segment_still_count() -> None:
 def test_a_snapshot_without_any_log_is_a_lost_log() -> None:
     snap = Snap(7, BALLOT, KIND_BATCH, 5)
 
-    with pytest.raises(CorruptData, match="no log beside the snapshot at 7"):
+    with pytest.raises(CorruptData, match="a snapshot at 7 but no log"):
         opened(SimDisk(), snap)
 
 
 def test_a_single_nodes_log_never_ends_before_its_snapshot() -> None:
     disk, _, _ = written(3)
 
-    with pytest.raises(CorruptData, match="the log ends at 3, before the snapshot at 7"):
+    with pytest.raises(CorruptData, match="The log ends at 3, before the snapshot at 7"):
         opened(disk, Snap(7, BALLOT, KIND_BATCH, 5))
 
 
@@ -198,7 +198,7 @@ def test_a_snapshot_that_peers_sent_replaces_a_log_that_contradicts_it() -> None
     _, boot = opened(disk, snap, has_peers=True)
 
     assert (boot.snap, boot.entries) == (snap, ())
-    with pytest.raises(CorruptData, match="entry 2 is not the one that the snapshot was taken at"):
+    with pytest.raises(CorruptData, match="Entry 2 does not match the snapshot"):
         opened(written(3)[0], snap)
 
 
@@ -220,7 +220,7 @@ def test_no_snapshot_left_and_a_shortened_log_is_a_lost_state() -> None:
     wal.write([write])
     wal.drop_below(9)
 
-    with pytest.raises(CorruptData, match=r"entries 1 to \d+ are in no snapshot and no segment"):
+    with pytest.raises(CorruptData, match=r"Entries 1 to \d+ are in no snapshot and no segment"):
         opened(disk)
 
 
@@ -231,7 +231,7 @@ def test_a_log_shorter_than_what_it_knew_committed_has_lost_data() -> None:
     wal.write([scribe.append(b"1", b"2")])
     wal.write([Write(2, Hard(BALLOT, BALLOT, 5))])
 
-    with pytest.raises(CorruptData, match="the log ends at 2, yet 5 was committed"):
+    with pytest.raises(CorruptData, match="The log ends at 2, but entry 5 was committed"):
         opened(disk)
     assert opened(disk, has_peers=True)[1].suspect
     _, boot = opened(disk, accept_data_loss=True)
@@ -243,7 +243,7 @@ def test_a_node_that_is_left_alone_in_doubt_stays_in_doubt() -> None:
     wal, _ = opened(disk, has_peers=True)
     wal.write([Write(1, Hard(BALLOT, suspect=True))])
 
-    with pytest.raises(CorruptData, match="in doubt since an earlier start"):
+    with pytest.raises(CorruptData, match="An earlier start found possible data loss"):
         opened(disk)
 
 

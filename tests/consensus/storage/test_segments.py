@@ -142,7 +142,7 @@ def test_a_full_disk_shows_while_the_next_segment_is_prepared() -> None:
     wal, _ = opened(disk)
     filled(disk)
 
-    with pytest.raises(ReadOnly, match="no room for a log segment of 8192 bytes: free some space"):
+    with pytest.raises(ReadOnly, match=r"no room for a log segment of 8192 bytes\. Free some"):
         wal.prepare()
 
     assert disk.names() == segments(disk)
@@ -223,7 +223,7 @@ def test_a_node_with_no_space_at_all_says_so_at_start() -> None:
     opened(disk, segment_bytes=1 << 20)
     filled(disk)
 
-    with pytest.raises(ReadOnly, match="free some space"):
+    with pytest.raises(ReadOnly, match="Free some space"):
         opened(disk, segment_bytes=1 << 20)
 
 

@@ -121,7 +121,7 @@ def test_a_rotten_snapshot_gives_way_to_the_one_before(offset: int) -> None:
     assert found is not None
     assert (found.snap, list(found.chunks)) == (snap_at(10), [b"older"])
     assert len(store.notes) == 1
-    assert store.notes[0].startswith(f"{name}: offset ")
+    assert store.notes[0].startswith(f"Cannot read {name} at offset ")
     assert store.floor == 0  # one good snapshot is left: the log must keep what it needs
 
 
@@ -312,7 +312,7 @@ def test_another_nodes_snapshot_is_refused() -> None:
     disk = SimDisk()
     taken(stored(disk), 10, b"x")
 
-    with pytest.raises(Invalid, match="belongs to node 1 of cluster 0xc1, and this is node 2"):
+    with pytest.raises(Invalid, match="belongs to node 1 of cluster 0xc1, but this is node 2"):
         SnapshotStore(disk, cluster=CLUSTER, node=2).newest()
 
 

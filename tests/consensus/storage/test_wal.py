@@ -96,9 +96,9 @@ def test_a_write_that_does_not_continue_the_log_is_our_own_mistake() -> None:
     scribe = Scribe()
     scribe.append(b"never written")
 
-    with pytest.raises(AssertionError, match="entry 2 cannot stand at 1"):
+    with pytest.raises(AssertionError, match="Expected entry 1, got 2"):
         wal.write([scribe.append(b"a")])
-    with pytest.raises(AssertionError, match="nothing to cut at 9"):
+    with pytest.raises(AssertionError, match="Truncation index 9 is beyond"):
         wal.write([Write(1, truncate=9)])
 
 
@@ -202,11 +202,11 @@ def test_nothing_is_dropped_before_its_snapshot_is_marked_durably() -> None:
     wal, _ = opened(disk)
     wal.write([scribe.append(b"a")])
 
-    with pytest.raises(AssertionError, match="no snapshot at 1 is marked durably"):
+    with pytest.raises(AssertionError, match="Index 1 is beyond the last durable snapshot"):
         wal.drop_below(1)
     snap = Snap(1, Ballot(1, 1, 1), KIND_BATCH, scribe.log[0].chain)
     wal.write([Write(2, snap=snap, sync=False)])
-    with pytest.raises(AssertionError, match="no snapshot at 1 is marked durably"):
+    with pytest.raises(AssertionError, match="Index 1 is beyond the last durable snapshot"):
         wal.drop_below(1)
 
 
@@ -232,7 +232,7 @@ def test_a_failed_write_or_sync_ends_the_log_and_is_never_tried_again(verb: str)
     wal.write([scribe.append(b"a", hard=True)])
     disk.fail(verb)
 
-    with pytest.raises(StorageFailed, match="this process must end"):
+    with pytest.raises(StorageFailed, match="The process must exit"):
         wal.write([scribe.append(b"b")])
     calls = calls_of(disk)
     for again in (

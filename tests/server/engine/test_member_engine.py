@@ -134,7 +134,7 @@ async def test_a_core_that_breaks_a_rule_of_its_own_ends_the_node() -> None:
     world = World(SimDisk())
     await world.open()
     await world.register(1)
-    with pytest.raises(AssertionError, match="never handed out"):
+    with pytest.raises(AssertionError, match="never issued"):
         world.engine._on_durable(10**9, 0)
 
     assert [type(each) for each in world.failures] == [AssertionError]

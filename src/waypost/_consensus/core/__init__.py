@@ -1,9 +1,9 @@
-"""Consensus: agreement on one log, in which an entry never changes once it is committed.
+"""Consensus on a single log, in which a committed entry never changes.
 
-Read ``core`` first (the contract), then ``entry`` (what the log consists of) and ``solo`` (the
-smallest core that fulfils the contract).  Then read ``messages``, and ``raft`` or ``paxos`` beside
-their papers.  What both share is, from the disk upwards: ``log``, ``journal`` (the writes and the
-durability gate), ``progress``, ``reads``, ``follower``, ``leader``, ``roles`` (elections) and
-``replicated`` (the interface), and ``repair`` for disks that have lost data.  The payload of an
-entry is opaque here.
+Start with ``contract``, ``entry`` (the log format) and ``solo`` (the smallest core that implements
+the contract). Then read ``messages``, followed by ``raft`` or ``paxos`` alongside the respective
+paper. The two protocols share these modules, from the disk upward: ``log``, ``journal`` (writes and
+the durability gate), ``progress``, ``reads``, ``follower``, ``leader``, ``roles`` (elections) and
+``replicated`` (the interface). ``repair`` handles disks that have lost data. This package treats
+entry payloads as opaque bytes.
 """

@@ -1,47 +1,49 @@
-"""The contract of every consensus core: its inputs, its output, and what core and driver promise.
+"""The interface between a consensus core and its driver, and the guarantees of both.
 
-A core is a state machine without I/O, like RawNode in etcd-io/raft: methods take inputs, and
-``ready`` returns what must be done.  The *durability gate* is inside the core.  A message that
-claims something that is not durable yet stays there until ``persisted``, so everything in
-``Ready.send`` may be sent at once.  The members of a core never change.  To change members or the
-engine, a Seal entry ends the epoch, and a new core continues the log in the next one (compare
-Stoppable Paxos, Lamport, Malkhi and Zhou 2008, and the StopSign of OmniPaxos, EuroSys 2023).
+A core is a state machine without I/O, like RawNode in etcd-io/raft. Its methods accept inputs, and
+``ready`` returns the work for the driver. The core contains the *durability gate*: it holds back
+any message that depends on an unfinished write until ``persisted`` is called. The driver may
+therefore send everything in ``Ready.send`` immediately.
 
-The driver promises:
+The membership of a core is fixed. To change the members or the engine, a Seal entry ends the epoch,
+and a new core continues the log in the next epoch (compare Stoppable Paxos, Lamport, Malkhi and
+Zhou 2008, and the StopSign of OmniPaxos, EuroSys 2023).
 
-* D1  All inputs come from one task.
-* D2  ``now`` never decreases.
-* D3  Writes are made in the order of ``seq``.  A ``seq`` is reported only when its write *and all
-  before it* are durable.  Recovery returns the state after some whole number of writes, and never
-  fewer than were reported.
-* D4  A failed write is fatal: an fsync is never retried.
-* D5  Entries are applied in the order of their indexes.
-* D6  The inbox is emptied before ``tick``, so that a paused node does not start an election while
-  heartbeats wait unread.
+The driver guarantees:
 
-The core promises:
+* D1: All inputs come from one task.
+* D2: ``now`` never decreases.
+* D3: Writes are performed in ``seq`` order. A ``seq`` is reported only when that write *and all
+  earlier writes* are durable. Recovery returns the state after a whole number of writes, including
+  at least every reported write.
+* D4: A failed write is fatal. An fsync is never retried.
+* D5: Entries are applied in index order.
+* D6: The inbox is drained before ``tick``, so that a paused node does not start an election while
+  it has unread heartbeats.
 
-* G1  *Gate.*  No message leaves before everything that it claims is durable: a vote or promise
-  needs ``promised``, an ack needs the entries up to its match.  Appends, heartbeats and commit
-  notices claim nothing durable.  A leader counts itself only up to ``durable``.
-* G2  *Order within a write.*  Truncate comes before entries, and entries before accepted.  A write
-  is one atomic batch on disk; the order is a second safeguard.  ``hard.commit`` alone never asks
-  for a sync.
-* G3  *Determinism.*  The same ``Boot``, settings, random numbers and inputs give the same Readys,
-  byte for byte: no clock, no ``hash``, no iteration over a set.
-* G4  *Exactly one answer* for each token of ``propose``, ``seal`` and ``read``.
-* G5  ``durable <= last`` and ``snap.index <= applied <= commit <= last``.  The indexes promised,
-  commit, applied and seq never decrease.  The commit of a leader may exceed its own ``durable``,
-  because a majority of the other members has the entries; but no snapshot is taken above
-  ``durable``.
-* G6  A follower commits up to the match that was verified in this ballot, never up to its last
-  entry.
-* G7  An ack names its ballot, durable match and round.  Acks of another ballot do not count.
-* G8  *Bounded memory.*  Beyond its limits a core refuses; it does not queue.
-* G9  *Seal.*  ``Ready.commit`` never passes the first committed Seal of the core's epoch, whatever
-  follows it in the log.  Nothing is proposed after a Seal that the core knows.
+The core guarantees:
 
-``entry`` describes ballots, entries and frames; this module exports their names, too.
+* G1: *Gate.* No message is sent until the state that it reports is durable. A vote or promise waits
+  for ``promised``, and an ack waits for the entries up to its match index. Appends, heartbeats and
+  commit notices report no durable state. A leader counts its own log only up to ``durable``.
+* G2: *Order within a write.* Truncation precedes the entries, and the entries precede the accepted
+  ballot. A write is one atomic batch on disk, so this order is only a second safeguard. A change to
+  ``hard.commit`` alone never requires a sync.
+* G3: *Determinism.* The same ``Boot``, settings, random numbers and inputs produce byte-identical
+  output. A core never reads a clock, calls ``hash`` or iterates over a set.
+* G4: *Exactly one result* is returned for each call to ``propose``, ``seal`` and ``read``.
+* G5: ``durable <= last`` and ``snap.index <= applied <= commit <= last``. The values promised,
+  commit, applied and seq never decrease. A leader's commit index may exceed its own ``durable`` if
+  the other members form a quorum, but no snapshot is taken above ``durable``.
+* G6: A follower commits only up to the index that was verified in the current ballot, which may be
+  below its last entry.
+* G7: An ack carries its ballot, durable match index and round. Acks from other ballots are not
+  counted.
+* G8: *Bounded memory.* A core rejects requests beyond its limits instead of queuing them.
+* G9: *Seal.* ``Ready.commit`` never passes the first committed Seal of the core's epoch, even if
+  more entries follow. Nothing is proposed once the core's log contains a Seal.
+
+Ballots, entries and frames are defined in ``entry`` and re-exported here.
 """
 
 from collections.abc import Sequence
@@ -92,36 +94,36 @@ __all__ = [
 ]
 
 Seq = int
-"""The number of a write.  A core starts with 1, and there are no gaps."""
+"""The sequence number of a write. Each core counts from 1, without gaps."""
 Token = int
-"""Chosen by the driver; the core answers each one exactly once."""
+"""A request id chosen by the driver. The core returns exactly one result for each id."""
 
 FOREVER: Ns = (1 << 63) - 1
 
 Message = CoreMessage
-"""A message between cores.  The driver transports it and does not look inside."""
+"""A message between cores. The driver delivers it without inspecting it."""
 
 Role = Literal["follower", "pre", "candidate", "leader", "learner", "recovering"]
-"""The role of a node.  A core is never a learner: nodes without a vote follow without a core."""
+"""The role of a node. A core is never a learner, because non-voting nodes run without a core."""
 Outcome = Literal["committed", "refused", "lost", "unknown"]
 
 
 class Hard(msgspec.Struct, frozen=True, gc=False):
-    """What a node must remember after a restart.  In Raft, ``promised`` is (term, voted for)."""
+    """The state that must survive a restart. In Raft, ``promised`` is (currentTerm, votedFor)."""
 
     promised: Ballot = NO_BALLOT
     accepted: Ballot = NO_BALLOT
     commit: Index = 0
-    """At least this much is committed; it may lag behind."""
+    """A lower bound on the commit index."""
     suspect: bool = False
-    """The disk may have lost promises: the node does not vote until it has caught up again."""
+    """True if the disk may have lost promises. The node does not vote until it has caught up."""
 
 
 class Snap(msgspec.Struct, frozen=True, gc=False):
-    """The identity of a snapshot: that of the last log entry in it.
+    """Snapshot metadata, copied from the last log entry that the snapshot covers.
 
-    ``kind`` and ``chain`` are those of the entry.  So a log that continues from here knows whether
-    it is sealed, and what ``prev`` of the next entry must be.
+    A log that continues from the snapshot needs ``kind`` to detect that it is sealed, and ``chain``
+    as the ``prev`` of its next entry.
     """
 
     index: Index
@@ -134,15 +136,22 @@ NO_SNAP = Snap(0, NO_BALLOT, KIND_BATCH, 0)
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
-    """One step of the ordered stream to the disk.  It survives a crash as a whole or not at all.
+    """One atomic write in the ordered stream of disk writes.
 
-    The fields take effect in this order.  ``left`` records that the node has left its epoch for one
-    whose log it may not have completely.  ``truncate`` drops the log from that index on, and
-    ``entries`` continue it without a gap.  ``snap`` records that a snapshot is durable; if the log
-    does not reach that far, it continues after the snapshot.  (A core that installs a snapshot over
-    a conflicting log truncates in the same write.)  ``epoch`` starts an epoch.  ``hard`` comes
-    last.  A damaged entry is repaired by writing the log again from there.  Cores do not use
-    ``left`` and ``epoch``; these are for the handover between cores (``waypost.epochs``).
+    The fields take effect in this order:
+
+    1. ``left`` records that the node has left its epoch for a newer epoch, whose log may still be
+       incomplete on this node.
+    2. ``truncate`` removes the entries from that index onward.
+    3. ``entries`` are appended, without a gap.
+    4. ``snap`` records a durable snapshot. If the log ends before the snapshot, it restarts after
+       the snapshot. A core that installs a snapshot over a conflicting log truncates in the same
+       write.
+    5. ``epoch`` starts an epoch.
+    6. ``hard`` replaces the hard state.
+
+    A damaged entry is repaired by rewriting the log from that entry. Only the handover between
+    cores (the ``epochs`` package) sets ``left`` and ``epoch``.
     """
 
     seq: Seq
@@ -156,27 +165,27 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 
 
 class Boot(msgspec.Struct, frozen=True, gc=False):
-    """What a node finds on its disk: all that it may have told others, or what is missing."""
+    """The state recovered from disk at startup, including which parts of it are damaged."""
 
     hard: Hard = Hard()
     snap: Snap = NO_SNAP
     entries: tuple[Entry, ...] = ()
-    """The log after ``snap``, without a gap."""
+    """The contiguous log entries after ``snap``."""
     faulty: tuple[Index, ...] = ()
-    """Entries that were durable here and are unreadable now.  They must be fetched from a peer."""
+    """The indexes of entries that were durable but are now unreadable. A peer must resend them."""
     epoch: Epoch | None = None
-    """The newest epoch that was started here; None if there was none or if it is unreadable."""
+    """The newest epoch started on this node, or None if its record is missing or unreadable."""
     left: Epoch | None = None
-    """An epoch newer than ``epoch`` that this node knows but has not started."""
+    """An epoch newer than ``epoch`` that this node has learned of but not started."""
 
     @property
     def suspect(self) -> bool:
-        """Whether acknowledged writes or promises may be missing."""
+        """True if acknowledged writes or promises may have been lost."""
         return self.hard.suspect
 
 
 class Status(msgspec.Struct, frozen=True, gc=False):
-    """The role and the progress of a core."""
+    """A core's role and log progress."""
 
     role: Role
     ballot: Ballot
@@ -185,23 +194,26 @@ class Status(msgspec.Struct, frozen=True, gc=False):
     durable: Index
     commit: Index
     sealed: Index
-    """The index of the Seal that ended this epoch, once it is committed; 0 before."""
+    """The index of the committed Seal entry that ended this epoch, or 0 if the epoch is still open.
+    """
     fresh: Ns = FOREVER
-    """The state here is at least as new as what was committed at this time of ``now``'s clock.  For
-    a leader, the time when the newest round that a quorum confirmed was sent; 0 if there was none
-    yet."""
+    """The local state includes everything that was committed at this time (on the ``now`` clock).
+
+    For a leader, this is the send time of the newest round confirmed by a quorum, or 0 if no round
+    has been confirmed yet.
+    """
     matches: tuple[tuple[Nid, Index], ...] = ()
-    """For a leader: the index up to which each other member is known to have the log durably."""
+    """The highest index known to be durable on each other member. Only a leader sets this field."""
 
 
 class Done(msgspec.Struct, frozen=True, gc=False):
-    """The only answer to a token of ``propose`` or ``seal``.
+    """The result of a ``propose`` or ``seal`` call.
 
-    * committed: the entry is at ``index``.
-    * refused: it is certainly not in the log.  ``hint`` is the node to ask instead: this node
-      itself means later, and 0 that none is known.
-    * lost: another entry took its place.
-    * unknown: it may still be committed; deduplication by session decides what a retry does.
+    * committed: The entry is at ``index``.
+    * refused: The entry is definitely not in the log. ``hint`` is the node to retry on. It is this
+      node if the caller should retry later, or 0 if no leader is known.
+    * lost: A different entry was committed at the same index.
+    * unknown: The entry may still be committed. Session deduplication makes a retry safe.
     """
 
     token: Token
@@ -209,45 +221,47 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     index: Index = 0
     hint: Nid = 0
     why: WaypostError | None = None
-    """Of a refusal, where there is more to say than that."""
+    """The reason for a refusal, if a specific reason is available."""
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):
-    """What the driver must do now."""
+    """The work that the driver must perform next."""
 
     commit: Index
-    """Apply the entries after the last applied one up to here, then call ``applied``."""
+    """The commit index. The driver applies the entries up to this index and then calls ``applied``.
+    """
     send: tuple[tuple[Nid, Message], ...] = ()
-    """May be sent at once, in any order, more than once, or never."""
+    """Messages that may be sent immediately. They may be reordered, duplicated or dropped."""
     write: Write | None = None
-    """Give it to the disk, and call ``persisted`` when it is durable."""
+    """A write to submit to the disk. The driver calls ``persisted`` once the write is durable."""
     done: tuple[Done, ...] = ()
     reads: tuple[tuple[Token, Index], ...] = ()
-    """Serve each read as soon as its index is applied."""
+    """Confirmed reads. Each read may be served as soon as its index has been applied."""
     reads_failed: tuple[Token, ...] = ()
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
-    """Send these snapshots outside of the core, then call ``snapshot_sent``."""
+    """Snapshots to send out of band. The driver calls ``snapshot_sent`` after each transfer."""
     restore: Snap | None = None
-    """Replace the state machine by this staged snapshot before anything is applied."""
+    """A staged snapshot that must replace the state machine before any more entries are applied."""
     status: Status | None = None
-    """Set when the role, ballot, leader or Seal has changed.  Indexes change without notice."""
+    """The new status if the role, ballot, leader or Seal changed. Index changes are not reported.
+    """
 
 
 class Core(Protocol):
-    """A consensus core, without a clock, I/O, waiting, or randomness of its own."""
+    """A consensus core. It never reads a clock, performs I/O, blocks or generates randomness."""
 
     @property
     def deadline(self) -> Ns:
-        """The latest time at which to call ``tick``; ``FOREVER`` if time does not matter."""
+        """The latest time at which to call ``tick``, or ``FOREVER`` if no timer is pending."""
         ...
 
     @property
     def status(self) -> Status:
-        """The present role and progress."""
+        """The current role and log progress."""
         ...
 
     def tick(self, now: Ns) -> None:
-        """Do what is due by now."""
+        """Run the timers that have expired by ``now``."""
         ...
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
@@ -255,58 +269,58 @@ class Core(Protocol):
         ...
 
     def propose(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Append a batch of commands.  The answer is a ``Done``."""
+        """Propose a batch of commands. The result is reported in ``Ready.done``."""
         ...
 
     def seal(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Append the Seal that ends this epoch.  The answer is a ``Done``."""
+        """Propose the Seal entry that ends this epoch. The result is reported in ``Ready.done``."""
         ...
 
     def read(self, now: Ns, token: Token) -> None:
-        """Ask for the index at which linearizable reads may be served.  Many may share a token."""
+        """Request an index for a linearizable read. Several reads may share one request."""
         ...
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Transfer the leadership, if this node leads; ``Status`` shows the result."""
+        """Transfer leadership to ``to`` if this node is the leader. ``Status`` shows the result."""
         ...
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
-        """The process of ``nid`` has probably ended, because nothing listens at its address."""
+        """Report that node ``nid`` has probably exited, because its address refuses connections."""
         ...
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """Every write up to ``seq`` is durable."""
+        """Report that all writes up to ``seq`` are durable."""
         ...
 
     def applied(self, now: Ns, index: Index) -> None:
-        """The state machine has applied everything up to ``index``."""
+        """Report that the state machine has applied all entries up to ``index``."""
         ...
 
     def entries(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return the entries from ``first`` to ``last``, both included, unless compacted."""
+        """Return the entries from ``first`` to ``last``, inclusive. They must not be compacted."""
         ...
 
     def snap(self, index: Index) -> Snap:
-        """Return the identity of a snapshot of the state right after ``index`` was applied."""
+        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         ...
 
     def compact(self, snap: Snap) -> None:
-        """Drop the log up to a snapshot that is verified and durable."""
+        """Discard the entries covered by a verified, durable snapshot."""
         ...
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:
-        """Use a snapshot from a peer that is complete, verified and durable here."""
+        """Install a peer's snapshot that has been fully received, verified and made durable."""
         ...
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:
-        """Note how a transfer that ``Ready.send_snapshot`` asked for has ended."""
+        """Report the result of a transfer requested by ``Ready.send_snapshot``."""
         ...
 
     def set_disk_space(self, ok: bool) -> None:
-        """Say whether the disk has room.  Without room, only proposals are refused."""
+        """Report whether the disk has free space. A full disk only blocks proposals."""
         ...
 
     def ready(self) -> Ready | None:
-        """Return what to do now; None if there is nothing."""
+        """Return the pending work for the driver, or None if there is none."""
 
         ...

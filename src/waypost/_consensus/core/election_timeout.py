@@ -1,11 +1,13 @@
-"""The election timeout: T, and longer where processes or the network often pause.
+"""An election timeout that adapts to process and network pauses.
 
-With a fixed T, there are unnecessary elections wherever processes wait for a CPU or the network for
-longer than that, and each of them costs what the timeout was meant to save.  So each member
-remembers the longest recent silence that ended by itself, and waits ``PAUSE_FACTOR`` times as long,
-between T and ``LONGEST`` T.  (Compare the φ accrual detector, Hayashibara et al., SRDS 2004: a
-silence is suspicious if it is longer than those seen before.)  A leader whose process has ended is
-replaced at once, whatever the timeout is; see ``Roles.peer_ended``.
+A fixed timeout T causes needless elections if processes regularly wait longer than T for the CPU or
+the network, and each election costs the availability that a short timeout was meant to provide.
+Each member therefore tracks the longest recent pause and waits ``PAUSE_FACTOR`` times as long,
+clamped to between T and ``LONGEST`` * T. Compare the φ accrual detector (Hayashibara et al., SRDS
+2004), which treats a silence as suspicious if it is longer than previous silences.
+
+If the leader's process has exited, it is replaced without waiting for the timeout. See
+``Roles.peer_ended``.
 """
 
 from typing import Final
@@ -13,9 +15,14 @@ from typing import Final
 from waypost._consensus.core.entry import Ns
 
 PAUSE_FACTOR: Final = 3
+"""The timeout as a multiple of the longest recent pause. The margin tolerates longer pauses."""
 LONGEST: Final = 5
+"""The maximum timeout, as a multiple of T. It bounds the failover time after a real failure."""
 KEPT: Final = 64
-"""How long a silence is remembered, in T: at least this long, and at most twice as long."""
+"""The length of a measurement window, as a multiple of T.
+
+A pause counts for at least one window, so the timeout stays raised between occasional pauses.
+"""
 
 
 class ElectionTimeout:
@@ -29,12 +36,12 @@ class ElectionTimeout:
         self._before: Ns = 0
         self._until: Ns = 0
         self.limit: Ns = election
-        """The present timeout.  It is never less than T."""
+        """The current timeout. It is never less than the configured timeout."""
 
     def note_pause(self, silence: Ns, now: Ns) -> None:
-        """Note that a member was silent for a while and is heard from again."""
+        """Record that a message arrived after a gap of ``silence`` nanoseconds."""
         if silence > LONGEST * self._election:
-            return  # an outage, which does not say what is usual
+            return  # Outages are not representative of normal pauses.
         if now >= self._until:
             self._before, self._worst = self._worst, 0
             self._until = now + KEPT * self._election

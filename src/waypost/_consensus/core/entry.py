@@ -1,29 +1,29 @@
-"""The log entry and its frame.  A frame is encoded once, and then stored and sent as it is.
+"""Log entries and their binary frames.
 
-A frame is a header of 48 bytes, the payload, and zeros up to a multiple of 8.  Little-endian:
+A frame is encoded once and then stored and sent unchanged. It consists of a 48-byte header, the
+payload, and zero padding to a multiple of 8 bytes. Integers are little-endian:
 
     offset  size  field
          0     4  header_crc    CRC-32 of bytes 4 to 47
          4     4  payload_crc   CRC-32 of the payload and its padding
-         8     4  length        of the payload, without the padding
-        12     1  kind          0 batch, 1 seal, 2 no-op; 128 and above never leave their disk
+         8     4  length        payload length, without padding
+        12     1  kind          0 batch, 1 seal, 2 no-op; 128 and above are local records
         13     1  flags         0 in an entry
         14     2  reserved      0
         16     8  index
         24     8  ballot.epoch
         32     8  ballot.round
         40     4  ballot.node
-        44     4  prev          header_crc of the entry before; 0 in the first entry of a log
+        44     4  prev          header_crc of the previous entry; 0 in the first entry
 
-The header has its own checksum, so a damaged payload still shows which entry it was (Alagappan et
-al., "Protocol-Aware Recovery", FAST 2018).  And because ``header_crc`` covers ``payload_crc`` and
-``prev``, equal header checksums mean that the logs are equal up to there.
+The header has its own checksum, so an entry with a damaged payload can still be identified
+(Alagappan et al., "Protocol-Aware Recovery", FAST 2018). Because ``header_crc`` covers
+``payload_crc`` and ``prev``, two logs with the same header checksum at an index are equal up to
+that index.
 
-The checksum is ``zlib.crc32`` and not CRC-32C.  Both detect every burst of up to 32 bits.  This one
-is in the standard library and releases the GIL for large payloads.  At about 3 GB/s, it costs a 20
-KB batch less than a tenth of the time of its fsync.
-
-This module does not know the meaning of a payload.
+The checksum is ``zlib.crc32`` rather than CRC-32C. Both detect every burst error of up to 32 bits,
+but ``zlib.crc32`` is in the standard library and releases the GIL for large payloads. At about 3
+GB/s, checksumming a 20 KB batch takes less than a tenth as long as its fsync.
 """
 
 import struct
@@ -36,19 +36,21 @@ from waypost.errors import CorruptData, Invalid
 Ns = int
 """Monotonic time in nanoseconds, passed in by the caller."""
 Index = int
-"""The position of an entry in the log; the first one is 1."""
+"""The position of an entry in the log, starting at 1."""
 Nid = int
-"""The number of a node.  It is drawn with the data directory and never reused; 0 means no node."""
+"""A node id, chosen randomly when the data directory is created and never reused. 0 means no node.
+"""
 
 KIND_BATCH = 0
 KIND_SEAL = 1
 KIND_NOOP = 2
-"""An empty entry: a leader's first one, which commits everything before it."""
+"""An empty entry. A new leader appends one in order to commit the entries of earlier terms."""
 LOCAL_KINDS = 0x80
-"""Kinds from here on are notes in a node's own write-ahead log."""
+"""Kinds from this value upward are local write-ahead log records, which are never replicated."""
 
 HEADER_BYTES = 48
 PAYLOAD_BYTES_MAX = 64 << 20
+"""The maximum payload size. It bounds the memory that a single frame can require."""
 
 _TAIL = struct.Struct("<IIBBHQQQII")
 _HEADER = struct.Struct("<IIIBBHQQQII")
@@ -56,9 +58,10 @@ _PADS = tuple(bytes(n) for n in range(8))
 
 
 class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
-    """When and by which node an entry was created.  Ordered by epoch, then round, then node.
+    """Identifies the leadership that created an entry. Ballots sort by epoch, round and node.
 
-    In Raft, round and node are the term and its leader; in Multi-Paxos, ballot number and proposer.
+    In Raft, ``round`` and ``node`` are the term and its leader. In Multi-Paxos, they are the ballot
+    number and the proposer.
     """
 
     epoch: int
@@ -70,10 +73,9 @@ NO_BALLOT = Ballot(0, 0, 0)
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):
-    """One entry of the log.  The frame is authoritative; the other fields come from its header.
+    """A log entry. ``frame`` is authoritative, and the other fields are copied from its header.
 
-    An entry that was on this disk and is completely unreadable has an empty frame and
-    ``NO_BALLOT``.
+    An entry that is completely unreadable on disk has an empty frame and ``NO_BALLOT``.
     """
 
     index: Index
@@ -83,26 +85,26 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def payload(self) -> memoryview:
-        """The proposed bytes, without a copy."""
+        """A zero-copy view of the proposed bytes."""
         frame = self.frame
-        assert frame, f"entry {self.index} is unreadable: it must be fetched before it is applied"
+        assert frame, f"Entry {self.index} is unreadable and must be repaired before it is applied."
         return memoryview(frame)[
             HEADER_BYTES : HEADER_BYTES + int.from_bytes(frame[8:12], "little")
         ]
 
     @property
     def chain(self) -> int:
-        """The header's checksum, which the next entry contains as ``prev``."""
+        """The header checksum, which the next entry stores as ``prev``."""
         return int.from_bytes(self.frame[:4], "little")
 
     @property
     def prev(self) -> int:
-        """The ``chain`` of the entry before this one."""
+        """The header checksum of the previous entry."""
         return int.from_bytes(self.frame[44:48], "little")
 
 
 class FrameHeader(msgspec.Struct, frozen=True, gc=False):
-    """The header of a frame with a correct checksum."""
+    """A decoded frame header whose checksum has been verified."""
 
     crc: int
     payload_crc: int
@@ -120,10 +122,11 @@ class FrameHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def encode(index: Index, ballot: Ballot, kind: int, payload: bytes, prev: int) -> Entry:
-    """Create an entry.  Only here is its payload copied and the checksum computed."""
+    """Create an entry. This is the only place where the payload is copied and checksummed."""
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise Invalid(
-            f"payload: {len(payload)} bytes, at most {PAYLOAD_BYTES_MAX}: propose smaller batches",
+            f"The payload has {len(payload)} bytes, but the limit is {PAYLOAD_BYTES_MAX}. Propose "
+            "smaller batches.",
             field="payload",
         )
     return Entry(index, ballot, kind, pack(kind, index, ballot, payload, prev=prev))
@@ -152,7 +155,7 @@ def pack(
 
 
 def header_at(data: bytes | memoryview, offset: int = 0) -> FrameHeader | None:
-    """Return the frame header at ``offset``, or None if there is none."""
+    """Return the frame header at ``offset``, or None if there is no valid header there."""
     if offset < 0 or offset + HEADER_BYTES > len(data):
         return None
     crc, payload_crc, length, kind, flags, reserved, index, epoch, round_, node, prev = (
@@ -167,34 +170,34 @@ def header_at(data: bytes | memoryview, offset: int = 0) -> FrameHeader | None:
 
 
 def parse(frame: bytes) -> Entry:
-    """Decode an entry's frame and verify all of it; raises ``CorruptData``."""
+    """Decode and verify an entry's frame. Raise ``CorruptData`` if it is invalid."""
     header = header_at(frame)
     if header is None:
         raise CorruptData(
-            f"entry: its header of {HEADER_BYTES} bytes is short or does not match its checksum: "
-            "fetch the entry from another copy"
+            f"The entry's {HEADER_BYTES}-byte header is truncated or does not match its checksum. "
+            "Fetch the entry from another replica."
         )
     if header.kind >= LOCAL_KINDS or header.flags:
         raise CorruptData(
-            f"entry {header.index}: kind {header.kind} with flags {header.flags} is not a log "
-            "entry: upgrade this node if a newer version wrote it"
+            f"Entry {header.index} has kind {header.kind} and flags {header.flags}, so it is not "
+            "a log entry. Upgrade this node if a newer version wrote it."
         )
     end = HEADER_BYTES + header.length
     if len(frame) != header.frame_bytes or any(frame[end:]):
         raise CorruptData(
-            f"entry {header.index}: its frame has {len(frame)} bytes and its header says "
-            f"{header.frame_bytes}, zeros at the end: fetch the entry from another copy"
+            f"The frame of entry {header.index} has {len(frame)} bytes, but its header requires "
+            f"{header.frame_bytes} bytes with zero padding. Fetch the entry from another replica."
         )
     if not payload_is_whole(header, frame):
         raise CorruptData(
-            f"entry {header.index}: its payload does not match its checksum: fetch the entry from "
-            "another copy"
+            f"The payload of entry {header.index} does not match its checksum. Fetch the entry "
+            "from another replica."
         )
     return Entry(header.index, header.ballot, header.kind, frame)
 
 
 def payload_is_whole(header: FrameHeader, data: bytes | memoryview, offset: int = 0) -> bool:
-    """Whether payload and padding of the frame at ``offset`` match the header's checksum."""
+    """Return True if the payload and padding of the frame at ``offset`` match the checksum."""
     end = offset + header.frame_bytes
     payload = memoryview(data)[offset + HEADER_BYTES : end]
     return end <= len(data) and zlib.crc32(payload) == header.payload_crc

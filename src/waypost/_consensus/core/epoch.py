@@ -1,13 +1,13 @@
-"""An epoch: a part of the log with fixed members and one protocol.
+"""Epochs, which are sections of the log with a fixed membership and consensus engine.
 
-Members and engine are changed by sealing the log (compare Stoppable Paxos, Lamport, Malkhi and Zhou
-2008; the StopSign of OmniPaxos, EuroSys 2023; the virtual log of Delos, OSDI 2020).  A Seal entry
-names the next epoch.  Once it is committed at index s, nothing after s is ever applied in its own
-epoch, and the next epoch continues at s + 1 with a new core.
+The members and the engine are changed by sealing the log (compare Stoppable Paxos, Lamport, Malkhi
+and Zhou 2008; the StopSign of OmniPaxos, EuroSys 2023; the virtual log of Delos, OSDI 2020). A Seal
+entry describes the next epoch. Once it is committed at index s, no later entry of the old epoch is
+ever applied, and a new core continues the log at s + 1.
 
-An ``Epoch`` is a *fact*.  It is only created from a committed Seal, or as the first epoch of a
-cluster.  So any node may pass it on at any time.  Epochs of another lineage belong to another
-history and never mix with this one.
+An ``Epoch`` is only created from a committed Seal or when a cluster is bootstrapped. It is
+therefore final, and any node may forward it at any time. Epochs with different lineages belong to
+different histories and are never mixed.
 """
 
 import msgspec
@@ -16,50 +16,50 @@ from waypost._consensus.core.entry import NO_BALLOT, Ballot, Index, Nid
 
 
 class Peer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The name of a node and the address of its native port, as the other nodes reach it."""
+    """A node's name and the native-protocol address at which other nodes reach it."""
 
     name: str
     address: str
-    """``host:port``; empty for a node that no other one needs to reach, in a cluster of one."""
+    """The address as ``host:port``. It may be empty in a single-node cluster."""
     key: bytes = b""
-    """The SHA-256 of the public key that the node proves itself with; empty if the cluster has no
-    secret."""
+    """The SHA-256 hash of the node's public key, or empty if the cluster has no secret."""
 
 
 class Proposed(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The payload of a Seal: the next epoch, without what follows from the position of the Seal."""
+    """The payload of a Seal entry, which describes the next epoch."""
 
     number: int
     engine: str
-    """``local``, ``raft``, ``paxos`` or ``etcd``."""
+    """The consensus engine: ``local``, ``raft``, ``paxos`` or ``etcd``."""
     members: dict[Nid, Peer]
     first_leader: Nid
-    """The leader of ballot (number, 1, first_leader), without an election; 0 for none."""
+    """The node that leads the epoch's first ballot without an election, or 0 to hold an election.
+    """
     settings: dict[str, str] = {}
-    """Settings of the engine, such as the endpoints and the prefix of an etcd."""
+    """Engine-specific settings, such as the etcd endpoints and key prefix."""
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One epoch of the log."""
+    """A section of the log with a fixed membership and consensus engine."""
 
     lineage: int
-    """The history that it belongs to: drawn with the cluster, and again if an epoch is forced."""
+    """A random id for the cluster's history. It is regenerated when an epoch is forced."""
     number: int
     engine: str
     members: dict[Nid, Peer]
-    """The nodes that vote; there is at least one.  All others follow as learners."""
+    """The voting nodes (at least one). All other nodes replicate the log as learners."""
     first: Index
-    """The index of the epoch's first entry, right after the Seal before it."""
+    """The index of the epoch's first entry, which directly follows the previous epoch's Seal."""
     first_leader: Nid = 0
     seal_ballot: Ballot = NO_BALLOT
-    """The ballot of the Seal before it; ``NO_BALLOT`` in a first epoch."""
+    """The ballot of the previous epoch's Seal, or ``NO_BALLOT`` if there is no previous epoch."""
     sources: dict[Nid, Peer] = {}
-    """The members of the epoch before, from which new members fetch the log."""
+    """The members of the previous epoch, from which new members fetch the log."""
     settings: dict[str, str] = {}
 
     @property
     def first_ballot(self) -> Ballot:
-        """The ballot that every member has promised from the start, to the first leader only."""
+        """The ballot that every member implicitly promises when the epoch starts."""
         leads = 1 if self.first_leader else 0
         return Ballot(self.number, leads, self.first_leader)
 
@@ -90,8 +90,8 @@ def decode_epoch(payload: bytes | memoryview) -> Epoch:
 
 
 def after(epoch: Epoch, seal: Index, ballot: Ballot, proposed: Proposed) -> Epoch:
-    """Return the epoch that begins after the Seal ``proposed`` was committed at index ``seal``."""
-    assert proposed.number == epoch.number + 1, "a Seal names the epoch after its own"
+    """Return the epoch that starts once ``proposed`` is committed at index ``seal``."""
+    assert proposed.number == epoch.number + 1, "A Seal must describe the next epoch."
     return Epoch(
         epoch.lineage,
         proposed.number,

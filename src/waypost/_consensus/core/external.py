@@ -1,19 +1,17 @@
-"""The core of an epoch with an external log: one that another system keeps, by its own consensus.
+"""A core for epochs whose log is stored in an external system, such as etcd.
 
-It decides nothing.  What is proposed here is taken to the external log by the code that speaks with
-that system (``asked``); what stands there comes back by ``entry``, in order, and is committed by
-definition.  So this is the part of a core that remains: a copy of the log, in memory and on this
-disk if there is one, under the same indexes, ballots and checksums at every member, from which the
-next epoch goes on as from any other.
+This core runs no consensus protocol and is independent of the external system. An adapter collects
+proposals from ``asked``, submits them to the external log, and passes committed entries back to
+``entry`` in order. The core keeps a copy of the log in memory, and on disk if the node has one.
+Indexes, ballots and checksums are identical on all members, so the next epoch can continue from
+this copy as it would from any other log.
 
-Every member may append.  Since nobody leads, members tell each other now and then how far they
-hold the log: whoever ends the epoch must know that the next one's members are there.
+Every member may append. Because there is no leader, members periodically broadcast their last
+index. A member needs this to check that the next epoch's members are up before it seals the log.
 
-Always true: everything in the log is committed; its entries of this epoch have one ballot,
-``(epoch, 1, 0)``, which belongs to no node; nothing comes after the Seal, so that what was
-proposed and is not in the log by then never will be.
-
-Knows nothing of the system that keeps that log.
+Invariants: Every entry in the log is committed. All entries of the epoch have the ballot ``(epoch,
+1, 0)``, which belongs to no node. No entry follows the Seal, so a proposal that is missing at that
+point will never be committed.
 """
 
 import msgspec
@@ -47,16 +45,19 @@ from waypost._consensus.core.settings import Settings
 from waypost.errors import CorruptData, Invalid, WaypostError
 
 TAKEN_WITHIN: Ns = 3_000_000_000
-"""What was not taken to the external log within this time was certainly not appended."""
+"""How long a request may wait to be submitted to the external log.
+
+After that it is rejected, so that callers get a definite failure instead of waiting out an outage.
+"""
 
 
 class Ask(msgspec.Struct, frozen=True, gc=False):
-    """Something for the external log."""
+    """An append or read request for the external log."""
 
     number: int
-    """To be repeated in the answer."""
+    """The request number, which the adapter passes back with the result."""
     kind: int | None
-    """Of the entry to append; None asks to confirm a read."""
+    """The kind of entry to append, or None for a read."""
     payload: bytes
 
 
@@ -68,14 +69,14 @@ class _Asked(msgspec.Struct, frozen=True, gc=False):
 
 
 class ExternalCore:
-    """See the module."""
+    """A core that mirrors an external log instead of running consensus itself."""
 
     def __init__(self, me: Nid, epoch: Epoch, boot: Boot, *, now: Ns, settings: Settings) -> None:
-        assert me in epoch.members, f"node {me:#x} is not a member of epoch {epoch.number}"
+        assert me in epoch.members, f"Node {me:#x} is not a member of epoch {epoch.number}."
         self._me = me
         self._first = epoch.first
         self._opening = 0
-        """Number of the empty batch that is to begin the epoch."""
+        """The request number of the pending empty batch that opens the epoch, or 0."""
         self._others = tuple(sorted(nid for nid in epoch.members if nid != me))
         self._ballot = Ballot(epoch.number, 1, 0)
         self._settings = settings
@@ -85,7 +86,7 @@ class ExternalCore:
         self._snap = boot.snap
         self._cut: Index | None = None
         if log.faulty:
-            # What rotted here is whole in the external log, or in a snapshot there.
+            # Damaged entries can be fetched again from the external log or its snapshot.
             self._cut = log.first_fault
             log.truncate(self._cut)
         self._durable = log.last
@@ -109,43 +110,42 @@ class ExternalCore:
         self._status_is_due = True
         self._handed: Index = boot.snap.index
 
-    # For the code that speaks with the external log
+    # Interface for the external log adapter
 
     @property
     def last(self) -> Index:
-        """How far the log is held here: what comes next is the entry after it."""
+        """The index of the last entry in the local copy of the log."""
         return self._log.last
 
     @property
     def chain(self) -> int:
-        """Of the last entry: what a snapshot of the state after it is known by."""
+        """The header checksum of the last entry, which identifies a snapshot at that entry."""
         return self._log.chain
 
     def holds(self, index: Index, kind: int, payload: bytes) -> bool:
-        """Whether this stands at ``index``, as far as that is in memory."""
+        """Return True if the entry at ``index`` has this kind and payload, or is not in memory."""
         if not self._log.base < index <= self._log.last:
             return True
         entry = self._log.at(index)
         return entry.kind == kind and bytes(entry.payload) == payload
 
     def asked(self) -> list[Ask]:
-        """What is to be taken to the external log, in order; each once."""
+        """Remove and return the requests to submit to the external log, oldest first."""
         if self._opening and self._log.last >= self._first:
-            # Another member has begun the epoch already.
+            # Another member has already opened the epoch.
             self._to_ask = [ask for ask in self._to_ask if ask.number != self._opening]
             self._settle(self._opening, "refused")
         asked, self._to_ask = self._to_ask, []
         return asked
 
     def entry(self, now: Ns, index: Index, kind: int, payload: bytes, number: int = 0) -> None:
-        """The external log goes on; ``number`` is that of the ``Ask`` that this answers, or 0."""
+        """Append a committed entry. ``number`` identifies the local request for it, or is 0."""
         self._see(now)
         log = self._log
         if index != log.last + 1 or log.seal:
             raise CorruptData(
-                f"entry {index} of the external log came after {log.last}"
-                + (", which ends this epoch's log" if log.seal else "")
-                + ": the log there is not the one that this node has followed"
+                f"The external log has diverged from this node's copy. Entry {index} arrived "
+                f"after entry {log.last}" + (", which ends the epoch" if log.seal else "") + "."
             )
         entry = encode(index, self._ballot, kind, payload, log.chain)
         log.append(entry)
@@ -155,23 +155,23 @@ class ExternalCore:
             self._status_is_due = True
             self._to_ask.clear()
             for each, asked in list(self._asked.items()):
-                if not asked.is_read:  # reads are for the next epoch to answer
+                if not asked.is_read:  # Pending reads are retried in the next epoch.
                     self._settle(each, "lost")
 
     def answered(
         self, now: Ns, number: int, what: Outcome, why: WaypostError | None = None
     ) -> None:
-        """What was asked for under ``number`` did not come about, or nobody knows."""
+        """Report that request ``number`` failed or that its outcome is unknown."""
         self._see(now)
         self._settle(number, what, why=why)
 
     def confirmed(self, now: Ns, number: int) -> None:
-        """Everything that was committed when the read ``number`` was asked for is in the log."""
+        """Report that the log has every entry committed before read ``number`` started."""
         self._see(now)
         self._settle(number, "committed", self._log.last)
 
     def fresh_at(self, moment: Ns) -> None:
-        """What is held here is no older than what was committed at this moment."""
+        """Record that the local log contains every entry that was committed at ``moment``."""
         self._fresh = max(self._fresh, moment)
 
     def _settle(
@@ -190,18 +190,18 @@ class ExternalCore:
         else:
             self._reads_failed.append(asked.token)
 
-    # Core
+    # Core interface
 
     @property
     def deadline(self) -> Ns:
-        """When the others are to hear of this node, or somebody has waited for too long."""
+        """The time of the next progress broadcast or request timeout, whichever is earlier."""
         waiting = self._asked[self._to_ask[0].number].until if self._to_ask else FOREVER
         beats = self._others or self._log.last < self._first
         return min(self._beat if beats else FOREVER, waiting)
 
     @property
     def status(self) -> Status:
-        """Everyone may append."""
+        """The current progress. Every member reports itself as leader, because all may append."""
         log = self._log
         return Status(
             role="leader",
@@ -216,34 +216,34 @@ class ExternalCore:
         )
 
     def tick(self, now: Ns) -> None:
-        """Tell the others how far this node is, and give up what nobody takes."""
+        """Broadcast this node's progress and reject requests that were not submitted in time."""
         self._see(now)
         if now >= self._beat:
             self._beat = now + self._settings.election // 2
-            # Not an answer to anything: round 0 confirms nobody's leadership.
+            # This ack is unsolicited. It uses round 0, which never confirms a leader.
             ack = Ack(self._ballot, True, self._durable, self._log.last, 0, sent=now)
             self._send += [(nid, ack) for nid in self._others]
             if self._log.last < self._first and not self._opening:
-                self._status_is_due = True  # whoever saw to the beginning did not succeed
+                self._status_is_due = True  # Trigger another attempt to open the epoch.
         while self._to_ask and self._asked[self._to_ask[0].number].until <= now:
             self._settle(self._to_ask.pop(0).number, "refused")
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
-        """Another member says how far it is."""
+        """Record another member's progress."""
         self._see(now)
         if isinstance(message, Ack):
             self._matches[src] = max(message.match, self._matches.get(src, 0))
 
     def propose(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Ask for a batch to be appended."""
+        """Queue a batch for the external log."""
         self._ask(now, KIND_BATCH, payload, token)
 
     def seal(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Ask for the Seal to be appended."""
+        """Queue the Seal entry for the external log."""
         self._ask(now, KIND_SEAL, payload, token)
 
     def read(self, now: Ns, token: Token) -> None:
-        """Ask how far the external log is."""
+        """Queue a request for the external log's last index."""
         self._ask(now, None, b"", token)
 
     def _ask(self, now: Ns, kind: int | None, payload: bytes, token: Token) -> None:
@@ -262,7 +262,7 @@ class ExternalCore:
             return
         is_opening = kind == KIND_BATCH and not payload
         if is_opening and (self._opening or self._log.last >= self._first):
-            self._done.append(Done(token, "refused", 0, self._me))  # one is enough
+            self._done.append(Done(token, "refused", 0, self._me))  # The epoch is opened only once.
             return
         self._last_number += 1
         if is_opening:
@@ -272,36 +272,38 @@ class ExternalCore:
         self._to_ask.append(Ask(self._last_number, kind, payload))
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Refuse: nobody leads."""
+        """Raise ``Invalid``, because an external log has no leader."""
         self._see(now)
         raise Invalid(
-            f"transfer: every member appends in epoch {self._ballot.epoch}, so there is nothing to "
-            f"hand over to node {to:#x}",
+            f"Leadership cannot be transferred to node {to:#x}, because epoch "
+            f"{self._ballot.epoch} has no leader and every member appends directly.",
             field="transfer",
         )
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:  # noqa: ARG002
-        """Nobody leads here that could be missed."""
+        """Only advance the clock, because there is no leader to replace."""
         self._see(now)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """It is on this disk too."""
+        """Record that all writes up to ``seq`` are durable on the local disk."""
         self._see(now)
-        assert seq <= self._seq, f"write {seq} was never handed out, the last one is {self._seq}"
+        assert seq <= self._seq, f"Write {seq} was never issued. The last write is {self._seq}."
         while self._writing and self._writing[0][0] <= seq:
             self._durable = max(self._durable, self._writing.pop(0)[1])
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Nothing depends on it: whatever is in the log is committed."""
+        """Only advance the clock, because this core does not track the applied index."""
         self._see(now)
-        assert index <= self._log.last, f"applied {index} of {self._log.last}"
+        assert index <= self._log.last, (
+            f"Applied index {index} is beyond the last entry {self._log.last}."
+        )
 
     def entries(self, first: Index, last: Index) -> list[Entry]:
-        """Return entries from memory; what ``compact`` dropped is gone."""
+        """Return the entries from ``first`` to ``last``, inclusive. They must not be compacted."""
         return self._log.between(first, last)
 
     def snap(self, index: Index) -> Snap:
-        """Return the identity of a snapshot at ``index``."""
+        """Return the metadata for a snapshot at ``index``."""
         if index == self._snap.index:
             return self._snap
         entry = self._log.at(index)
@@ -314,7 +316,7 @@ class ExternalCore:
             self._snap = self._unwritten_snap = snap
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:  # noqa: ARG002
-        """So much was missed, or has rotted, that the log goes on behind a snapshot."""
+        """Restart the log after ``snap`` if the local copy ends before the snapshot."""
         self._see(now)
         log = self._log
         if snap.index <= log.last:
@@ -327,15 +329,15 @@ class ExternalCore:
         self._handed = snap.index
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:  # noqa: ARG002
-        """An earlier epoch's core had asked for it: nothing to do here."""
+        """Ignore the result, because the transfer was requested by an earlier epoch's core."""
         self._see(now)
 
     def set_disk_space(self, ok: bool) -> None:
-        """Refuse proposals while the disk is full; what the external log brings is still kept."""
+        """Reject proposals while the disk is full. Committed entries are still stored."""
         self._has_space = ok
 
     def ready(self) -> Ready | None:
-        """What to do now."""
+        """Return the pending work for the driver, or None if there is none."""
         write, log = self._next_write(), self._log
         is_due = (
             self._send
@@ -378,5 +380,5 @@ class ExternalCore:
         return write
 
     def _see(self, now: Ns) -> None:
-        assert now >= self._now, f"time went back from {self._now} to {now}"
+        assert now >= self._now, f"Time went backward from {self._now} to {now}."
         self._now = now

@@ -1,11 +1,11 @@
-"""A member that does not lead: it follows a leader, if it knows one.
+"""The follower role.
 
-``verified`` is the index up to which the log equals the leader's, as an append of this very ballot
-has proved.  The commit index never passes it (G6), and an ack names only what is durable of it
-(G7).
+``verified`` is the index up to which an append in the current ballot has shown the log to match the
+leader's log. The commit index never passes it, and an ack reports only its durable part (guarantees
+G6 and G7 in ``contract``).
 
-An ack is sent when it says something new.  So there is one for most appends, as soon as they are
-durable.  If it is lost, the next heartbeat leads to another one.
+An ack is sent only when it carries new information, which for most appends is as soon as they are
+durable. If an ack is lost, the next heartbeat triggers another.
 """
 
 from waypost._consensus.core.contract import Token
@@ -16,7 +16,7 @@ from waypost._consensus.core.reads import FollowerReads
 
 
 class Follower:
-    """A member in one ballot, with or without a leader."""
+    """The state of a follower during one ballot. ``leader`` is 0 if no leader is known."""
 
     __slots__ = (
         "_acked",
@@ -43,19 +43,22 @@ class Follower:
         """When the leader's last append arrived."""
         self.leader_is_connected = True
         self.is_synchronised = False
-        """Whether an ack may name a match: always in Raft; for Paxos see ``PaxosCore``."""
-        # A leader has everything that is committed, so the logs are equal up to there.
+        """True if acks may report a match index.
+
+        Raft always sets this. For Paxos, see ``PaxosCore``.
+        """
+        # A leader has every committed entry, so the logs match up to the commit index.
         self.verified: Index = state.commit
         self.pending_reads = FollowerReads(int(state.draw() * (1 << 52)))
         self._round = 0
         self._acked: Index = 0
         self._is_ack_due = False
-        self._is_ack_urgent = False  # whether to send the ack before everything is durable
-        self._is_probed = False  # the leader looks for the last common entry and waits for each ack
+        self._is_ack_urgent = False  # Send the ack without waiting for pending writes.
+        self._is_probed = False  # The leader is probing for the last common entry.
         self._hint: Index | None = None
 
     def hear(self, message: Append) -> None:
-        """Handle an append of the leader, apart from its entries."""
+        """Process the heartbeat fields of an append. The caller handles the entries."""
         state = self._state
         state.election_timeout.note_pause(state.now - self.heard, state.now)
         self.heard = state.now
@@ -70,7 +73,7 @@ class Follower:
             state.freshness.offer(moment, message.commit)
 
     def accept(self, end: Index) -> None:
-        """Note that the log equals the leader's up to ``end``."""
+        """Record that the log matches the leader's log up to ``end``."""
         self._hint = None
         if end > self.verified or self._is_probed:
             self._is_ack_due = True
@@ -78,23 +81,23 @@ class Follower:
         self.verified = max(self.verified, end)
 
     def reject(self, prev: Index, ballot: Ballot) -> None:
-        """Note that there is no entry (prev, ballot) here, so that the leader goes back."""
+        """Reject an append whose previous entry is missing, so that the leader retries earlier."""
         state = self._state
         self._hint = max(state.log.hint(prev, ballot), min(state.commit, prev))
         self._is_probed = self._is_ack_due = self._is_ack_urgent = True
 
     @property
     def match(self) -> Index:
-        """The index that may be acknowledged."""
+        """The highest index that may be acknowledged."""
         return min(self.verified, self._state.durable) if self.is_synchronised else 0
 
     def persisted(self) -> None:
-        """Acknowledge what has become durable."""
+        """Schedule an ack if more entries have become durable."""
         if self.leader and self.match > self._acked:
             self._is_ack_due = self._is_ack_urgent = True
 
     def read(self, token: Token) -> None:
-        """Ask the leader to confirm a read; fail it if there is no leader."""
+        """Queue a read for the leader to confirm. Fail it if there is no leader or no capacity."""
         state = self._state
         if self.leader and len(self.pending_reads) < state.settings.reads_max:
             self.pending_reads.read(token)
@@ -102,7 +105,7 @@ class Follower:
             state.reads_failed.append(token)
 
     def on_read_at(self, message: ReadAt) -> None:
-        """Handle the leader's answer about reads."""
+        """Handle the leader's response to a read index request."""
         tokens = self.pending_reads.take_answered(message.number)
         if message.ok:
             self._state.reads += [(token, message.index) for token in tokens]
@@ -110,17 +113,18 @@ class Follower:
             self._state.reads_failed += tokens
 
     def lose_leader(self) -> None:
-        """Stop following the leader, which is silent or no longer leads."""
+        """Forget the current leader and fail the pending reads."""
         self.leader = 0
         self._is_ack_due = self._is_ack_urgent = False
         self._state.reads_failed += self.pending_reads.give_up()
 
     def flush(self) -> None:
-        """Send what is due."""
+        """Send the pending ack and read index request, if any."""
         if not self.leader:
             return
         state = self._state
-        # The ack claims the promise of its ballot, and what Paxos has accepted in it (G1).
+        # An ack implies a promise (and, in Paxos, an accepted ballot), so the hard state must be
+        # durable first.
         if (
             self._is_ack_due
             and state.journal.hard_is_durable
@@ -134,7 +138,7 @@ class Follower:
     def _ack(self) -> Ack:
         state = self._state
         hint, self._hint = self._hint, None
-        # A disk that may have lost a promise cannot confirm anything.
+        # A node whose disk may have lost a promise must not count toward a quorum.
         is_voter = not state.journal.suspect
         self._acked = match = self.match if is_voter else 0
         return Ack(

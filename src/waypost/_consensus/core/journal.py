@@ -1,14 +1,14 @@
-"""The ordered writes to the disk, and the durability gate for messages.
+"""Ordered disk writes, and the durability gate for outgoing messages.
 
-Every change (promises, the log, a snapshot) is noted here, and the next ``take`` returns all of
-them as one ``Write``.  Entries are read from the log at that moment, so nothing is queued twice.
-Writes are numbered, and the number is reported when they are durable.  Thus an entry that was
-overwritten during its fsync is not mistaken for the one that replaced it
-(``newStorageAppendRespMsg`` in etcd-io/raft describes this ABA problem).
+The journal records changes to the hard state, the log and the snapshot, and ``take`` returns all
+pending changes as one ``Write``. Entries are read from the log at that point, so they are never
+queued twice. Durability is reported by write number rather than by index, so an entry that was
+overwritten during its fsync is not mistaken for its replacement (``newStorageAppendRespMsg`` in
+etcd-io/raft describes this ABA problem).
 
-``durable <= written <= log.last`` always holds, and ``durable`` only counts entries that are in the
-log as they are on disk.  A held message leaves when every write that it may depend on is durable
-(G1).
+``durable <= written <= log.last`` always holds, and ``durable`` only covers entries that are
+identical in memory and on disk. A held message is released once every write that it may depend on
+is durable (guarantee G1 in ``contract``).
 """
 
 from collections import deque
@@ -18,11 +18,14 @@ from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
 
 _COMMITS_PER_NOTE = 1024
-"""How far the commit index on disk may lag behind.  It only shortens a restart."""
+"""How many entries the commit index on disk may lag behind.
+
+Storing it only speeds up a restart, so it is written rarely.
+"""
 
 
 class Journal:
-    """The writes of one member."""
+    """Tracks one member's pending and durable writes."""
 
     __slots__ = (
         "_hard_is_due",
@@ -46,34 +49,34 @@ class Journal:
     def __init__(self, log: Log, hard: Hard) -> None:
         self._log = log
         self.promised = hard.promised
-        """In Raft: (term, voted for)."""
+        """The highest ballot promised. In Raft, this is (currentTerm, votedFor)."""
         self.accepted = hard.accepted
         self.suspect = hard.suspect
         self.seq: Seq = 0
-        """The number of the last write that was taken."""
+        """The sequence number of the last write returned by ``take``."""
         self.durable_seq: Seq = 0
         self.hard_seq: Seq = 0
-        """The number of the write with the newest promises."""
+        """The sequence number of the write that contains the latest hard state."""
         self.durable: Index = log.last
-        self._written: Index = log.last  # given to the disk up to here
+        self._written: Index = log.last  # The last index submitted to the disk.
         self._noted_commit = hard.commit
         self._truncate: Index | None = None
         self._snap: Snap | None = None
-        self._is_restarted = False  # the log starts over after _snap
+        self._is_restarted = False  # True if the log restarts after _snap.
         self._hard_is_due = False
         self._pending: deque[tuple[Seq, Index, Ns]] = (
             deque()
-        )  # under way: number, last entry, start
+        )  # Writes in flight, as (seq, last index, start time).
         self._held: deque[tuple[Seq, Nid, Message]] = deque()
 
     @property
     def hard_is_durable(self) -> bool:
-        """Whether the present promises are on disk."""
+        """True if the current hard state is on disk."""
         return self.hard_seq <= self.durable_seq
 
     @property
     def oldest(self) -> Ns | None:
-        """When the oldest write that is not durable yet was taken."""
+        """The start time of the oldest write in flight, or None if all writes are durable."""
         return self._pending[0][2] if self._pending else None
 
     @property
@@ -86,63 +89,63 @@ class Journal:
         )
 
     def promise(self, ballot: Ballot) -> None:
-        """Never again take part in a lower ballot."""
-        assert ballot >= self.promised, f"promised {self.promised}, so not {ballot}"
+        """Promise not to take part in any ballot lower than ``ballot``."""
+        assert ballot >= self.promised, f"Cannot promise {ballot} after {self.promised}."
         if ballot > self.promised:
             self.promised = ballot
             self.note_hard()
 
     def accept(self, ballot: Ballot) -> None:
-        """Record that the present log is synchronised in ``ballot``."""
+        """Record that the current log is synchronized in ``ballot``."""
         assert self.accepted < ballot <= self.promised, f"{self.accepted}, {self.promised}"
         self.accepted = ballot
         self.note_hard()
 
     def trust(self) -> None:
-        """The disk has caught up with what it lost."""
+        """Clear the suspect flag once the lost data has been recovered."""
         self.suspect = False
         self.note_hard()
 
     def distrust(self) -> None:
-        """The disk may have lost something that other members rely on."""
+        """Mark the disk as suspect, because it may have lost data that other members rely on."""
         self.suspect = True
         self.note_hard()
 
     def note_hard(self) -> None:
-        """Write the promises again, because they have changed."""
+        """Include the hard state in the next write."""
         self._hard_is_due = True
         self.hard_seq = self.seq + 1
 
     def rewrite(self, index: Index) -> None:
-        """Replace everything on disk from ``index`` on by the present log."""
+        """Schedule a rewrite of the on-disk log from ``index`` onward."""
         if index <= self._written:
             self._truncate = min(index, self._truncate or index)
             self._written = index - 1
         self.doubt(index)
 
     def doubt(self, index: Index) -> None:
-        """Do not count anything from ``index`` on as durable before the next write is durable."""
+        """Stop counting entries from ``index`` onward as durable until the next write completes."""
         self.durable = min(self.durable, index - 1)
         self._pending = deque((seq, min(last, index - 1), at) for seq, last, at in self._pending)
 
     def mark(self, snap: Snap) -> None:
-        """Record a durable snapshot of the log up to its index."""
-        assert snap.index <= self._written, "a snapshot of what is not written"
+        """Record a durable snapshot in the next write."""
+        assert snap.index <= self._written, "A snapshot must not cover unwritten entries."
         self._snap = snap
 
     def restart(self, snap: Snap, after: Index) -> None:
-        """Start the log over after ``snap``, and keep nothing of the old one after ``after``."""
+        """Restart the log after ``snap``, discarding the old entries beyond index ``after``."""
         self.rewrite(after + 1)
         self._written = snap.index
         self._snap = snap
         self._is_restarted = True
 
     def hold(self, dst: Nid, message: Message) -> None:
-        """Send ``message`` once everything noted so far is durable."""
+        """Hold ``message`` back until all changes recorded so far are durable."""
         self._held.append((self.seq + 1 if self._is_due else self.seq, dst, message))
 
     def released(self) -> list[tuple[Nid, Message]]:
-        """Return the messages that need not wait any longer."""
+        """Remove and return the held messages whose writes are now durable."""
         held = self._held
         if not held or held[0][0] > self.durable_seq:
             return []
@@ -153,13 +156,13 @@ class Journal:
         return free
 
     def take(self, now: Ns, commit: Index) -> Write | None:
-        """Return the next write, with everything that was noted since the last one."""
+        """Return a write with all pending changes, or None if there are none."""
         if not self._is_due:
             return None
         self.seq = seq = self.seq + 1
         log = self._log
-        # After a snapshot that restarts the log, the entries need a write of their own: within one
-        # write, entries come before the snapshot (G2).
+        # Within a write, entries take effect before the snapshot. Entries that follow a log restart
+        # therefore need a separate write.
         last = self._written if self._is_restarted else log.last
         entries = tuple(log.between(self._written + 1, last)) if last > self._written else ()
         hard = None
@@ -174,10 +177,10 @@ class Journal:
         return write
 
     def persisted(self, seq: Seq) -> None:
-        """Writes up to ``seq`` are durable."""
-        assert seq <= self.seq, f"write {seq} was never handed out, the last one is {self.seq}"
+        """Record that all writes up to ``seq`` are durable."""
+        assert seq <= self.seq, f"Write {seq} was never issued. The last write is {self.seq}."
         under_way = self._pending
         while under_way and under_way[0][0] <= seq:
             self.durable_seq, last, _ = under_way.popleft()
-            assert last >= self.durable, f"{self.durable} was durable, and now {last} is"
+            assert last >= self.durable, f"The durable index fell from {self.durable} to {last}."
             self.durable = last

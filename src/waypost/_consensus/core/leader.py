@@ -1,11 +1,12 @@
-"""A leader: it replicates its log, counts acks, confirms reads, and steps down if it must.
+"""The leader role: log replication, commitment, read confirmation and stepping down.
 
-This is the same for Raft and Multi-Paxos.  They differ in two numbers given at the start: ``base``,
-the end of the log that the leader took over (Paxos), and ``counts_from``, the lowest index that may
-be committed by counting acks (Raft, section 5.4.2: only entries of the leader's own term).
+Raft and Multi-Paxos share this code and differ only in two constructor arguments. ``base`` is the
+last index of the log that the leader took over (Paxos). ``counts_from`` is the lowest index that
+may be committed by counting acks (Raft, section 5.4.2, allows this only for entries of the leader's
+own term).
 
-A ``Leader`` exists for one ballot, so nothing from an earlier leadership can count.  Every member,
-including the leader itself, counts only with what its disk has.
+A new ``Leader`` is created for each ballot, so no state carries over from an earlier leadership.
+Only durable entries count toward a quorum, even on the leader itself.
 """
 
 from waypost._consensus.core.contract import Token
@@ -17,13 +18,20 @@ from waypost._consensus.core.quorum import reached
 from waypost._consensus.core.reads import ReadRounds
 
 _PROBE_BYTES_MAX = 16 << 10
-"""A probe contains the next entries if they are small, because it usually succeeds at once."""
+"""The maximum size of the entries in a probe.
+
+Probes usually succeed, so including entries saves a round trip, and the small limit wastes little
+if the probe fails.
+"""
 _SNAPSHOT_TIMEOUT = 4
-"""How long the receiver of a snapshot has, in T, to report that it uses it."""
+"""How many election timeouts to wait for a peer to acknowledge a delivered snapshot.
+
+The peer needs time to install it, and resending is expensive.
+"""
 
 
 class Leader:
-    """One leadership."""
+    """The state of a leader during one ballot."""
 
     __slots__ = (
         "_base",
@@ -50,52 +58,52 @@ class Leader:
         self._confirmed_when = now
         self.ballot = ballot
         self.barrier = barrier
-        """Reads must include at least this: what earlier leaders may have committed."""
+        """The minimum read index. It covers every entry that earlier leaders may have committed."""
         self._base = base
         self._counts_from = counts_from
         self._peers = {nid: Progress(nid, base + 1, now) for nid in state.peers}
         self._rounds = ReadRounds()
         self.next_heartbeat: Ns = now + state.settings.heartbeat
         self.target: Nid = 0
-        """The next leader during a handover; 0 if there is none."""
+        """The target of the current leadership transfer, or 0 if no transfer is in progress."""
         self.target_until: Ns = 0
         self._handed_over = False
-        self._was_connected = True  # at the time of the last appends
+        self._was_connected = True  # The value of is_connected at the last flush.
         self.retry_space: Ns = 0
-        """When to try again to hand over because the disk is full."""
+        """The earliest time to retry a leadership transfer caused by a full disk."""
         self._begin_round()
 
-    # Progress of the peers
+    # Peer progress
 
     @property
     def matches(self) -> tuple[tuple[Nid, Index], ...]:
-        """The index up to which each peer has the log durably."""
+        """The highest durable matching index of each peer."""
         return tuple((peer.nid, peer.match) for peer in self._peers.values())
 
     @property
     def heard(self) -> Ns:
-        """When a majority had last acknowledged this leadership."""
+        """The last time at which a quorum acknowledged this leader."""
         state = self._state
         times = [peer.heard for peer in self._peers.values()]
         return reached([state.now, *times], state.quorum)
 
     @property
     def is_connected(self) -> bool:
-        """Whether a majority was heard from recently."""
+        """True if a quorum has responded within the election timeout."""
         return self._state.now - self.heard < self._state.election_timeout.limit
 
     @property
     def committed(self) -> Index:
-        """The index that a majority has durably, or 0 if that does not commit anything."""
+        """The highest index that is durable on a quorum, or 0 if it is below ``counts_from``."""
         state = self._state
         matches = [peer.match for peer in self._peers.values()]
-        # The leader's own log counts once it is on disk that the log was accepted in this ballot.
+        # The leader's own log counts only once its accepted ballot is durable.
         matches.append(state.durable if state.journal.hard_is_durable else 0)
         index = reached(matches, state.quorum)
         return index if index >= self._counts_from else 0
 
     def on_ack(self, src: Nid, ack: Ack) -> bool:
-        """Handle an ack of this very ballot; returns whether the peer's disk has more now."""
+        """Handle an ack for the current ballot. Return True if the peer's match index advanced."""
         peer = self._peers[src]
         match = peer.match
         peer.echo = ack.sent
@@ -118,18 +126,19 @@ class Leader:
         meeting = self._state.log.hint(ack.hint, ack.hint_ballot)
         refused = peer.next
         peer.probe(min(refused - 1, meeting + 1))
-        # It refuses although it has acknowledged these entries: it is repairing its disk.
+        # A peer that rejects entries it has already acknowledged is repairing its disk, so pause
+        # until the next heartbeat.
         peer.is_paused = peer.next >= refused
         return peer.match > match
 
     def forget(self, src: Nid, hello: LogHello) -> None:
-        """A peer's disk may have lost data: tell the peer what it must catch up with."""
+        """Reset the progress of a peer that may have lost data, and send it the index to reach."""
         self._peers[src].forget()
         last = self._state.log.last
         self._state.send(src, LogHelloAck(self.ballot, hello.nonce, leads=True, last=last))
 
     def resend_from(self, src: Nid, index: Index) -> None:
-        """Send to a peer from ``index`` on again, because it has lost that entry."""
+        """Resend entries from ``index`` onward to a peer that has lost that entry."""
         peer = self._peers[src]
         index = min(index, self._state.log.last + 1)
         peer.match = min(peer.match, index - 1)
@@ -139,7 +148,7 @@ class Leader:
     # Timers
 
     def tick(self) -> bool:
-        """Send heartbeats if they are due.  Returns False if this leadership must end."""
+        """Send heartbeats if they are due. Return False if the leader must step down."""
         state, now = self._state, self._state.now
         election = state.settings.election
         if now < self.next_heartbeat:
@@ -152,11 +161,11 @@ class Leader:
         self._begin_round()
         if now - self.heard > state.election_timeout.limit * 3 // 2:  # CheckQuorum
             return False
-        self._handed_over = False  # the ``Handoff`` may have been lost
+        self._handed_over = False  # Resend the Handoff in case it was lost.
         if now >= self.target_until:
             self.target = 0
-        # A leader that cannot write cannot lead, even if its heartbeats arrive
-        # (hashicorp/raft#503). It hands over first, and then steps down.
+        # A leader with a stalled disk must be replaced even if its heartbeats still arrive
+        # (hashicorp/raft#503). Try a leadership transfer first, then step down.
         stalled = now - (now if state.journal.oldest is None else state.journal.oldest)
         if stalled > 2 * election:
             if stalled > 5 * election // 2:
@@ -168,17 +177,17 @@ class Leader:
         return True
 
     def resume(self) -> None:
-        """The process was paused: give the majority half a T to confirm that it still follows."""
+        """After a process pause, allow half an election timeout for a quorum to respond again."""
         state = self._state
         grace = state.now - state.settings.election
         for peer in self._peers.values():
             peer.heard = max(peer.heard, grace)
         self.next_heartbeat = state.now
 
-    # Handover
+    # Leadership transfer
 
     def transfer(self, to: Nid) -> None:
-        """Let ``to`` catch up, then ask it to start an election (Raft thesis, section 3.10)."""
+        """Transfer leadership to ``to`` once it has caught up (Raft thesis, section 3.10)."""
         state = self._state
         self.target, self._handed_over = to, False
         self.target_until = state.now + state.settings.election
@@ -192,7 +201,7 @@ class Leader:
     # Reads
 
     def read(self, requester: Nid, token: Token) -> None:
-        """Confirm a read with the next round.  ``requester`` is 0 for a read of this node."""
+        """Queue a read for the next heartbeat round. ``requester`` is 0 for a local read."""
         state = self._state
         if state.sealed or len(self._rounds) >= state.settings.reads_max:
             self._answer(requester, token, ok=False)
@@ -200,7 +209,7 @@ class Leader:
             self._rounds.read(requester, token, state.commit)
 
     def serve(self) -> None:
-        """Answer the reads that are confirmed."""
+        """Respond to the reads that a quorum has confirmed."""
         if self._state.sealed:
             self.fail_reads()
             return
@@ -208,7 +217,7 @@ class Leader:
             self._answer(requester, token, ok=True, index=index)
 
     def fail_reads(self) -> None:
-        """Fail all reads, because nothing can be confirmed any more."""
+        """Fail all pending reads, because this leader can no longer confirm them."""
         for requester, token in self._rounds.give_up():
             self._answer(requester, token, ok=False)
 
@@ -243,7 +252,7 @@ class Leader:
     # Replication
 
     def flush(self) -> None:
-        """Send each peer what it lacks: entries, the commit index, a heartbeat."""
+        """Send pending entries, commit index updates and heartbeats to each peer."""
         if self._rounds.is_wanted and self._rounds.is_idle:
             self._begin_round()
             self.serve()
@@ -253,7 +262,7 @@ class Leader:
         for peer in self._peers.values():
             if not peer.snapshot and peer.next <= last and not peer.is_paused:
                 self._stream(peer, last)
-            # A peer that has no other message under way learns about a commit at once.
+            # Send the new commit index immediately to peers with no appends in flight.
             if peer.is_due or (
                 peer.sent_commit < state.commit and not peer.window and not peer.is_probing
             ):
@@ -266,7 +275,7 @@ class Leader:
         state = self._state
         settings = state.settings
         if peer.next <= state.log.base:
-            # The entries before its next one are compacted, so appends cannot help it.
+            # The entries that the peer needs have been compacted, so send a snapshot.
             peer.await_snapshot(state.snap.index)
             state.send_snapshot.append((peer.nid, state.snap.index))
             return
@@ -307,7 +316,7 @@ class Leader:
         )
 
     def snapshot_sent(self, to: Nid, index: Index, *, ok: bool) -> None:
-        """Set the time for another attempt, in case the peer does not report the snapshot."""
+        """Schedule a retry in case the peer never acknowledges the snapshot."""
 
         state = self._state
         peer = self._peers.get(to)

@@ -1,13 +1,12 @@
-"""The log in memory: the entries after ``base``, and the identity of the one at ``base``.
+"""The in-memory log, which holds the entries after ``base``.
 
-The entries from ``base + 1`` to ``last`` have no gap, ballots never decrease along the log, and
-each entry's ``prev`` is the ``chain`` of the one before it.  So two logs with the same (index,
-ballot) anywhere are equal up to there.  This is "Log Matching" of Raft (figure 3).  It also holds
-for Sequence Paxos, where an entry keeps the ballot in which it was created.
+The entries from ``base + 1`` to ``last`` are contiguous, their ballots never decrease, and each
+entry's ``prev`` equals the ``chain`` of the previous entry. Two logs that have the same ballot at
+an index are therefore equal up to that index. This is Raft's Log Matching property (figure 3). It
+also holds for Sequence Paxos, where an entry keeps the ballot in which it was created.
 
-An entry that is damaged on disk stays in its place and in ``faulty`` until it is repaired.
-
-This module does not know what is durable (``journal`` does) or committed.
+An entry that is damaged on disk keeps its position and is listed in ``faulty`` until it is
+repaired. This module tracks neither durability (see ``journal``) nor commitment.
 """
 
 from bisect import bisect_left, bisect_right
@@ -22,7 +21,7 @@ _ballot_of = attrgetter("ballot")
 
 
 class Log:
-    """The log of one member.  ``epoch`` is the one whose Seal ends it."""
+    """One member's log. Only a Seal entry from ``epoch`` ends it."""
 
     __slots__ = (
         "_chain",
@@ -42,7 +41,7 @@ class Log:
         self._entries: list[Entry] = []
         self.faulty: list[Index] = []
         self.seal: Index = 0
-        """The index of this epoch's Seal, committed or not; 0 if there is none."""
+        """The index of this epoch's Seal entry, committed or not, or 0 if there is none."""
         self.base: Index
         """The index before the first entry in memory."""
         self.base_ballot: Ballot
@@ -59,39 +58,43 @@ class Log:
 
     @property
     def last_ballot(self) -> Ballot:
-        """The ballot of the last entry; ``NO_BALLOT`` if that is completely unreadable."""
+        """The ballot of the last entry, or ``NO_BALLOT`` if that entry is completely unreadable."""
         return self._entries[-1].ballot if self._entries else self.base_ballot
 
     @property
     def first_fault(self) -> Index:
-        """The index of the first damaged entry; ``FOREVER`` if there is none."""
+        """The index of the first damaged entry, or ``FOREVER`` if no entry is damaged."""
         return self.faulty[0] if self.faulty else FOREVER
 
     def ballot_at(self, index: Index) -> Ballot:
         """Return the ballot of the entry at ``index``, which may be ``base``."""
         if index == self.base:
             return self.base_ballot
-        assert self.base < index <= self.last, f"{index} is outside {self.base} to {self.last}"
+        assert self.base < index <= self.last, (
+            f"Index {index} is outside {self.base} to {self.last}."
+        )
         return self._entries[index - self.base - 1].ballot
 
     def at(self, index: Index) -> Entry:
         """Return the entry at ``index``."""
-        assert self.base < index <= self.last, f"{index} is outside {self.base + 1} to {self.last}"
+        assert self.base < index <= self.last, (
+            f"Index {index} is outside {self.base + 1} to {self.last}."
+        )
         return self._entries[index - self.base - 1]
 
     def between(self, first: Index, last: Index) -> list[Entry]:
-        """Return the entries from ``first`` to ``last``, both included."""
+        """Return the entries from ``first`` to ``last``, inclusive."""
         assert self.base < first <= last + 1 <= self.last + 1, (
-            f"entries {first} to {last} are outside {self.base + 1} to {self.last}"
+            f"Entries {first} to {last} are outside {self.base + 1} to {self.last}."
         )
         return self._entries[first - self.base - 1 : last - self.base]
 
     def holds(self, index: Index, ballot: Ballot) -> bool:
-        """Whether this very entry is here, so that the logs are equal up to it."""
+        """Return True if the log contains an entry with this index and ballot."""
         return self.base <= index <= self.last and self.ballot_at(index) == ballot
 
     def frames(self, first: Index, bytes_max: int) -> tuple[tuple[bytes, ...], int]:
-        """Return frames from ``first`` on and their size: up to ``bytes_max``, at least one."""
+        """Return frames from ``first`` up to ``bytes_max`` (at least one), and their total size."""
         entries = self._entries
         start = first - self.base - 1
         frames = [entries[start].frame]
@@ -105,37 +108,39 @@ class Log:
         return tuple(frames), size
 
     def append(self, entry: Entry) -> None:
-        """Add an entry at the end."""
-        assert entry.index == self.last + 1, f"entry {entry.index} cannot stand at {self.last + 1}"
+        """Append an entry to the log."""
+        assert entry.index == self.last + 1, f"Expected entry {self.last + 1}, got {entry.index}."
         self._entries.append(entry)
         self.last += 1
         if entry.kind == KIND_SEAL:
             self._look_for_seal((entry,))
 
     def put(self, entries: Sequence[Entry]) -> None:
-        """Add entries of another log, and drop everything here from the first of them on."""
+        """Append entries from another log, first truncating this log where they start."""
         first = entries[0].index
         before = first - self.base - 2
         known = self._entries[before] if before >= 0 else None
-        chain = known.chain if known else self._chain  # 0 if it is completely unreadable
+        chain = known.chain if known else self._chain  # 0 if the previous entry is unreadable.
         ballot = known.ballot if known else self.base_ballot
         for index, entry in enumerate(entries, first):
             if entry.index != index or (chain and entry.prev != chain) or entry.ballot < ballot:
                 raise ProtocolViolation(
-                    f"entry {entry.index} of ballot {entry.ballot} does not follow entry "
-                    f"{index - 1} of ballot {ballot}: its sender's log is damaged"
+                    f"Entry {entry.index} of ballot {entry.ballot} does not follow entry "
+                    f"{index - 1} of ballot {ballot}. The sender's log is damaged."
                 )
             chain, ballot = entry.chain, entry.ballot
         if first <= self.last:
             self.truncate(first)
-        assert first == self.last + 1, f"entry {first} cannot stand at {self.last + 1}"
+        assert first == self.last + 1, f"Expected entry {self.last + 1}, got {first}."
         self._entries += entries
         self.last += len(entries)
         self._look_for_seal(entries)
 
     def truncate(self, index: Index) -> None:
-        """Drop the entries from ``index`` on."""
-        assert index > self.base, f"{index} is not in the log after {self.base}"
+        """Remove the entries from ``index`` onward."""
+        assert index > self.base, (
+            f"Cannot truncate at {index}, because the log starts after {self.base}."
+        )
         del self._entries[index - self.base - 1 :]
         self.last = index - 1
         del self.faulty[bisect_left(self.faulty, index) :]
@@ -152,13 +157,13 @@ class Log:
         del self.faulty[: bisect_right(self.faulty, upto)]
 
     def rebase(self, snap: Snap) -> None:
-        """Drop the entries up to that of a snapshot, readable or not, and keep the rest."""
+        """Drop the entries that ``snap`` covers, including damaged entries, and keep the rest."""
         del self._entries[: snap.index - self.base]
         self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
         del self.faulty[: bisect_right(self.faulty, snap.index)]
 
     def restart(self, snap: Snap) -> None:
-        """Start over after a snapshot."""
+        """Discard all entries and restart the log after ``snap``."""
         self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
         self.last = snap.index
         self._entries.clear()
@@ -176,11 +181,10 @@ class Log:
         return self.base + 1
 
     def hint(self, prev: Index, ballot: Ballot) -> Index:
-        """Return up to where a log that has an entry of ``ballot`` at ``prev`` may equal this one.
+        """Return the highest index at which this log may match a log with ``ballot`` at ``prev``.
 
-        Ballots never decrease along a log.  So the other log does not have the entries here with
-        later ballots ("conflict by term": Raft, end of section 5.3; ``findConflictByTerm`` in
-        etcd-io/raft).
+        Ballots never decrease along a log, so local entries with a later ballot cannot match and
+        are skipped (Raft, end of section 5.3; ``findConflictByTerm`` in etcd-io/raft).
         """
         upto = min(prev, self.last)
         if upto <= self.base:
@@ -188,11 +192,10 @@ class Log:
         return self.base + bisect_right(self._entries, ballot, hi=upto - self.base, key=_ballot_of)
 
     def may_be(self, index: Index, chain: int) -> bool:
-        """Whether the faulty entry at ``index`` may be the one with this header checksum.
+        """Return True if the damaged entry at ``index`` could have the header checksum ``chain``.
 
-        If neither its header nor the next entry proves the contrary, the answer is yes, and what
-        follows it is kept.  To lose something that was durable would be worse than to keep a
-        doubtful entry.
+        The result is True unless the entry's header or the next entry proves otherwise, because
+        keeping a doubtful entry is safer than discarding the durable entries after it.
         """
         ours = self.at(index)
         if not is_unknown(ours):
@@ -201,7 +204,7 @@ class Log:
         return after is None or is_unknown(after) or after.prev == chain
 
     def repair(self, entry: Entry) -> bool:
-        """Restore a damaged entry if ``entry`` is provably the same; returns whether it is."""
+        """Replace a damaged entry if ``entry`` is provably identical. Return True if it was."""
         index = entry.index
         position = bisect_left(self.faulty, index)
         if position == len(self.faulty) or self.faulty[position] != index:
@@ -231,5 +234,5 @@ class Log:
 
 
 def is_unknown(entry: Entry) -> bool:
-    """Whether not even the header of this entry is readable."""
+    """Return True if the entry is so damaged that even its header is unreadable."""
     return entry.ballot == NO_BALLOT

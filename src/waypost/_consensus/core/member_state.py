@@ -1,4 +1,4 @@
-"""The state that all roles of a member share: its id, log, journal, and what must be sent.
+"""State shared by all roles of a member, including its log, journal and pending output.
 
 ``snap.index <= applied <= visible <= commit <= log.last`` always holds.
 """
@@ -58,7 +58,7 @@ class MemberState:
         settings: Settings,
         draw: Callable[[], float],
     ) -> None:
-        assert me in epoch.members, f"node {me} is not a member of epoch {epoch.number}"
+        assert me in epoch.members, f"Node {me} is not a member of epoch {epoch.number}."
         self.me = me
         self.epoch = epoch.number
         self.peers = tuple(sorted(nid for nid in epoch.members if nid != me))
@@ -72,7 +72,9 @@ class MemberState:
         self.log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))
         self.repaired_from: Index = 0
-        """The lowest entry that is repaired in memory but not on disk; 0 if there is none."""
+        """The lowest index that has been repaired in memory but not yet on disk, or 0 if there is
+        none.
+        """
         self.snap = boot.snap
         self.applied: Index = boot.snap.index
         hard = boot.hard
@@ -80,12 +82,12 @@ class MemberState:
         if (self.journal.promised, self.journal.accepted) != (hard.promised, hard.accepted):
             self.journal.note_hard()
         if committed > self.log.last:
-            # If it was announced as committed, it was durable here once (etcd#10166).
+            # These entries were once durable on this node, so the disk has lost data (etcd#10166).
             self.journal.distrust()
         self.commit: Index = min(committed, self.log.last)
-        """A majority has everything up to here, including the Seal and what follows it."""
+        """The highest index known to be stored on a quorum. It may lie beyond the Seal entry."""
         self.seen = self.journal.promised
-        """The highest ballot heard of; only candidates need it."""
+        """The highest ballot seen so far. A new campaign must use a higher ballot."""
         self.has_space = True
         self.answers = PendingAnswers(me)
         self.freshness = Freshness()
@@ -97,62 +99,62 @@ class MemberState:
 
     @property
     def visible(self) -> Index:
-        """The index up to which entries may be applied: up to the Seal (G9) or a damaged entry."""
+        """The highest index that may be applied. It stops at the Seal or before a damaged entry."""
         log = self.log
         return min(self.commit, log.seal or FOREVER, log.first_fault - 1)
 
     @property
     def sealed(self) -> Index:
-        """The index of this epoch's committed Seal; 0 while the epoch is open."""
+        """The index of this epoch's committed Seal entry, or 0 while the epoch is open."""
         seal = self.log.seal
         return seal if seal <= self.commit else 0
 
     @property
     def durable(self) -> Index:
-        """The index up to which this member has the log durably and without damage."""
+        """The index up to which the local log is durable and undamaged."""
         durable = min(self.journal.durable, self.log.first_fault - 1)
         return min(durable, self.repaired_from - 1) if self.repaired_from else durable
 
     def echo_of(self, moment: Ns) -> int:
-        """Return a value for a peer to echo.  After a restart, it means nothing to this node."""
+        """Encode a timestamp for a peer to echo back. The value is invalid after a restart."""
         return moment + self._echo_shift
 
     def own_moment(self, echo: int) -> Ns:
-        """Return the time that an echo stands for; 0 if it is from before a restart."""
+        """Decode an echoed timestamp. Return 0 if it was created before a restart."""
         moment = echo - self._echo_shift
         return moment if self._started <= moment <= self.now else 0
 
     def send(self, dst: Nid, message: Message) -> None:
-        """Send a message at once, because it claims nothing that is not durable."""
+        """Queue a message that does not need to wait for any pending write."""
         self.outbox.append((dst, message))
 
     def note_ballot(self, ballot: Ballot) -> None:
-        """Remember the highest ballot: the next campaign must use a higher one."""
+        """Track the highest ballot seen, which the next campaign must exceed."""
         self.seen = max(self.seen, ballot)
 
     def repaired(self, index: Index) -> None:
-        """Note that the entry at ``index`` is repaired in memory."""
+        """Record that the entry at ``index`` has been repaired in memory."""
         self.repaired_from = min(index, self.repaired_from or index)
 
     def write_repairs(self) -> None:
-        """Write the log again from the first repaired entry, once no entry is faulty."""
+        """Rewrite the log from the first repaired entry once no damaged entries remain."""
         if self.repaired_from and not self.log.faulty:
             if self.repaired_from > self.log.base:
                 self.journal.rewrite(min(self.repaired_from, self.log.last + 1))
             self.repaired_from = 0
 
     def identity(self, index: Index) -> Snap:
-        """Return the identity of a snapshot of the state right after ``index`` was applied."""
+        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if index == self.snap.index:
             return self.snap
-        assert index <= self.applied, f"{index} is not applied, only {self.applied} is"
-        assert index <= self.durable, f"{index} is not durable, only {self.durable} is"
+        assert index <= self.applied, f"Index {index} is beyond the applied index {self.applied}."
+        assert index <= self.durable, f"Index {index} is beyond the durable index {self.durable}."
         entry = self.log.at(index)
         return Snap(index, entry.ballot, entry.kind, entry.chain)
 
     def compact(self, snap: Snap) -> None:
-        """Record a snapshot, and keep only a tail of the log before it."""
-        assert snap == self.identity(snap.index), f"{snap} is not of this log"
+        """Record a snapshot and drop the entries that it covers, except for a short tail."""
+        assert snap == self.identity(snap.index), f"{snap} does not belong to this log."
         if snap.index <= self.snap.index:
             return
         self.snap = snap
@@ -162,10 +164,10 @@ class MemberState:
         log.drop(log.bytes_behind(snap.index, settings.trailing_bytes) - 1)
 
     def install(self, snap: Snap) -> bool:
-        """Continue from a peer's snapshot; returns False if it contains nothing new.
+        """Install a peer's snapshot. Return False if the snapshot is ignored.
 
-        "If existing log entry has same index and term as snapshot's last included entry, retain
-        log entries following it"; otherwise "discard the entire log" (Raft, figure 13, steps 6, 7).
+        "If existing log entry has same index and term as snapshot's last included entry, retain log
+        entries following it"; otherwise "discard the entire log" (Raft, figure 13, steps 6, 7).
         """
         log = self.log
         if snap.index <= self.visible:
@@ -176,9 +178,9 @@ class MemberState:
             or (snap.index in log.faulty and log.may_be(snap.index, snap.chain))
         )
         if is_same and log.first_fault > snap.index:
-            # The log has all of it, committed and readable, so the snapshot is not needed.
+            # The log already has readable copies of all entries that the snapshot covers.
             return True
-        # What is missing on this disk stays missing until the snapshot is recorded there.
+        # Damaged entries must not count as durable until the snapshot is recorded on disk.
         missing = min(log.first_fault, self.repaired_from or FOREVER)
         if is_same:
             if snap.index > self.journal.durable:
@@ -199,7 +201,7 @@ class MemberState:
         return True
 
     def drained(self) -> None:
-        """Clear everything that ``ready`` has returned."""
+        """Clear the output that ``ready`` has returned."""
         for each in (
             self.outbox,
             self.answers.done,
@@ -213,7 +215,7 @@ class MemberState:
 
 
 def _in_epoch(hard: Hard, epoch: Epoch) -> Hard:
-    """Add the promises that every member of ``epoch`` has made from the start."""
+    """Return ``hard`` with the promises that all members implicitly make when ``epoch`` starts."""
 
     return Hard(
         max(hard.promised, epoch.first_ballot),

@@ -1,9 +1,9 @@
-"""Merges the entries of another log into this one.  Only a conflict removes entries.
+"""Merge entries from another member's log into the local log.
 
 "If an existing entry conflicts with a new one (same index but different terms), delete the existing
-entry and all that follow it.  Append any new entries not already in the log" (Raft, figure 2, steps
-3 and 4 of AppendEntries).  Nothing is removed just because the other log ends earlier: messages may
-arrive late or twice.
+entry and all that follow it. Append any new entries not already in the log" (Raft, figure 2, steps
+3 and 4 of AppendEntries). Entries are never removed merely because the other log is shorter, since
+messages may be delayed or duplicated.
 """
 
 from waypost._consensus.core.entry import Index, parse
@@ -11,10 +11,10 @@ from waypost._consensus.core.member_state import MemberState
 
 
 def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
-    """Merge the frames after ``prev``, where the logs are equal; return the index of the last one.
+    """Merge the frames that follow index ``prev`` and return the index of the last frame.
 
-    Raises ``CorruptData`` or ``ProtocolViolation`` if the frames do not continue the log, and
-    changes nothing then.
+    The logs must match up to ``prev``. If the frames do not continue the log, this raises
+    ``CorruptData`` or ``ProtocolViolation`` and leaves the log unchanged.
     """
     log = state.log
     end = prev + len(frames)
@@ -24,7 +24,7 @@ def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
     if first > end:
         return end
     entries = [parse(frame) for frame in frames[first - prev - 1 :]]
-    assert first > state.commit, f"entry {first} is committed, and another leader replaces it"
+    assert first > state.commit, f"Committed entry {first} must not be replaced."
     replaced = first <= log.last
     log.put(entries)
     if replaced:
@@ -34,9 +34,9 @@ def merge(state: MemberState, prev: Index, frames: tuple[bytes, ...]) -> Index:
 
 
 def _first_difference(state: MemberState, first: Index, frames: tuple[bytes, ...]) -> Index:
-    """Return the index of the first frame that is not in the log; repair damaged entries."""
+    """Return the index of the first frame missing from the log, repairing damaged entries too."""
     log = state.log
-    # Committed entries are equal and may be compacted (openraft#511), so they are not compared.
+    # Skip committed entries. They always match and may have been compacted (openraft#511).
     end = first + len(frames)
     for index in range(max(first, min(state.commit, log.first_fault - 1) + 1), end):
         if index > log.last:

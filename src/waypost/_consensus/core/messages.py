@@ -1,20 +1,18 @@
-"""The messages between the members of an epoch, the same for Raft and Multi-Paxos.
+"""The messages that the members of an epoch exchange, in both Raft and Multi-Paxos.
 
-    here         Raft (Ongaro and Ousterhout 2014)    Multi-Paxos (Lamport 2001; Sequence Paxos)
-    Prepare      RequestVote, PreVote                 prepare (1a), for all slots above the commit
-    Promise      the vote                             promise (1b), with what was accepted
+    Message      Raft (Ongaro and Ousterhout 2014)    Multi-Paxos (Lamport 2001; Sequence Paxos)
+    Prepare      RequestVote, PreVote                 prepare (1a), for all uncommitted slots
+    Promise      RequestVote response                 promise (1b), with the accepted entries
     Append       AppendEntries, heartbeat             accept (2a), decide
-    Ack          its reply                            accepted (2b)
-    Read/ReadAt  ReadIndex of a follower              the same
-    Handoff      TimeoutNow                           the same
-    LogHello     from a node with a suspect disk, which must learn what it forgot before it votes
-    Repair       a request for damaged entries
+    Ack          AppendEntries response               accepted (2b)
+    Read/ReadAt  follower ReadIndex                   same as Raft
+    Handoff      TimeoutNow                           same as Raft
 
-Snapshots are sent outside of the cores; the receiver reports one with its next ``Ack``.
+``LogHello`` and ``Repair`` are sent by nodes whose disks have lost data (see ``repair``). Snapshots
+are transferred outside the cores, and the receiver confirms a snapshot with its next ``Ack``.
 
-The format is positional MessagePack with integer tags, and fields are only ever appended.  The
-ballot of a message contains its epoch, and ``waypost.epochs`` passes a core only messages of its
-own epoch.
+Messages are encoded as positional MessagePack with integer tags, so new fields must be appended.
+Every message's ballot contains its epoch, and a core only receives messages for its own epoch.
 """
 
 import msgspec
@@ -23,39 +21,42 @@ from waypost._consensus.core.entry import NO_BALLOT, Ballot, Index, Ns
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """Asks for a vote (Raft) or a promise (Paxos) in ``ballot``."""
+    """A request for a vote (Raft) or a promise (Paxos) in ``ballot``."""
 
     ballot: Ballot
     pre: bool
-    """Only ask whether it would be given.  Nothing is promised or changed."""
+    """True for a pre-vote, which does not change the voter's state."""
     accepted: Ballot
-    """The ballot in which the log was last synchronised; in Raft, that of its last entry."""
+    """The ballot in which the log was last synchronized. In Raft, this is the last entry's ballot.
+    """
     last: Index
     commit: Index
     force: bool = False
-    """The leader has handed over: vote even if that leader was heard from just now."""
+    """True during a leadership transfer. Voters then grant the vote even if the leader is alive."""
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The answer to ``Prepare``."""
+    """The response to ``Prepare``."""
 
     ballot: Ballot
-    """The requested ballot if ``ok``; otherwise the highest one that the voter has promised."""
+    """The requested ballot if ``ok``, otherwise the highest ballot that the voter has promised."""
     pre: bool
     ok: bool
     accepted: Ballot
-    """As in ``Prepare``, for the voter's log."""
+    """The ballot in which the voter's log was last synchronized, as in ``Prepare``."""
     last: Index
     first: Index = 0
-    """The index where ``suffix`` begins; 0 if there is none."""
+    """The index at which ``suffix`` starts, or 0 if there is no suffix."""
     suffix: tuple[bytes, ...] = ()
-    """Paxos: frames above the candidate's commit, if this log is better than the candidate's."""
+    """Paxos only. The frames after the candidate's commit index, if the voter's log is more recent.
+    """
     withheld: bool = False
-    """Paxos: the suffix is missing, because it is compacted, unreadable or too long."""
+    """Paxos only. True if the suffix was omitted because it is compacted, unreadable or too long.
+    """
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Entries after ``prev``; a heartbeat has none."""
+    """A request to append entries after ``prev``. A heartbeat is an append without entries."""
 
     ballot: Ballot
     prev: Index
@@ -63,47 +64,52 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     frames: tuple[bytes, ...]
     commit: Index
     round: int
-    """Grows with each heartbeat of a ballot.  An ack of a round confirms all earlier reads."""
+    """The heartbeat counter for this ballot. A quorum of acks for a round confirms earlier reads.
+    """
     base: Index = 0
-    """Paxos: the end of the log that the leader took over; a log is synchronised only beyond it."""
+    """Paxos only. The last index that the leader took over. Followers must reach it before acking.
+    """
     connected: bool = True
-    """If False, the leader hears no quorum, and a member that does may start an election."""
+    """False if the leader has lost its quorum, which allows other members to start an election."""
     age: Ns = 0
-    """How long ago, when this was sent, a quorum had last confirmed the leader."""
+    """The time since a quorum last confirmed the leader, measured when this message was sent."""
     echo: Ns = 0
-    """The receiver's newest ``Ack.sent``: its state will be no older than that."""
+    """The latest ``Ack.sent`` from the receiver, which uses it to bound the age of its state."""
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """The answer to ``Append``."""
+    """The response to ``Append``."""
 
     ballot: Ballot
-    """That of the append if ``ok``; otherwise the highest promised one, or its own with a hint."""
+    """The append's ballot, or the sender's promised ballot if the append's ballot was too low."""
     ok: bool
     match: Index
-    """Everything up to here is durable at the sender and equals the leader's log.  In Paxos, 0
-    while its log is not synchronised in this ballot."""
+    """The index up to which the sender's log is durable and matches the leader's log.
+
+    In Paxos, it is 0 until the log is synchronized in this ballot.
+    """
     held: Index
-    """Everything up to here equals the leader's log, durable or not."""
+    """The index up to which the sender's log matches the leader's log, whether durable or not."""
     round: int
-    """The round of the newest append; 0 if the sender confirms no leadership."""
+    """The round of the latest append, or 0 if this ack does not confirm the leader."""
     hint: Index = 0
-    """If not ``ok``: the logs may be equal up to here, so try the entry after it."""
+    """In a rejection, the highest index at which the logs may match. The leader retries after it.
+    """
     hint_ballot: Ballot = NO_BALLOT
-    """The ballot of the entry at ``hint``: the leader skips its entries of later ballots."""
+    """The ballot of the entry at ``hint``. The leader skips its own entries with later ballots."""
     sent: Ns = 0
-    """The sender's clock.  The leader repeats it, and only the sender interprets it."""
+    """The sender's timestamp. The leader echoes it back without interpreting it."""
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """A follower asks the leader for a read index."""
+    """A follower's request for a read index."""
 
     ballot: Ballot
     number: int
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """The answer to ``Read``."""
+    """The response to ``Read``."""
 
     ballot: Ballot
     number: int
@@ -112,37 +118,37 @@ class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Handoff(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """The leader asks the receiver to start an election at once."""
+    """A request from the leader to start an election immediately."""
 
     ballot: Ballot
 
 
 class LogHello(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """A member with a suspect disk asks every other one what it may have promised."""
+    """A request for each peer's promised ballot, sent by a member whose disk may have lost data."""
 
     ballot: Ballot
     nonce: int
 
 
 class LogHelloAck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """The answer: the highest ballot promised here, or its own if the sender leads."""
+    """The response to ``LogHello``, with the sender's promised ballot or the ballot it leads."""
 
     ballot: Ballot
     nonce: int
     leads: bool
     last: Index
-    """For a leader: what the other member must have, committed, before it votes again."""
+    """The leader's last index. The recovering member must commit up to it before voting again."""
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Asks for entries that are damaged at the sender, by index."""
+    """A request for copies of the entries that are damaged on the sender's disk."""
 
     ballot: Ballot
     indexes: tuple[Index, ...]
 
 
 class Repaired(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False):
-    """The requested frames.  The receiver compares them with the headers that it still has."""
+    """The response to ``Repair``. The receiver verifies the frames against its own headers."""
 
     ballot: Ballot
     frames: tuple[bytes, ...]

@@ -1,17 +1,18 @@
-"""Multi-Paxos with a log, as described for Sequence Paxos.
+"""Multi-Paxos over a log, following Sequence Paxos.
 
-Sources: Haridi, Kroll and Carbone, "Lecture Notes on Leader-based Sequence Paxos", 2020; OmniPaxos,
-EuroSys 2023; both after Lamport, "Paxos Made Simple", 2001.  ``roles``, ``leader`` and ``follower``
-contain what Multi-Paxos shares with Raft.
+Sources: Haridi, Kroll and Carbone, "Lecture Notes on Leader-based Sequence Paxos", 2020, and
+OmniPaxos, EuroSys 2023. Both build on Lamport, "Paxos Made Simple", 2001. The code shared with Raft
+is in ``roles``, ``leader`` and ``follower``.
 
-An acceptor has one promised ballot, one accepted ballot *for its whole log*, and the log.  The
-paper's terms are here: prepare (1a) is ``Prepare``; promise (1b) is ``Promise`` and contains the
-suffix of a better log; accept (2a) and decide are ``Append``; accepted (2b) is ``Ack``.
+An acceptor stores a promised ballot, the log, and one accepted ballot *for the whole log*. The
+paper's prepare (1a) is ``Prepare``, promise (1b) is ``Promise``, accept (2a) and decide are
+``Append``, and accepted (2b) is ``Ack``. A promise includes the acceptor's log suffix if that log
+is more recent than the candidate's.
 
-An acceptor acknowledges entries only in a ballot in which its log was synchronised, that is, up to
-``base``, the end of the log that the proposer took over.  At that moment, everything after it is
-trimmed from the log.  Without the trim, old entries would count as accepted in the new ballot, and
-the next proposer would prefer that longer log.
+An acceptor acknowledges entries only after its log is synchronized in the current ballot, which
+means that it matches the proposer's log up to ``base`` (the last index that the proposer took
+over). At that point, all unverified entries are trimmed. Otherwise, stale entries would count as
+accepted in the new ballot, and the next proposer would prefer that longer log.
 """
 
 from waypost._consensus.core.campaign import Campaign
@@ -23,7 +24,7 @@ from waypost._consensus.core.replicated import ReplicatedCore
 
 
 class PaxosCore(ReplicatedCore):
-    """A member that uses Multi-Paxos: proposer, acceptor and learner in one."""
+    """A Multi-Paxos member, which acts as proposer, acceptor and learner."""
 
     def _admits(self, ballot: Ballot) -> bool:
         return ballot >= self._state.journal.promised
@@ -44,19 +45,20 @@ class PaxosCore(ReplicatedCore):
             return
         promise = self._promise(message)
         if message.pre:
-            # If this log is better but cannot be sent, refuse: this member can lead itself.
+            # If the local log is more recent but cannot be sent, reject the pre-vote so that this
+            # member can become the leader instead.
             is_useful = not promise.withheld
             state.send(src, Promise(ballot, True, is_useful, promise.accepted, promise.last))
             return
         if ballot > state.journal.promised:
             self._defer_to(ballot)
-            if not promise.withheld:  # otherwise the candidate may fail, and this member must try
+            if not promise.withheld:  # Otherwise, keep the timer in case the candidate fails.
                 self._reset_election_timer()
         state.journal.promise(ballot)
         state.journal.hold(src, promise)
 
     def _promise(self, message: Prepare) -> Promise:
-        """Return the answer (1b), with the suffix after the commit if this log is better."""
+        """Build the promise (1b), including the log suffix if the local log is more recent."""
         log = self._state.log
         accepted, last = self._credentials()
         first = message.commit + 1
@@ -75,9 +77,10 @@ class PaxosCore(ReplicatedCore):
     # Phase 1, proposer
 
     def _elected(self, campaign: Campaign) -> None:
-        """ "The value v of the highest-numbered proposal among the responses": here, the longest
-        log with the highest accepted ballot.  The new leader proposes nothing before it has adopted
-        that.
+        """Adopt the most recent log among the promises, then become the leader.
+
+        The longest log with the highest accepted ballot corresponds to "the value v of the
+        highest-numbered proposal among the responses" in Paxos Made Simple.
         """
         state = self._state
         promises = campaign.promises.values()
@@ -85,7 +88,7 @@ class PaxosCore(ReplicatedCore):
         for promise in promises:
             if not promise.withheld and (promise.accepted, promise.last) > best:
                 best, giver = (promise.accepted, promise.last), promise
-        # A promise that withholds a better log must not be counted.
+        # Don't count a promise whose log is more recent but was not sent.
         counted = [each for each in promises if (each.accepted, each.last) <= best]
         if len(counted) + 1 < state.quorum:
             return
@@ -96,9 +99,9 @@ class PaxosCore(ReplicatedCore):
         self._lead(campaign.ballot, barrier=base, base=base, counts_from=0)
 
     def _adopt(self, commit: Index, promise: Promise) -> None:
-        """Make the log equal to the one that the promise describes."""
+        """Replace the uncommitted part of the log with the suffix from ``promise``."""
         end = merge(self._state, commit, promise.suffix)
-        assert end == promise.last, f"a suffix to {end} of a log that ends at {promise.last}"
+        assert end == promise.last, f"The suffix ends at {end}, but its log ends at {promise.last}."
         self._trim(end)
 
     def _lead_first(self) -> None:
@@ -128,14 +131,15 @@ class PaxosCore(ReplicatedCore):
         follower.accept(merge(state, message.prev, message.frames))
         if not follower.is_synchronised and follower.verified >= message.base:
             self._synchronise(follower)
-        # Decide: the verified part equals the proposer's log, whether it is synchronised or not.
+        # Verified entries match the proposer's log, so they can be committed even before the log is
+        # synchronized.
         self._learn_commit(min(message.commit, follower.verified))
 
     def _synchronise(self, follower: Follower) -> None:
-        """Accept the log in the follower's ballot, up to where it is the proposer's.
+        """Trim the unverified entries and accept the log in the follower's ballot.
 
-        The trim and the new accepted ballot are one write.  With the ballot but without the trim,
-        entries would count as accepted in a ballot in which nobody proposed them.
+        Both changes go into one write. If only the ballot were stored, stale entries would count as
+        accepted in a ballot in which they were never proposed.
         """
         self._trim(follower.verified)
         self._state.journal.accept(follower.ballot)
@@ -143,7 +147,9 @@ class PaxosCore(ReplicatedCore):
 
     def _trim(self, last: Index) -> None:
         state = self._state
-        assert last >= state.commit, f"{state.commit} is committed and another log ends at {last}"
+        assert last >= state.commit, (
+            f"Cannot trim to {last}, below the commit index {state.commit}."
+        )
         if state.log.last > last:
             state.log.truncate(last + 1)
             state.journal.rewrite(last + 1)

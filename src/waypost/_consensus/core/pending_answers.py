@@ -1,12 +1,12 @@
-"""The tokens of proposals that have no answer yet.  Each one is answered exactly once (G4).
+"""Track pending proposals, so that each gets exactly one result.
 
-A leader answers *committed* when the entry is committed.  When it loses its leadership, its
-proposals become *orphans*.  The next leader may commit them or put other entries in their place,
-and the committed entry at the index shows which.  A truncated entry proves nothing, because another
-log may still have it.  So an orphan waits for its index and, if that takes too long, is answered
-with *unknown*.
+A proposal's result is *committed* once its entry is committed. When a leader steps down, its
+pending proposals become *orphans*. The next leader may commit or replace them, and only the entry
+that is finally committed at the index shows which happened. Local truncation proves nothing,
+because another log may still contain the entry. An orphan therefore waits until its index is
+committed, and its result is *unknown* if that takes too long.
 
-``_waiting`` is in the order of the log, and a token is in one place only.
+``_waiting`` is sorted by index, and a proposal is never both waiting and orphaned.
 """
 
 from collections import deque
@@ -17,30 +17,31 @@ from waypost._consensus.core.log import Log
 
 
 class PendingAnswers:
-    """The unanswered proposals of one member."""
+    """The proposals of one member that have no result yet."""
 
     __slots__ = ("_me", "_orphans", "_waiting", "deadline", "done", "uncommitted_bytes")
 
     def __init__(self, me: Nid) -> None:
         self._me = me
-        self._waiting: deque[tuple[Index, Token, int]] = deque()  # index, token, payload bytes
+        # (index, request id, payload size)
+        self._waiting: deque[tuple[Index, Token, int]] = deque()
         self._orphans: list[tuple[Index, Ballot, Token]] = []
         self.done: list[Done] = []
         self.uncommitted_bytes = 0
         self.deadline: Ns = FOREVER
-        """How long orphans wait."""
+        """The time at which the remaining orphans are reported as *unknown*."""
 
     def refuse(self, token: Token, hint: Nid) -> None:
-        """Answer that the proposal is certainly not in the log."""
+        """Reject a proposal that was never added to the log."""
         self.done.append(Done(token, "refused", 0, hint))
 
     def expect(self, index: Index, token: Token, size: int) -> None:
-        """Note that the entry at ``index`` was proposed with ``token``."""
+        """Track a proposal that was appended at ``index``."""
         self._waiting.append((index, token, size))
         self.uncommitted_bytes += size
 
     def committed(self, upto: Index) -> None:
-        """Answer the proposals of this leader up to ``upto``, which is committed."""
+        """Report this leader's proposals up to index ``upto`` as committed."""
         waiting = self._waiting
         while waiting and waiting[0][0] <= upto:
             index, token, size = waiting.popleft()
@@ -48,7 +49,7 @@ class PendingAnswers:
             self.done.append(Done(token, "committed", index, self._me))
 
     def orphan(self, ballot: Ballot, until: Ns) -> None:
-        """Turn the open proposals into orphans, because their leadership is over."""
+        """Turn the pending proposals into orphans when the leader steps down."""
         if self._waiting:
             self._orphans += [(index, ballot, token) for index, token, _ in self._waiting]
             self._orphans.sort()
@@ -57,7 +58,7 @@ class PendingAnswers:
             self.deadline = until
 
     def settle(self, log: Log, commit: Index, leader: Nid) -> None:
-        """Answer the orphans up to ``commit``."""
+        """Resolve the orphans up to index ``commit``."""
         if not self._orphans or self._orphans[0][0] > commit:
             return
         rest: list[tuple[Index, Ballot, Token]] = []
@@ -73,7 +74,7 @@ class PendingAnswers:
         self._keep(rest)
 
     def lose_beyond(self, seal: Index, leader: Nid) -> None:
-        """Answer everything after ``seal``, where the epoch ends, with *lost*."""
+        """Report all proposals after index ``seal``, where the epoch ends, as *lost*."""
         while self._waiting and self._waiting[-1][0] > seal:
             _, token, size = self._waiting.pop()
             self.uncommitted_bytes -= size
@@ -84,7 +85,7 @@ class PendingAnswers:
         self._keep([orphan for orphan in self._orphans if orphan[0] <= seal])
 
     def give_up(self, leader: Nid) -> None:
-        """Answer all orphans with *unknown*, because they have waited for too long."""
+        """Report all orphans as *unknown* after their deadline has passed."""
         self.done += [Done(token, "unknown", 0, leader) for _, _, token in self._orphans]
         self._keep([])
 

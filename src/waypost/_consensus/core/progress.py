@@ -1,11 +1,11 @@
-"""What a leader knows about the log of one peer, and what it has sent there.
+"""The leader's view of one peer's replication progress.
 
-There are three states, like in the ``tracker`` of etcd-io/raft.  *Probing*: one append at a time,
-until the last common entry is known.  *Streaming*: appends are sent before earlier ones are
-acknowledged, up to the size of the window.  *Snapshot*: a snapshot is sent outside of the core.
+There are three states, as in the ``tracker`` package of etcd-io/raft. While *probing*, the leader
+sends one append at a time until it finds the last common entry. While *streaming*, it pipelines
+appends up to the window size. In the *snapshot* state, it waits for an out-of-band snapshot
+transfer.
 
-``match < next`` always holds.  ``match`` only grows, unless the peer says that its disk has lost
-data.
+``match < next`` always holds. ``match`` never decreases unless the peer reports data loss.
 """
 
 from collections import deque
@@ -14,7 +14,7 @@ from waypost._consensus.core.entry import Index, Nid, Ns
 
 
 class Progress:
-    """The progress of one peer during one leadership."""
+    """The replication progress of one peer during one ballot."""
 
     __slots__ = (
         "acked_round",
@@ -36,29 +36,30 @@ class Progress:
     def __init__(self, nid: Nid, next_: Index, now: Ns) -> None:
         self.nid = nid
         self.match: Index = 0
-        """Everything up to here is durable at the peer and equals this log."""
+        """The index up to which the peer's log is durable and matches the leader's log."""
         self.next: Index = next_
         """The index of the next entry to send."""
         self.is_probing = True
         self.is_paused = False
-        """A probe is under way, and the next one is sent with the next heartbeat."""
+        """True while a probe is in flight. The next heartbeat sends another probe."""
         self.is_due = True
-        """Whether an append must be sent, even an empty one."""
+        """True if an append must be sent even when there are no new entries."""
         self.snapshot: Index = 0
-        """The index of the snapshot that is being sent; 0 if there is none."""
+        """The index of the snapshot being sent, or 0 if no transfer is in progress."""
         self.resume: Ns = 0
-        """When to probe again if the peer does not report the snapshot."""
-        self.window: deque[tuple[Index, int]] = deque()  # appends under way: last entry, bytes
+        """The time at which to probe again if the peer has not acknowledged the snapshot."""
+        # Appends in flight, as (last index, bytes).
+        self.window: deque[tuple[Index, int]] = deque()
         self.window_bytes = 0
         self.sent_commit: Index = 0
         self.acked_round = 0
         self.heard: Ns = now
         """When the last ack of this ballot arrived."""
         self.echo: Ns = 0
-        """The newest ``Ack.sent`` of the peer."""
+        """The latest ``Ack.sent`` received from the peer."""
 
     def probe(self, next_: Index) -> None:
-        """Look for the last common entry, from ``next_`` backwards."""
+        """Start probing for the last common entry, searching backward from ``next_``."""
         self.next = max(next_, self.match + 1)
         self.is_probing = True
         self.is_paused = False
@@ -76,13 +77,13 @@ class Progress:
         self.window_bytes = 0
 
     def sent(self, last: Index, size: int) -> None:
-        """Note that entries up to ``last`` were sent."""
+        """Record that the entries up to ``last`` were sent."""
         self.next = last + 1
         self.window.append((last, size))
         self.window_bytes += size
 
     def matched(self, match: Index, held: Index) -> None:
-        """Note that the peer has the log up to ``held``, and durably up to ``match``."""
+        """Record that the peer's log matches up to ``held`` and is durable up to ``match``."""
         self.match = max(self.match, match)
         window = self.window
         while window and window[0][0] <= held:
@@ -94,7 +95,7 @@ class Progress:
             self.next = match + 1
 
     def forget(self) -> None:
-        """Assume that the peer has lost what it acknowledged."""
+        """Reset the progress, because the peer may have lost acknowledged entries."""
         self.match = 0
         self.acked_round = 0
         self.probe(self.next)

@@ -1,10 +1,10 @@
-"""Majorities."""
+"""Quorum arithmetic."""
 
 from collections.abc import Iterable
 
 
 def majority(members: int) -> int:
-    """Return the smallest size at which any two groups of members have one in common."""
+    """Return the quorum size, which is the smallest size at which any two groups overlap."""
     return members // 2 + 1
 
 

@@ -1,14 +1,14 @@
-"""Raft.
+"""The Raft consensus protocol.
 
-Source: Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm (Extended
-Version)", 2014.  This module is figure 2 of the paper.  ``roles``, ``leader`` and ``follower``
-contain what Raft shares with Multi-Paxos.
+This module implements figure 2 of Ongaro and Ousterhout, "In Search of an Understandable Consensus
+Algorithm (Extended Version)", 2014. The code shared with Multi-Paxos is in ``roles``, ``leader``
+and ``follower``.
 
-The paper's terms are here: a term is ``ballot.round``; (currentTerm, votedFor) is ``promised``,
-with node 0 for no vote; RequestVote is ``Prepare``, and AppendEntries is ``Append``.
+The paper's term is ``ballot.round``, and (currentTerm, votedFor) is ``promised``, where node 0
+means no vote. RequestVote is ``Prepare``, and AppendEntries is ``Append``.
 
-There is at most one vote in a term.  A leader commits an entry of an earlier term only by
-committing one of its own after it.
+A member votes at most once per term. A leader commits entries from earlier terms only by committing
+a later entry from its own term.
 """
 
 from waypost._consensus.core.campaign import Campaign
@@ -66,7 +66,7 @@ class RaftCore(ReplicatedCore):
         """
         log = self._state.log
         if log.last > log.base and is_unknown(log.at(log.last)):
-            return False  # completely unreadable: it may have been of a later term than any other
+            return False  # The unreadable last entry could be from any term.
         return (candidate.accepted, candidate.last) >= self._credentials()
 
     # AppendEntries RPC, receiver implementation
@@ -83,7 +83,7 @@ class RaftCore(ReplicatedCore):
         follower.is_synchronised = True
         self._heard(follower, message)
         # 2. Reply false if log doesn't contain an entry at prevLogIndex whose term matches
-        #    prevLogTerm.  What is committed matches, also where it is compacted.
+        #    prevLogTerm. Committed entries always match, even if they have been compacted.
         if message.prev > state.commit and not state.log.holds(message.prev, message.prev_ballot):
             follower.reject(message.prev, message.prev_ballot)
             return
@@ -110,7 +110,7 @@ class RaftCore(ReplicatedCore):
         self._lead(self._state.journal.promised, barrier=last, base=last, counts_from=last + 1)
 
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
-        """Take part in that term, but vote for nobody: this member may have voted already."""
+        """Return a ballot that blocks voting in a term in which this member may have voted."""
 
         promised = self._state.journal.promised
         if forgotten.round > promised.round or promised.node == 0:

@@ -1,13 +1,12 @@
 """Linearizable reads without a log entry (ReadIndex, Ongaro's thesis, section 6.4).
 
-A leader may serve a read once it knows that it still led after the read had arrived.  Every append
-has the number of the newest *round*, and acks repeat it.  A round that a majority has acknowledged
-proves that the leader still led when the round began.  One round is under way at a time; reads that
-arrive meanwhile share the next one.  The acks of an older round never confirm a newer one
-(etcd-io/raft#397).
+A leader may serve a read once it has confirmed that it was still the leader after the read arrived.
+Every append carries the latest *round* number, and acks echo it. When a quorum has acknowledged a
+round, the node was still the leader at the start of that round. Reads start only one round at a
+time, and reads that arrive in the meantime share the next round. Acks for an older round never
+confirm a newer round (etcd-io/raft#397).
 
-So a read is confirmed by a round that began after the read arrived.  Its index is at least the
-commit index of that time and the barrier of the leadership.
+The read index is the commit index when the read arrived, or the leader's barrier if that is higher.
 """
 
 from collections import deque
@@ -17,7 +16,7 @@ from waypost._consensus.core.entry import Index, Nid, Ns
 
 
 class ReadRounds:
-    """The rounds and the waiting reads of one leadership."""
+    """A leader's heartbeat rounds and the reads that are waiting for them."""
 
     __slots__ = (
         "_pending",
@@ -32,20 +31,20 @@ class ReadRounds:
         self.newest = 0
         self.confirmed = 0
         self.confirmed_at: Ns = 0
-        """When the newest confirmed round began; 0 before the first one."""
+        """The start time of the latest confirmed round, or 0 if no round has been confirmed."""
         self.confirmed_commit: Index = 0
-        """The commit index at that time."""
-        self._pending: deque[tuple[int, Ns, Index]] = deque()  # round, its start, commit index
-        self._waiting: deque[tuple[int, Nid, int, Index]] = deque()  # round, asker, token, index
+        """The commit index at ``confirmed_at``."""
+        self._pending: deque[tuple[int, Ns, Index]] = deque()  # (round, start time, commit index)
+        self._waiting: deque[tuple[int, Nid, int, Index]] = deque()  # (round, requester, id, index)
 
     @property
     def is_idle(self) -> bool:
-        """Whether no round is under way."""
+        """True if no round is in flight."""
         return self.confirmed == self.newest
 
     @property
     def is_wanted(self) -> bool:
-        """Whether a read waits for a round that has not begun."""
+        """True if a read is waiting for a round that has not started yet."""
         return bool(self._waiting) and self._waiting[-1][0] > self.newest
 
     def __len__(self) -> int:
@@ -57,19 +56,19 @@ class ReadRounds:
         self._pending.append((self.newest, now, commit))
 
     def read(self, requester: Nid, token: int, index: Index) -> None:
-        """Let a read wait for the next round that begins."""
+        """Queue a read for the next round."""
         self._waiting.append((self.newest + 1, requester, token, index))
 
     def confirm(self, round_: int) -> None:
-        """Note that a majority has acknowledged ``round_``."""
-        assert round_ <= self.newest, f"round {round_} was never begun, {self.newest} is the newest"
+        """Record that a quorum has acknowledged ``round_``."""
+        assert round_ <= self.newest, f"Round {round_} is beyond the latest round {self.newest}."
         self.confirmed = max(self.confirmed, round_)
         under_way = self._pending
         while under_way and under_way[0][0] <= round_:
             _, self.confirmed_at, self.confirmed_commit = under_way.popleft()
 
     def take(self, barrier: Index, commit: Index) -> list[tuple[Nid, int, Index]]:
-        """Return the reads that may be served now: asker, token and index."""
+        """Remove and return the confirmed reads as (requester, request id, index) tuples."""
         waiting = self._waiting
         if not waiting or waiting[0][0] > self.confirmed or commit < barrier:
             return []
@@ -80,38 +79,38 @@ class ReadRounds:
         return confirmed
 
     def give_up(self) -> list[tuple[Nid, int]]:
-        """Return all waiting reads, because the leadership is over."""
+        """Remove and return all waiting reads so that the caller can fail them."""
         waiting = [(requester, token) for _, requester, token, _ in self._waiting]
         self._waiting.clear()
         return waiting
 
 
 class FollowerReads:
-    """The reads of a follower: one request to the leader at a time, for all reads before it.
+    """Batches a follower's reads, with one read index request to the leader in flight at a time.
 
-    Only the answer to the present request counts, because that was sent after its reads had
-    arrived.  The first number is random, so that an answer from before a restart matches no
-    request.
+    Only the response to the current request is accepted, because only that request was sent after
+    its reads arrived. Request numbers start at a random value, so a response from before a restart
+    matches no request.
     """
 
     __slots__ = ("_number", "_requested", "_tokens", "until")
 
     def __init__(self, first_number: int) -> None:
         self._number = first_number
-        self._requested: list[Token] = []  # part of the present request
-        self._tokens: list[Token] = []  # for the next request
+        self._requested: list[Token] = []  # Reads covered by the request in flight.
+        self._tokens: list[Token] = []  # Reads waiting for the next request.
         self.until: Ns = FOREVER
-        """How long the present request waits for its answer."""
+        """The time at which the request in flight times out."""
 
     def __len__(self) -> int:
         return len(self._requested) + len(self._tokens)
 
     def read(self, token: Token) -> None:
-        """Add a read."""
+        """Queue a read for the next request."""
         self._tokens.append(token)
 
     def next(self, until: Ns) -> int:
-        """Return the number of a request to send now; 0 if there is none."""
+        """Start the next request and return its number, or return 0 if no request is due."""
         if self._requested or not self._tokens:
             return 0
         self._requested, self._tokens = self._tokens, []
@@ -120,7 +119,7 @@ class FollowerReads:
         return self._number
 
     def take_answered(self, number: int) -> list[Token]:
-        """Return the reads of request ``number``; none if that is not the present one."""
+        """Remove and return the reads of request ``number``, or no reads if it is outdated."""
         if number != self._number:
             return []
         requested, self._requested = self._requested, []
@@ -128,39 +127,40 @@ class FollowerReads:
         return requested
 
     def give_up(self) -> list[Token]:
-        """Return all waiting reads, because there will be no answer."""
+        """Remove and return all waiting reads so that the caller can fail them."""
         waiting = self._requested + self._tokens
         self._requested, self._tokens, self.until = [], [], FOREVER
         return waiting
 
 
 class Freshness:
-    """How old the applied state may be.
+    """Tracks an upper bound on the age of the applied state.
 
-    ``offer`` says what was committed at a time.  Once that is applied, the state is known to be as
-    new as that time.  One offer waits at a time: if newer ones replaced it, none would ever be
-    applied under load.  A snapshot counts as applied when its state is loaded, which may take
-    seconds.
+    ``offer`` records the commit index at a point in time. Once that index is applied, the state is
+    at least as recent as that time. A pending offer is never replaced by a newer offer, because
+    under load no offer would ever be reached. A snapshot counts as applied only once it is loaded,
+    which may take seconds.
     """
 
     __slots__ = ("_applied", "_commit", "_offered", "at")
 
     def __init__(self) -> None:
         self.at: Ns = 0
-        """The state is at least as new as what was committed at this time; 0 if unknown."""
+        """The applied state includes everything committed at this time. The value is 0 if unknown.
+        """
         self._applied: Index = 0
         self._offered: Ns = 0
         self._commit: Index = 0
 
     def offer(self, moment: Ns, commit: Index) -> None:
-        """Note that everything committed at ``moment`` is at or below ``commit``."""
+        """Record that the commit index was at most ``commit`` at time ``moment``."""
         if commit <= self._applied:
             self.at = max(self.at, moment)
         elif not self._offered:
             self._offered, self._commit = moment, commit
 
     def applied(self, index: Index) -> None:
-        """Note that the state machine has applied everything up to ``index``."""
+        """Record that the state machine has applied all entries up to ``index``."""
         self._applied = index
         if self._offered and index >= self._commit:
             self.at = max(self.at, self._offered)

@@ -1,16 +1,16 @@
-"""Repairs a member whose disk has lost data: single entries, or an unknown amount.
+"""Recover a member whose disk has lost individual entries or an unknown amount of data.
 
-*Faulty* entries were durable here and are unreadable.  They are fetched from any member that has
-them, and identified by their own header or by ``prev`` of the next entry (Alagappan et al.,
-"Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018).  Until then they are neither
-dropped nor acknowledged, and the member does not start an election.
+*Faulty* entries were once durable but are now unreadable. They are fetched from any member that has
+them, and verified against their own header or the ``prev`` field of the next entry (Alagappan et
+al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). Until then, they are neither
+dropped nor acknowledged, and the member does not start elections.
 
-A *suspect* disk may have lost acknowledged entries or promises.  Its member is ``recovering``, and
-its answers do not count.  It asks *every* other member for the highest ballot that this one has
-promised.  If the suspect member had made a promise and lost it, the candidate of that promise has
-promised its own ballot.  So the member knows below which ballot it must not take part.  Then it
-waits until a leader of such a ballot has brought it everything that the leader had when it was
-asked, and until that is committed.  Now nothing is missing.
+A *suspect* disk may have lost acknowledged entries or promises. The member is then ``recovering``
+and does not count toward a quorum. It requests the highest promised ballot from *every* other
+member. A candidate always promises its own ballot, so the maximum covers any promise that the
+suspect member has lost. The member then waits until a leader of at least that ballot has replicated
+and committed every entry that the leader had at the time of the request. At that point, no data is
+missing.
 """
 
 from waypost._consensus.core.contract import FOREVER
@@ -20,10 +20,11 @@ from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import LogHello, LogHelloAck, Repair, Repaired
 
 _REPAIRS_AT_ONCE = 64
+"""Limits how many entries one request lists, which keeps repair messages small."""
 
 
 class DiskRepair:
-    """The repair of one member's disk."""
+    """Recovers the data that one member's disk has lost."""
 
     __slots__ = ("_answers", "_nonce", "_state", "_target", "at")
 
@@ -31,9 +32,9 @@ class DiskRepair:
         self._state = state
         self._nonce = int(state.draw() * (1 << 52))
         self._answers: dict[Nid, Ballot] = {}
-        self._target: tuple[Ballot, Index] | None = None  # what a leader had, in its ballot
+        self._target: tuple[Ballot, Index] | None = None  # The leader's ballot and last index.
         self.at: Ns = state.now if self._is_needed else FOREVER
-        """When to ask next."""
+        """The time at which to send the next requests."""
 
     @property
     def _is_needed(self) -> bool:
@@ -41,13 +42,13 @@ class DiskRepair:
 
     @property
     def forgotten(self) -> Ballot | None:
-        """The highest ballot that any member has promised, once all have answered."""
+        """The highest ballot promised by any member, or None until all peers have responded."""
         if len(self._answers) < len(self._state.peers):
             return None
         return max(self._answers.values(), default=self._state.journal.promised)
 
     def tick(self) -> None:
-        """Ask for what is missing."""
+        """Request the missing promises and entries if the retry timer has expired."""
         state = self._state
         if not self._is_needed:
             self.at = FOREVER
@@ -59,15 +60,15 @@ class DiskRepair:
             for nid in state.peers:
                 state.send(nid, LogHello(promised, self._nonce))
         if state.log.faulty:
-            # The last ones, because an unreadable entry is identified by the one after it, and the
-            # first one, because a leader continues from there.
+            # Request the last damaged entries, because an unreadable entry is verified by its
+            # successor. Also request the first, because the leader resends from there.
             faulty = state.log.faulty
             indexes = (faulty[0], *faulty[1:][-_REPAIRS_AT_ONCE:])
             for nid in state.peers:
                 state.send(nid, Repair(promised, indexes))
 
     def on_hello_ack(self, src: Nid, message: LogHelloAck) -> None:
-        """Note what a member has promised."""
+        """Record a peer's promised ballot."""
         if message.nonce != self._nonce or not self._state.journal.suspect:
             return
         self._answers[src] = max(message.ballot, self._answers.get(src, message.ballot))
@@ -75,7 +76,7 @@ class DiskRepair:
             self._target = (message.ballot, message.last)
 
     def has_caught_up(self, follower: Follower) -> bool:
-        """Whether this disk has everything that it may ever have acknowledged."""
+        """Return True if the disk again has every entry that it may have acknowledged."""
         state, target = self._state, self._target
         if target is None or self.forgotten is None or state.log.faulty or state.repaired_from:
             return False
@@ -87,7 +88,7 @@ class DiskRepair:
         )
 
     def on_repair(self, src: Nid, message: Repair) -> None:
-        """Send the requested entries that are readable here."""
+        """Send the requested entries that are readable on this node."""
         state = self._state
         log = state.log
         frames: list[bytes] = []
@@ -103,7 +104,7 @@ class DiskRepair:
             state.send(src, Repaired(state.journal.promised, tuple(frames)))
 
     def on_repaired(self, message: Repaired) -> None:
-        """Restore the entries that are provably the lost ones."""
+        """Restore the damaged entries whose received copies can be verified."""
         state = self._state
         is_healed = False
         for entry in reversed([parse(frame) for frame in message.frames]):
@@ -112,4 +113,4 @@ class DiskRepair:
                 is_healed = True
         if is_healed:
             state.write_repairs()
-            self.at = state.now  # ask for the next ones
+            self.at = state.now  # Request the next entries immediately.

@@ -1,9 +1,9 @@
-"""The interface of a replicated core: inputs, and one ``Ready``, as ``core.Core`` specifies.
+"""The ``Core`` interface, implemented once for both Raft and Multi-Paxos.
 
-``roles``, ``leader``, ``follower``, ``campaign`` and ``repair`` contain the rest of what Raft and
-Multi-Paxos have in common.  ``raft`` and ``paxos`` decide when to give a promise, what a new leader
-does with the logs it hears about, and when an append synchronises a follower (compare Howard and
-Mortier, "Paxos vs Raft: Have we reached consensus on distributed consensus?", 2020).
+The rest of the shared code is in ``roles``, ``leader``, ``follower``, ``campaign`` and ``repair``.
+The ``raft`` and ``paxos`` modules decide when to grant a promise, how a new leader treats the
+voters' logs, and when an append synchronizes a follower (compare Howard and Mortier, "Paxos vs
+Raft: Have we reached consensus on distributed consensus?", 2020).
 """
 
 from collections.abc import Sequence
@@ -28,13 +28,13 @@ from waypost.errors import Invalid
 
 
 class ReplicatedCore(Roles):
-    """One member of an epoch."""
+    """The base class of the Raft and Multi-Paxos cores."""
 
     # Status
 
     @property
     def status(self) -> Status:
-        """The present role and progress."""
+        """The current role and log progress."""
         state, leader = self._state, self._leader
         return Status(
             role=self._role,
@@ -51,7 +51,7 @@ class ReplicatedCore(Roles):
     # Inputs
 
     def tick(self, now: Ns) -> None:
-        """Do what is due by now."""
+        """Run the timers that have expired by ``now``."""
         self._set_time(now)
         state = self._state
         if self._leader is not None:
@@ -81,7 +81,7 @@ class ReplicatedCore(Roles):
             case Prepare():
                 if not message.pre:
                     state.note_ballot(message.ballot)
-                # A disk that may have lost a promise must not give a new one.
+                # A node whose disk may have lost a promise must not vote.
                 if not state.journal.suspect:
                     self._on_prepare(src, message)
             case Promise():
@@ -103,11 +103,11 @@ class ReplicatedCore(Roles):
                 self._repair.on_repaired(message)
 
     def propose(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Append a batch, or refuse it: this node does not lead, has no room, or the epoch ends."""
+        """Append a batch. Reject it if this node is not the leader, is full, or has a Seal."""
         self._append(now, KIND_BATCH, payload, token)
 
     def seal(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Append the Seal of this epoch.  From now on, nothing else is proposed."""
+        """Append the Seal entry that ends this epoch. Later proposals are rejected."""
         self._append(now, KIND_SEAL, payload, token)
 
     def _append(self, now: Ns, kind: int, payload: bytes, token: Token) -> None:
@@ -131,7 +131,7 @@ class ReplicatedCore(Roles):
             answers.expect(self._put(kind, payload), token, size)
 
     def read(self, now: Ns, token: Token) -> None:
-        """Confirm a read index: by a round if this node leads, otherwise through the leader."""
+        """Request a read index. A leader confirms it with a quorum, and a follower forwards it."""
         self._set_time(now)
         if self._state.sealed:
             self._state.reads_failed.append(token)
@@ -141,20 +141,20 @@ class ReplicatedCore(Roles):
             self._follower.read(token)
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Transfer the leadership, if this node leads.  Meanwhile, proposals are refused."""
+        """Transfer leadership if this node is the leader. Proposals are rejected meanwhile."""
         self._set_time(now)
         state = self._state
         if to != state.me and to not in state.peers:
             raise Invalid(
-                f"transfer: node {to} is not a member of epoch {state.epoch}: name one of "
-                f"{', '.join(map(str, (state.me, *state.peers)))}",
+                f"Node {to} is not a member of epoch {state.epoch}. Choose one of "
+                f"{', '.join(map(str, (state.me, *state.peers)))}.",
                 field="transfer",
             )
         if self._leader is not None and to != state.me:
             self._leader.transfer(to)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """Release the messages and answers that have waited for these writes."""
+        """Release the messages and results that were waiting for the writes up to ``seq``."""
         self._set_time(now)
         state = self._state
         state.journal.persisted(seq)
@@ -166,11 +166,11 @@ class ReplicatedCore(Roles):
             self._follower.persisted()
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Move the index up to which a snapshot may be taken."""
+        """Advance the applied index, up to which a snapshot may be taken."""
         self._set_time(now)
         state = self._state
         assert state.applied <= index <= state.visible, (
-            f"applied {index} is outside {state.applied} to {state.visible}"
+            f"Applied index {index} is outside {state.applied} to {state.visible}."
         )
         state.applied = index
         state.freshness.applied(index)
@@ -180,7 +180,7 @@ class ReplicatedCore(Roles):
         return self._state.log.between(first, last)
 
     def snap(self, index: Index) -> Snap:
-        """Return the identity of a snapshot of the state right after ``index`` was applied."""
+        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         return self._state.identity(index)
 
     def compact(self, snap: Snap) -> None:
@@ -188,24 +188,27 @@ class ReplicatedCore(Roles):
         self._state.compact(snap)
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:
-        """Continue from a peer's snapshot.  Its content is committed, whichever peer sent it."""
+        """Install a peer's snapshot. Any peer may send one, since it only has committed entries."""
         self._set_time(now)
-        assert src != self._state.me, "a snapshot from this very node"
+        assert src != self._state.me, "A node must not receive a snapshot from itself."
         if self._leader is None and self._state.install(snap):
-            self._campaign = None  # it was started with another log
+            self._campaign = None  # The campaign was based on the old log.
             self._status_is_due = True
             self._follower.accept(snap.index)
             self._follower.persisted()
             self._learn_commit(snap.index)
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:
-        """Note how a snapshot transfer to a peer has ended."""
+        """Record the result of a snapshot transfer to a peer."""
         self._set_time(now)
         if self._leader is not None:
             self._leader.snapshot_sent(to, index, ok=ok)
 
     def set_disk_space(self, ok: bool) -> None:
-        """Without room, refuse proposals and try to transfer the leadership."""
+        """Record whether the disk has space.
+
+        A full leader rejects proposals and tries to hand over.
+        """
         self._state.has_space = ok
         if self._leader is not None:
             self._leader.retry_space = 0
@@ -213,7 +216,7 @@ class ReplicatedCore(Roles):
     # Recovery
 
     def _recover(self) -> None:
-        """Repeat promises that this disk may have lost, and vote again when nothing is missing."""
+        """Renew the promises that the disk may have lost, and resume voting once caught up."""
         state, healing, follower = self._state, self._repair, self._follower
         forgotten = healing.forgotten
         if forgotten is None:
@@ -228,7 +231,7 @@ class ReplicatedCore(Roles):
     # Output
 
     def ready(self) -> Ready | None:
-        """Return what to do now; None if there is nothing."""
+        """Return the pending work for the driver, or None if there is none."""
         state = self._state
         if state.journal.suspect:
             self._recover()

@@ -1,15 +1,16 @@
-"""Elections: how a member changes between following, campaigning and leading.
+"""Elections and the transitions between follower, candidate and leader.
 
-A member follows, asks for promises (in the state ``pre``, only whether they would be given), or
-leads.  It never has both a ``_leader`` and a ``_campaign``.  A leader or a candidate has durably
-promised its own ballot before any other member hears of it.
+A member never has both a ``_leader`` and a ``_campaign``. A candidate durably promises its own
+ballot before it requests votes for that ballot.
 
-PreVote (Ongaro's thesis, section 9.6) prevents a member that nobody misses from disturbing the
-others.  Voters are loyal to a leader that they have heard within T.  A leader that hears no
-majority says so, and then a member that does may start an election at once (the quorum-connected
-criterion of OmniPaxos, EuroSys 2023).  A leader without a majority steps down after 1.5 T
-(CheckQuorum, thesis, section 6.2).  T grows with the pauses that are usual here
-(``election_timeout``).  Members do not wait for it if the process of the leader has ended.
+PreVote (Ongaro's thesis, section 9.6) prevents a disconnected member from disrupting the cluster.
+Voters reject candidates while they have had contact with a leader within the election timeout T. A
+leader that has lost its quorum reports this in its appends, and a member that can reach a quorum
+may then start an election immediately (the quorum-connected criterion of OmniPaxos, EuroSys 2023).
+A leader without a quorum steps down after 1.5 T (CheckQuorum, thesis, section 6.2).
+
+T adapts to the observed pauses (see ``election_timeout``). Members skip the timeout if the leader's
+process has exited.
 """
 
 from abc import ABC, abstractmethod
@@ -39,7 +40,7 @@ from waypost._consensus.core.settings import Settings
 
 
 class Roles(ABC):
-    """The role of one member, and its changes."""
+    """Manages a member's current role and the transitions between roles."""
 
     def __init__(
         self,
@@ -64,19 +65,20 @@ class Roles(ABC):
         wait = int(draw() * election)
         self._election_at: Ns = now + (wait if is_new else election + wait)
         is_first = state.journal.promised == Ballot(epoch.number, 1, me)
-        # If the log, or a snapshot, has entries of this epoch, it has had a leader already.
+        # If the log or the snapshot has entries from this epoch, the epoch has already had a
+        # leader.
         if may_lead_first and is_first and state.log.last < epoch.first and not self._is_damaged:
             self._lead_first()
 
-    # What Raft and Multi-Paxos do differently
+    # Hooks that Raft and Multi-Paxos implement differently
 
     @abstractmethod
     def _admits(self, ballot: Ballot) -> bool:
-        """Whether this member has promised nothing higher than ``ballot``."""
+        """Return True if this member has not promised a ballot higher than ``ballot``."""
 
     @abstractmethod
     def _credentials(self) -> tuple[Ballot, Index]:
-        """Return what decides which of two logs is better."""
+        """Return the (ballot, last index) pair that determines which of two logs is more recent."""
 
     @abstractmethod
     def _on_prepare(self, src: Nid, message: Prepare) -> None:
@@ -88,15 +90,15 @@ class Roles(ABC):
 
     @abstractmethod
     def _elected(self, campaign: Campaign) -> None:
-        """Become the leader if everything needed is here: a majority has promised."""
+        """Become the leader after a quorum has promised, if the protocol's conditions are met."""
 
     @abstractmethod
     def _lead_first(self) -> None:
-        """Lead the first ballot of an epoch, in which nothing can have been accepted yet."""
+        """Become the leader of the epoch's first ballot, which has no accepted entries yet."""
 
     @abstractmethod
     def _renewed_promise(self, forgotten: Ballot) -> Ballot:
-        """Return what to promise if promises up to ``forgotten`` may have been lost."""
+        """Return the ballot to promise if promises up to ``forgotten`` may have been lost."""
 
     @property
     def _role(self) -> Role:
@@ -129,28 +131,27 @@ class Roles(ABC):
         state = self._state
         half = state.settings.election // 2
         if now - state.now > half and now - self.deadline > half:
-            # There was no call for so long that the process must have been paused.  Messages that
-            # wait unread may show that the leader is alive.
+            # A gap this long means that the process was paused. Delay the timeouts, because unread
+            # messages may show that the leader is alive.
             state.now = now
             if self._leader is not None:
                 self._leader.resume()
             else:
                 wait = half + int(state.draw() * half)
                 self._election_at = max(self._election_at, now + wait)
-        assert now >= state.now, f"time went back from {state.now} to {now}"
+        assert now >= state.now, f"Time went backward from {state.now} to {now}."
         state.now = now
 
     def _reset_election_timer(self) -> None:
-        """Set a random time for an election, in case no leader is heard from until then."""
+        """Restart the election timer with a randomized timeout."""
         state = self._state
         limit = state.election_timeout.limit
         self._election_at = state.now + limit + int(state.draw() * limit)
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
-        """The process of ``nid`` has ended.  If it led, start an election without the usual wait.
+        """Schedule an early election if the exited node ``nid`` was the leader.
 
-        The members do so one after the other, in the order of their ids, so that votes are not
-        split.
+        Members stagger their elections in node id order to avoid split votes.
         """
         self._set_time(now)
         state, follower = self._state, self._follower
@@ -176,7 +177,7 @@ class Roles(ABC):
         return not self._is_damaged and not is_stalled
 
     def _is_loyal_against(self, src: Nid) -> bool:
-        """Whether this voter has a living leader that a vote for ``src`` would disturb."""
+        """Return True if a vote for ``src`` would disrupt a live leader."""
         state = self._state
         if self._leader is not None:
             return self._leader.is_connected
@@ -188,7 +189,7 @@ class Roles(ABC):
         )
 
     def _try_election(self) -> None:
-        """Ask whether this member would be elected, because there seems to be no leader."""
+        """Start a pre-vote after the election timer has expired."""
         self._reset_election_timer()
         if self._campaign is not None:
             self._campaign = None
@@ -209,8 +210,8 @@ class Roles(ABC):
             for nid in state.peers:
                 state.send(nid, message)
         else:
-            # It promises its own ballot first, so that it cannot use this ballot again after a
-            # crash.
+            # Persist the promise before sending requests, so that the ballot is never reused after
+            # a crash.
             self._reset_election_timer()
             self._follower.lose_leader()
             journal.promise(ballot)
@@ -245,7 +246,7 @@ class Roles(ABC):
             self._elected(campaign)
 
     def _on_handoff(self, src: Nid, message: Handoff) -> None:
-        """Start an election at once, because the leader wants this member to lead."""
+        """Start an election immediately, because the leader is handing over to this node."""
         follower, state = self._follower, self._state
         is_ours = follower.leader == src and follower.ballot == message.ballot
         if is_ours and self._leader is None and state.has_space and self._may_campaign:
@@ -262,7 +263,7 @@ class Roles(ABC):
         self._status_is_due = True
 
     def _put(self, kind: int, payload: bytes = b"") -> Index:
-        """Append an entry of this leader."""
+        """Append a new entry in the leader's ballot and return its index."""
         assert self._leader is not None
         log = self._state.log
         entry = encode(log.last + 1, self._leader.ballot, kind, payload, log.chain)
@@ -278,24 +279,26 @@ class Roles(ABC):
                 self._learn_commit(leader.committed)
             leader.serve()
         elif not message.ok and message.ballot > leader.ballot:
-            # A member that has promised a higher ballot to another one cannot follow a lower one
-            # again.  Only a still higher ballot includes it (etcd#8501).
+            # The peer has promised a higher ballot and can never follow this ballot again. Only a
+            # new election with an even higher ballot brings it back (etcd#8501).
             self._state.note_ballot(message.ballot)
             self._step_down(soon=True)
 
     def _count(self) -> None:
-        """Commit and answer what the acks and this disk allow."""
+        """Advance the commit index and serve the confirmed reads."""
         leader = self._leader
         assert leader is not None
         self._learn_commit(leader.committed)
         leader.serve()
 
     def _learn_commit(self, index: Index) -> None:
-        """Note that everything up to ``index`` is committed, and answer the proposals."""
+        """Advance the commit index to ``index`` and resolve the affected proposals."""
         state = self._state
         if index <= state.commit:
             return
-        assert index <= state.log.last, f"{index} is committed and the log ends at {state.log.last}"
+        assert index <= state.log.last, (
+            f"Commit index {index} is beyond the last entry {state.log.last}."
+        )
         was_sealed = state.sealed
         state.commit = index
         answers, sealed = state.answers, state.sealed
@@ -329,7 +332,7 @@ class Roles(ABC):
     # Following
 
     def _follow(self, ballot: Ballot, leader: Nid) -> Follower:
-        """Follow ``leader`` in ``ballot``.  Nothing higher is promised here."""
+        """Follow ``leader`` in ``ballot``. No higher ballot may have been promised."""
         if self._leader is not None:
             self._step_down(soon=False)
         follower = self._follower
@@ -345,7 +348,7 @@ class Roles(ABC):
         return follower
 
     def _heard(self, follower: Follower, message: Append) -> None:
-        """Note what every append says, apart from its entries."""
+        """Process an append's heartbeat fields, campaigning early if the leader has no quorum."""
         follower.hear(message)
         state = self._state
         if not follower.leader_is_connected:
@@ -353,7 +356,7 @@ class Roles(ABC):
             self._election_at = min(self._election_at, soon)
 
     def _step_down(self, *, soon: bool) -> None:
-        """Stop leading.  With ``soon``, start an election with a higher ballot at once."""
+        """Step down as leader. If ``soon`` is set, start a new election within one heartbeat."""
         leader, state = self._leader, self._state
         assert leader is not None
         leader.fail_reads()
@@ -366,7 +369,7 @@ class Roles(ABC):
             self._election_at = state.now + int(state.draw() * state.settings.heartbeat)
 
     def _defer_to(self, ballot: Ballot) -> None:
-        """Become a mere voter in the higher ballot of another candidate."""
+        """Stop leading, campaigning or following, because another candidate has a higher ballot."""
         if self._leader is not None and ballot > self._leader.ballot:
             self._step_down(soon=False)
         if self._campaign is not None and not self._campaign.is_pre:

@@ -1,13 +1,12 @@
-"""The core of a single node: the smallest one that fulfils the contract.
+"""The single-node core, which is the smallest implementation of the contract.
 
-The node alone is the quorum, so an entry is committed once it is durable, and not before.  Neither
-a ``Done`` nor a read may reveal an entry that a power loss could still undo (etcd-io/raft#105).
-Several proposals may be under way; each ``ready`` returns one write with everything since the last
-one.
+The node is its own quorum, so an entry is committed exactly when it is durable. Neither a ``Done``
+nor a read may reveal an entry that a power loss could still undo (etcd-io/raft#105). Several
+proposals may be in flight, and each call to ``ready`` batches the new entries into one write.
 
-``snap.index <= applied <= commit <= durable <= last`` always holds.  After a restart, everything
-that recovery found is committed.  The round of the ballot grows with every start.  So if an index
-was lost with a disk and is filled again, the same (index, ballot) does not occur twice.
+``snap.index <= applied <= commit <= durable <= last`` always holds. After a restart, every
+recovered entry is committed. The ballot's round increases on every start, so an (index, ballot)
+pair is never reused, even if an entry is lost from disk and its index is filled again.
 """
 
 from collections import deque
@@ -37,22 +36,24 @@ from waypost._consensus.core.entry import encode
 from waypost.errors import Invalid, ProtocolViolation
 
 UNCOMMITTED_BYTES_MAX = 16 << 20
+"""Bounds the memory used by proposals while the disk is slow. Replicated cores use the same limit.
+"""
 
 
 class SoloCore:
-    """The core of a cluster with one node."""
+    """The core of a single-node cluster."""
 
     def __init__(
         self, me: Nid, boot: Boot, *, uncommitted_bytes_max: int = UNCOMMITTED_BYTES_MAX
     ) -> None:
-        assert me > 0, "0 is not a node id"
+        assert me > 0, "A node id must be positive."
         is_damaged = boot.suspect or len(boot.faulty) > 0
-        assert not is_damaged, "a cluster of one cannot repair its log: open it without peers"
+        assert not is_damaged, "A single node cannot repair its log. Open the log without peers."
         promised = boot.hard.promised
         self._me = me
         self._ballot = Ballot(max(promised.epoch, 1), promised.round + 1, me)
         self._snap = boot.snap
-        self._log = list(boot.entries)  # the entries after _snap, without a gap
+        self._log = list(boot.entries)  # The contiguous entries after _snap.
         self._chain = self._log[-1].chain if self._log else boot.snap.chain
         self._seal = self._find_seal()
         self._last = boot.snap.index + len(self._log)
@@ -63,10 +64,11 @@ class SoloCore:
         self._has_space = True
         self._uncommitted_bytes = 0
         self._uncommitted_bytes_max = uncommitted_bytes_max
-        self._waiting: deque[tuple[Index, Token, int]] = deque()  # index, token, payload bytes
+        # (index, request id, payload size)
+        self._waiting: deque[tuple[Index, Token, int]] = deque()
         self._unwritten: list[Entry] = []
         self._seq: Seq = 0
-        self._writing: deque[tuple[Seq, Index]] = deque()  # writes under way, with their last entry
+        self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
         self._unwritten_snap: Snap | None = None
         self._hard_is_due = True
         self._status_is_due = True
@@ -86,12 +88,12 @@ class SoloCore:
 
     @property
     def deadline(self) -> Ns:
-        """Never: a single node waits for nobody."""
+        """Always ``FOREVER``, because a single node has no timers."""
         return FOREVER
 
     @property
     def status(self) -> Status:
-        """The present progress; a single node always leads."""
+        """The current log progress. A single node is always the leader."""
         return Status(
             role="leader",
             ballot=self._ballot,
@@ -107,26 +109,26 @@ class SoloCore:
         return 0 < self._seal <= self._commit
 
     def tick(self, now: Ns) -> None:
-        """Do nothing but set the time."""
+        """Advance the clock."""
         self._set_time(now)
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
-        """Raise ``ProtocolViolation``: a single node has no peers."""
+        """Raise ``ProtocolViolation``, because a single node has no peers."""
         self._set_time(now)
         raise ProtocolViolation(
-            f"node {src} sent {type(message).__name__} to a cluster of one: it has no members but "
-            f"node {self._me}; check that address"
+            f"Node {src} sent {type(message).__name__} to a single-node cluster whose only member "
+            f"is node {self._me}. Check the address that the sender uses."
         )
 
     def propose(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Append a batch.  Refuse it if the epoch is sealed, the disk is full or too much waits.
+        """Append a batch, unless the epoch is sealed, the disk is full or the backlog is too large.
 
-        A batch is never refused for its own size if nothing else waits.
+        The size limit does not apply if no other proposal is pending.
         """
         self._append(now, KIND_BATCH, payload, token)
 
     def seal(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Append the Seal.  From now on, everything is refused."""
+        """Append the Seal entry that ends this epoch. Later proposals are rejected."""
         self._append(now, KIND_SEAL, payload, token)
 
     def _append(self, now: Ns, kind: int, payload: bytes, token: Token) -> None:
@@ -151,9 +153,10 @@ class SoloCore:
             self._seal = entry.index
 
     def read(self, now: Ns, token: Token) -> None:
-        """Confirm a read at once at the commit index, because nothing newer was ever revealed.
+        """Confirm a read immediately at the commit index, since no later entry has been revealed.
 
-        After the Seal, reads fail here, because the next epoch may have continued elsewhere.
+        Reads fail once the epoch is sealed, because the next epoch may have continued on other
+        nodes.
         """
         self._set_time(now)
         if self._is_sealed:
@@ -162,22 +165,22 @@ class SoloCore:
             self._reads.append((token, self._commit))
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Raise ``Invalid`` unless ``to`` is this node: there is no other one."""
+        """Raise ``Invalid`` unless ``to`` is this node, which is the only member."""
         self._set_time(now)
         if to != self._me:
             raise Invalid(
-                f"transfer: node {to} is not a member of this cluster of one: add it first",
+                f"Node {to} is not a member of this single-node cluster. Add it first.",
                 field="transfer",
             )
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:  # noqa: ARG002
-        """Do nothing but set the time: there is no other leader."""
+        """Only advance the clock, because a single node has no peers."""
         self._set_time(now)
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """Commit what has become durable."""
+        """Commit the entries that have become durable."""
         self._set_time(now)
-        assert seq <= self._seq, f"write {seq} was never handed out, the last one is {self._seq}"
+        assert seq <= self._seq, f"Write {seq} was never issued. The last write is {self._seq}."
         writing = self._writing
         while writing and writing[0][0] <= seq:
             self._durable = writing.popleft()[1]
@@ -191,54 +194,56 @@ class SoloCore:
                 self._status_is_due = True
 
     def applied(self, now: Ns, index: Index) -> None:
-        """Move the index up to which a snapshot may be taken."""
+        """Advance the applied index, up to which a snapshot may be taken."""
         self._set_time(now)
         assert self._applied <= index <= self._commit, (
-            f"applied {index} is outside {self._applied} to {self._commit}"
+            f"Applied index {index} is outside {self._applied} to {self._commit}."
         )
         self._applied = index
 
     def entries(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return entries from memory; compacted ones are gone."""
+        """Return the entries from ``first`` to ``last``, inclusive. They must not be compacted."""
         snapped = self._snap.index
         assert snapped < first <= last + 1 <= self._last + 1, (
-            f"entries {first} to {last} are outside {snapped + 1} to {self._last}"
+            f"Entries {first} to {last} are outside {snapped + 1} to {self._last}."
         )
         return self._log[first - snapped - 1 : last - snapped]
 
     def snap(self, index: Index) -> Snap:
-        """Return the identity of a snapshot of the state right after ``index`` was applied."""
+        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if index == self._snap.index:
             return self._snap
-        assert index <= self._applied, f"{index} is not applied, only {self._applied} is"
+        assert index <= self._applied, f"Index {index} is beyond the applied index {self._applied}."
         entry = self.entries(index, index)[0]
         return Snap(index, entry.ballot, entry.kind, entry.chain)
 
     def compact(self, snap: Snap) -> None:
         """Drop the log up to ``snap`` from memory, and record the snapshot in the next write."""
-        assert snap == self.snap(snap.index), f"{snap} is not of this log"
+        assert snap == self.snap(snap.index), f"{snap} does not belong to this log."
         if snap.index > self._snap.index:
             del self._log[: snap.index - self._snap.index]
             self._snap = snap
             self._unwritten_snap = snap
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:
-        """Raise ``ProtocolViolation``: a single node has no peers."""
+        """Raise ``ProtocolViolation``, because a single node has no peers."""
         self._set_time(now)
-        raise ProtocolViolation(f"node {src} sent a snapshot at {snap.index} to a cluster of one")
+        raise ProtocolViolation(
+            f"Node {src} sent a snapshot at index {snap.index} to a single-node cluster."
+        )
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, ok: bool) -> None:
-        """Fail: this core never asks for a snapshot transfer."""
-        raise AssertionError(f"at {now}: a snapshot at {index} for node {to} ({ok=}) was not asked")
+        """Raise ``AssertionError``, because this core never requests a snapshot transfer."""
+        raise AssertionError(f"Snapshot {index} for node {to} was never requested ({ok=}, {now=}).")
 
     def set_disk_space(self, ok: bool) -> None:
-        """Refuse proposals while the disk is full; accepted ones continue."""
+        """Reject new proposals while the disk is full. Accepted proposals still complete."""
         self._has_space = ok
 
     def ready(self) -> Ready | None:
-        """Return one write with everything since the last one, and all answers."""
+        """Return the pending write and results, or None if there are none."""
         write = self._next_write()
-        # The commit index never moves without one of these, because every entry has a token.
+        # The commit index needs no separate check, because every commit also adds a result.
         is_due = self._done or self._reads or self._reads_failed or self._status_is_due
         if write is None and not is_due:
             return None
@@ -269,5 +274,5 @@ class SoloCore:
         return write
 
     def _set_time(self, now: Ns) -> None:
-        assert now >= self._now, f"time went back from {self._now} to {now}"
+        assert now >= self._now, f"Time went backward from {self._now} to {now}."
         self._now = now

@@ -1,1 +1,1 @@
-"""One member of the log over all its epochs: membership, handover and catch-up.  No I/O."""
+"""Membership changes, epoch handover and catch-up for one node, implemented without I/O."""

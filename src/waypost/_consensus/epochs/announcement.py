@@ -1,7 +1,7 @@
-"""Announces the newest epoch to the nodes concerned, until that epoch is released.
+"""Announce the newest epoch to its old and new members until the epoch is released.
 
-Every node that knows of an epoch announces it, because new members cannot ask for an epoch that
-they have never heard of.
+Every node that has learned of the epoch announces it, because a new member has no other way to
+discover that the epoch exists.
 """
 
 from collections.abc import Iterable
@@ -9,11 +9,13 @@ from collections.abc import Iterable
 from waypost._consensus.core.contract import FOREVER, Nid, Ns
 
 FIRST_WAIT: Ns = 50_000_000
+"""The first retry delay. It is short because a lost announcement can stall writes."""
 LAST_WAIT: Ns = 2_000_000_000
+"""The maximum retry delay, which limits the traffic sent to nodes that are down."""
 
 
 class Announcement:
-    """The announcements of one node.  The wait between two rounds doubles each time."""
+    """Schedules a node's epoch announcements with exponential backoff."""
 
     def __init__(self) -> None:
         self.deadline: Ns = FOREVER
@@ -22,26 +24,26 @@ class Announcement:
 
     @property
     def is_active(self) -> bool:
-        """Whether an epoch is being announced."""
+        """True while an epoch is being announced."""
         return self.deadline != FOREVER
 
     def start(self, now: Ns) -> None:
-        """Announce a newer epoch to everybody."""
+        """Start announcing a new epoch to all peers."""
         self.deadline = now
         self._wait = FIRST_WAIT
         self._informed.clear()
 
     def stop(self) -> None:
-        """The epoch is released.  A node that does not know it yet is told when it contacts us."""
+        """Stop announcing. Peers that missed the epoch receive it when they contact this node."""
         self.deadline = FOREVER
 
     def mark_informed(self, nid: Nid) -> None:
-        """Remember that this node knows the epoch already."""
+        """Record that node ``nid`` already has the epoch."""
         if self.is_active:
             self._informed.add(nid)
 
     def next_targets(self, now: Ns, targets: Iterable[Nid]) -> list[Nid]:
-        """Return the nodes to inform now, and set the time of the next round."""
+        """Return the nodes to notify now, and schedule the next round."""
         self.deadline = now + self._wait
         self._wait = min(2 * self._wait, LAST_WAIT)
         return [nid for nid in targets if nid not in self._informed]

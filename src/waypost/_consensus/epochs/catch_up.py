@@ -1,8 +1,7 @@
-"""How a node without a core fetches committed entries from its peers.
+"""Fetch committed entries from peers on a learner (a node without a core).
 
-One ``Fetch`` is under way at a time, and only the answer to it triggers the next one.  Duplicate
-messages therefore do not multiply.  The entries in an answer are used in any case, because they are
-committed.
+One ``Fetch`` is in flight at a time, and only its response triggers the next request, so duplicated
+messages do not multiply. Entries from any response are used, because they are committed.
 """
 
 from collections.abc import Callable
@@ -15,11 +14,14 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import Fetch, Fetched
 
 STALE_AFTER_ELECTIONS = 4
-"""If an answer is older than this, the peer that sent it is probably cut off itself."""
+"""If a peer's data is older than this many election timeouts, the peer is probably partitioned.
+
+The limit leaves time for a normal election.
+"""
 
 
 class CatchUp:
-    """Fetches from one peer, and turns to the next one if that does not answer or is behind."""
+    """Fetches entries from one peer, and switches peers if that peer times out or lags."""
 
     def __init__(
         self, log: Handover, outbox: Outbox, election: Ns, draw: Callable[[], float]
@@ -32,18 +34,18 @@ class CatchUp:
         self._position = 0
         self._sent: Ns = -1
         self.deadline: Ns = FOREVER
-        """When the next ``Fetch`` is due because there was no answer, or none was sent yet."""
+        """The time at which to send the first ``Fetch`` or retry the current request."""
         self._freshness = Freshness()
         self.leader: Nid = 0
-        """The leader, as far as the answers say."""
+        """The leader reported in the latest response, or 0 if unknown."""
 
     @property
     def fresh(self) -> Ns:
-        """The state here is at least as new as what was committed at this time of our clock."""
+        """The local time up to which all committed entries are known to be applied."""
         return self._freshness.at
 
     def applied(self, index: Index) -> None:
-        """The state machine has applied everything up to ``index``."""
+        """Record that the state machine has applied all entries up to ``index``."""
         self._freshness.applied(index)
 
     @property
@@ -51,7 +53,7 @@ class CatchUp:
         return self._targets[self._position % len(self._targets)]
 
     def start(self, now: Ns) -> None:
-        """Start to fetch from the peers of the newest epoch; keep the present peer if possible."""
+        """Start fetching from the newest epoch's peers, keeping the current peer if possible."""
         self._freshness.applied(self._log.applied)
         current = self._target if self._targets else 0
         self._targets = targets = tuple(self._log.known.peers)
@@ -63,12 +65,12 @@ class CatchUp:
             self._position = int(self._draw() * len(targets))
 
     def stop(self) -> None:
-        """Stop fetching: this node has a core now."""
+        """Stop fetching, because this node now runs a core."""
         self._targets = ()
         self.deadline = FOREVER
 
     def tick(self, now: Ns) -> None:
-        """Fetch from the next peer, because the present one did not answer in time."""
+        """Send a ``Fetch``, switching to the next peer if the previous request timed out."""
         if self._sent >= 0:
             self._position += 1
         self._ask(now)
@@ -88,7 +90,7 @@ class CatchUp:
         log, learner_log = self._log, self._log.learner_log
         known = log.known
         if learner_log is None or known.newest is None:
-            return  # an answer to a request from before a restart
+            return  # The request was sent before a restart.
         if message.released and message.number == known.number:
             log.release(message.number)
         before = learner_log.commit
@@ -106,7 +108,7 @@ class CatchUp:
             if log.commit == before and (known.coming is not None or not is_fresh):
                 self._position += 1
             elif self.leader in self._targets:
-                # The leader has new entries first, and must know which nodes want to become
+                # Prefer the leader, which has new entries first and needs to track prospective
                 # members.
                 self._position = self._targets.index(self.leader)
             self._ask(now)

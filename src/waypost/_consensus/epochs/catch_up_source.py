@@ -1,8 +1,8 @@
-"""Sends committed entries to the learners, the nodes that have no core.
+"""Send committed entries to learners (nodes without a core).
 
-A learner sends a ``Fetch`` once and then gets entries as they are committed.  One ``Fetched`` at a
-time is under way to each learner, and its next ``Fetch`` says what arrived, so a lost or duplicate
-message costs one round trip.  A learner that has been silent for too long is forgotten.
+A learner long-polls with ``Fetch`` and receives entries as they are committed. At most one
+``Fetched`` is in flight per learner, and the next ``Fetch`` acknowledges it, so a lost or
+duplicated message costs one round trip. Learners that stay silent for too long are dropped.
 """
 
 import msgspec
@@ -13,29 +13,34 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import Fetch, Fetched
 
 FETCHED_BYTES_MAX = 1 << 20
+"""The size limit for one response, so that catch-up does not delay other messages for long."""
 FORGOTTEN_AFTER_ELECTIONS = 20
+"""A learner is dropped after this many silent election timeouts.
+
+A live learner retries once per timeout, so this tolerates many lost requests.
+"""
 
 
 class Learner(msgspec.Struct):
-    """A node without a core, as this node knows it."""
+    """The state that this node tracks for one learner."""
 
     commit: Index
-    """It has everything up to this index."""
+    """The index up to which the learner has the log."""
     echo: Ns
     number: int
-    """The newest epoch that it knew of when it sent this."""
+    """The newest epoch number that the learner reported."""
     has_voted: bool
     heard: Ns
     due: Ns
-    """When to send an answer even if there is nothing new."""
+    """The time at which to respond even if there are no new entries."""
     is_answered: bool = False
-    """Whether an answer is under way.  The next one waits for its next ``Fetch``."""
+    """True if the learner's last ``Fetch`` has been responded to."""
     snapshot: Index = 0
-    """The index of the snapshot that is being sent to it; 0 if there is none."""
+    """The index of the snapshot being sent to the learner, or 0 if there is none."""
 
 
 class CatchUpSource:
-    """The learners that fetch from one node."""
+    """Serves the learners that fetch entries from this node."""
 
     def __init__(self, log: Handover, outbox: Outbox, heartbeat: Ns, election: Ns) -> None:
         self._log = log
@@ -47,17 +52,17 @@ class CatchUpSource:
 
     @property
     def deadline(self) -> Ns:
-        """When the next answer is due."""
+        """The time at which the next response is due."""
         learners = self.learners
         return min([learner.due for learner in learners.values()]) if learners else FOREVER
 
     @property
     def is_due(self) -> bool:
-        """Whether there are new entries for the learners."""
+        """True if there are new entries to send to learners."""
         return self._served != self._log.handed and bool(self.learners)
 
     def on_fetch(self, now: Ns, nid: Nid, fetch: Fetch) -> None:
-        """Note a ``Fetch``.  ``send_entries`` answers it, at once or later."""
+        """Record a ``Fetch`` request. ``send_entries`` sends the response."""
         learner = self.learners.get(nid)
         due = now + self._heartbeat
         if learner is None:
@@ -66,7 +71,7 @@ class CatchUpSource:
             )
             return
         if fetch.number < learner.number:
-            return  # a newer ``Fetch`` overtook this one
+            return  # A newer request has already arrived.
         learner.commit, learner.echo = fetch.commit, fetch.sent
         learner.number, learner.has_voted = fetch.number, fetch.has_voted
         learner.heard, learner.due, learner.is_answered = now, due, False
@@ -74,9 +79,9 @@ class CatchUpSource:
             learner.snapshot = 0
 
     def send_entries(self, now: Ns, leader: Nid, fresh: Ns) -> None:
-        """Send new entries to the learners, or tell them that there are none.
+        """Send new entries to the learners, or an empty response if a heartbeat is due.
 
-        ``leader`` and ``fresh`` are those of this node.
+        ``leader`` and ``fresh`` come from this node's status.
         """
         log = self._log
         self._served = committed = log.handed
@@ -91,7 +96,7 @@ class CatchUpSource:
             can_take = compacted <= learner.commit < committed and not learner.is_answered
             if can_take or now >= learner.due:
                 learner.is_answered = True
-                learner.due = FOREVER  # until its next ``Fetch``
+                learner.due = FOREVER  # Wait for the learner's next request.
                 self._outbox.send(nid, self._answer(now, learner, leader, fresh))
 
     def _answer(self, now: Ns, learner: Learner, leader: Nid, fresh: Ns) -> Fetched:
@@ -124,11 +129,11 @@ class CatchUpSource:
         return tuple(frames)
 
     def snapshot_sent(self, nid: Nid, *, ok: bool) -> bool:
-        """Note the end of a snapshot transfer; returns False if it was not to a learner."""
+        """Record the end of a snapshot transfer. Return False if ``nid`` is not a learner."""
         learner = self.learners.get(nid)
         if learner is None or not learner.snapshot:
             return False
         if ok:
             learner.commit = max(learner.commit, learner.snapshot)
-        learner.snapshot = 0  # if it lost the snapshot, its next ``Fetch`` says so
+        learner.snapshot = 0  # If the snapshot was lost, the next Fetch reveals that.
         return True

@@ -1,17 +1,17 @@
-"""Takes one node from each epoch to the next.
+"""Move a node from one epoch to the next.
 
-A node runs at most one core.  When the Seal of its epoch is handed out, or a peer announces a newer
-epoch, the node *leaves* its epoch: it stops the core, whose log becomes a plain learner log.  Once
-that log has everything up to the Seal before the newest epoch, the node *starts* that epoch.  One
-atomic write cuts what is left of the old epoch and records the new one.  If the node is a member of
-the new epoch, it then creates a new core.
+A node runs at most one core. When the Seal entry of its epoch is delivered to the driver, or a peer
+announces a newer epoch, the node *leaves* its epoch. It stops the core and keeps the log as a
+learner log. Once that log contains everything up to the Seal before the newest epoch, the node
+*starts* the newest epoch. One atomic write truncates the rest of the old epoch and records the new
+epoch. If the node is a member of the new epoch, it then creates a new core.
 
 Invariants:
 
-* there is either a core or a learner log, never both;
-* an epoch starts only on a log that ends in its Seal, by index and ballot and not by length;
-* no message of an epoch's core leaves before the start of the epoch is durable;
-* nothing after the first committed Seal of an epoch is handed out in that epoch.
+* A node has either a core or a learner log, never both.
+* An epoch starts only if the log ends with the preceding Seal, matched by index and ballot.
+* A core sends no message until the start of its epoch is durable.
+* An epoch never delivers entries that follow its first committed Seal.
 """
 
 from collections import deque
@@ -48,14 +48,17 @@ from waypost._consensus.epochs.tokens import OPENING_ENTRY, Tokens
 from waypost.errors import ProtocolViolation
 
 SEAL_TIMEOUT: Ns = 300_000_000
-"""How long to wait for a Seal from an external log after a peer has announced the next epoch."""
+"""How long to wait for the Seal from an external log after a peer announces the next epoch.
+
+The wait is short because this node cannot join the next epoch in the meantime.
+"""
 
 MakeCore = Callable[[Epoch, Boot, bool], Core]
-"""Creates the core of an epoch.  The last argument says whether it may lead the first ballot."""
+"""A factory for an epoch's core. The last argument is True if it may lead the first ballot."""
 
 
 class Handover:
-    """The epoch, the core and the log of one node."""
+    """Owns a node's current epoch, core and log."""
 
     def __init__(
         self,
@@ -76,29 +79,29 @@ class Handover:
         self._now: Ns = 0
         self.snap = boot.snap
         self.hard = boot.hard
-        self.commit: Index = boot.snap.index  # of what can be handed out
+        self.commit: Index = boot.snap.index  # The last index that may be delivered.
         self.handed: Index = applied
         self.applied: Index = applied
         self.has_space = True
         self.core: Core | None = None
         self.learner_log: LearnerLog | None = None
-        self._base: Seq = 0  # writes before the first one of the present core
-        self._durable: Index = boot.snap.index + len(boot.entries)  # while there is no core
-        self._writing: deque[tuple[Seq, Index]] = deque()  # writes under way, with the log's end
-        self._heard: set[Nid] = set()  # members that have sent something in this epoch
-        self._sealed_by: Epoch | None = None  # the next epoch, whose Seal was just handed out
-        self._awaited: Epoch | None = None  # announced by a peer; the Seal before it is awaited
+        self._base: Seq = 0  # The number of writes before the current core's first write.
+        self._durable: Index = boot.snap.index + len(boot.entries)  # Used only without a core.
+        self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
+        self._heard: set[Nid] = set()  # Members that have sent a message in this epoch.
+        self._sealed_by: Epoch | None = None  # The next epoch, once its Seal is delivered.
+        self._awaited: Epoch | None = None  # An announced epoch whose Seal has not arrived.
         self.deadline: Ns = FOREVER
-        """When to stop waiting for the awaited Seal."""
+        """The time at which to stop waiting for the Seal from the external log."""
 
     def boot(self, now: Ns, boot: Boot) -> None:
-        """Continue after a restart.  An epoch that has started gets its leader by election."""
+        """Resume from the recovered state. After a restart, the leader is always elected."""
         self._now = now
         known, epoch = self.known, self.known.started
         is_lost = known.newest is None and bool(boot.entries)
         if is_lost:
-            # The log was written in some epoch, but the record of that epoch is unreadable.
-            # Without it, this node cannot tell which promises still hold.
+            # The log has entries, but the epoch record is unreadable. Without it, this node cannot
+            # determine which promises still apply.
             self.hard = msgspec.structs.replace(boot.hard, commit=boot.snap.index, suspect=True)
         if epoch is not None:
             self._maybe_release(epoch)
@@ -115,17 +118,17 @@ class Handover:
 
     @property
     def has_voted(self) -> bool:
-        """Whether this node was ever a member: only members make promises."""
+        """True if this node has ever made a promise, which means that it has been a member."""
         return self.hard.promised != NO_BALLOT
 
     @property
     def may_have_voted(self) -> bool:
-        """Whether this node may have been a member.  A disk that lost data cannot rule that out."""
+        """True if this node has been a member, or may have lost the record of being one."""
         return self.has_voted or self.hard.suspect
 
     @property
     def is_removed(self) -> bool:
-        """Whether this node was a member, is not one now, and is no longer needed."""
+        """True if this node is a former member that the cluster no longer needs."""
         known = self.known
         return (
             known.coming is None
@@ -140,21 +143,21 @@ class Handover:
         return self.core.status.durable if self.core is not None else self._durable
 
     def slice(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return the entries from ``first`` to ``last``, both included."""
+        """Return the entries from ``first`` to ``last``, inclusive."""
         if self.core is not None:
             return self.core.entries(first, last)
         assert self.learner_log is not None
         return self.learner_log.slice(first, last)
 
     def set_time(self, now: Ns) -> None:
-        """Set the present time."""
-        assert now >= self._now, f"time went back from {self._now} to {now}"
+        """Advance the clock to ``now``."""
+        assert now >= self._now, f"Time went backward from {self._now} to {now}."
         self._now = now
 
-    # The core's work
+    # Running the core
 
     def advance(self) -> None:
-        """Collect what the core wants done, hand out what is committed, and obey a Seal."""
+        """Queue the core's output and newly committed entries, and leave a sealed epoch."""
         core = self.core
         ready = core.ready() if core is not None else None
         if core is not None and ready is not None:
@@ -164,7 +167,7 @@ class Handover:
         self._leave_if_sealed()
 
     def _step_of(self, core: Core, ready: Ready) -> Step:
-        """Turn the core's requests into a step, with numbers and tokens that span all epochs."""
+        """Convert a ``Ready`` into a ``Step``, renumbering its write to span all epochs."""
         write = ready.write
         if write is not None:
             self._outbox.seq = seq = self._base + write.seq
@@ -196,7 +199,7 @@ class Handover:
         )
 
     def _wrap(self, messages: Sequence[tuple[Nid, CoreMessage]]) -> tuple[tuple[Nid, InEpoch], ...]:
-        """Address a core's messages, and attach the epoch for peers that may not know it."""
+        """Wrap a core's messages, attaching the epoch for peers that may not have it yet."""
         epoch, lineage, heard = self.known.started, self.known.lineage, self._heard
         return tuple(
             [
@@ -214,34 +217,36 @@ class Handover:
         core.receive(self._now, src, message)
 
     def snapshot_sent(self, to: Nid, index: Index, *, ok: bool) -> None:
-        """Tell the core how a snapshot transfer ended, if the receiver is in its epoch."""
+        """Report a snapshot transfer's result to the core if the receiver is a member."""
         epoch, core = self.known.started, self.core
         if core is not None and epoch is not None and to in epoch.members:
             core.snapshot_sent(self._now, to, index, ok)
 
     def persisted(self, seq: Seq) -> None:
-        """Every write up to ``seq`` is durable."""
+        """Record that all writes up to ``seq`` are durable."""
         writing = self._writing
         while writing and writing[0][0] <= seq:
             self._durable = writing.popleft()[1]
         if self.core is not None and seq > self._base:
             self.core.persisted(self._now, seq - self._base)
 
-    # Handing out committed entries
+    # Delivering committed entries
 
     def _handing_out(self) -> Step:
         return Step(entries=self._hand_out(), reads=self._tokens.take_reads(self.handed))
 
     def _hand_out(self) -> tuple[Entry, ...]:
-        """Return the newly committed entries; the Seal of the present epoch is always the last."""
+        """Return the newly committed entries, ending at the current epoch's Seal at the latest."""
         entries = tuple(self.slice(self.handed + 1, self.commit))
         epoch = self.known.started
-        # A node on its way to a later epoch has only committed entries, and already knows where
-        # it is going.  The Seals in between do not matter to it.
+        # A node that is catching up to a later epoch has only committed entries, so it can ignore
+        # the intermediate Seals.
         if epoch is not None and self.known.coming is None:
             for entry in entries:
                 if entry.kind == KIND_SEAL and entry.ballot.epoch == epoch.number:
-                    assert entry.index == self.commit, f"{self.commit} is behind {entry.index}, G9"
+                    assert entry.index == self.commit, (
+                        f"Commit index {self.commit} is past the Seal at {entry.index}."
+                    )
                     proposed = decode_proposed(entry.payload)
                     self._sealed_by = after(epoch, entry.index, entry.ballot, proposed)
         self.handed = self.commit
@@ -255,13 +260,13 @@ class Handover:
             self.release(epoch.number)
 
     def release(self, number: int) -> None:
-        """Note that the epochs before this one are no longer needed."""
+        """Record that the epochs before ``number`` are no longer needed."""
         if number > self.known.released:
             self.known.released = number
             self._outbox.status_is_due = True
 
     def _leave_if_sealed(self) -> None:
-        """Leave the epoch if its Seal was handed out."""
+        """Leave the epoch if its Seal has been delivered."""
         if self._sealed_by is not None:
             epoch, self._sealed_by = self._sealed_by, None
             if epoch.number > self.known.number:
@@ -270,7 +275,7 @@ class Handover:
     # Leaving an epoch
 
     def learn(self, epoch: Epoch, *, is_released: bool = False) -> None:
-        """Learn that an epoch exists.  If it is newer than all known ones, go there."""
+        """Record that ``epoch`` exists, and move to it if it is the newest known epoch."""
         self.known.validate_lineage(epoch)
         if is_released:
             self.release(epoch.number)
@@ -278,10 +283,10 @@ class Handover:
             self._leave_for(epoch)
 
     def _waits_for_seal(self, epoch: Epoch) -> bool:
-        """Whether to stay in this epoch because its Seal will arrive from an external log.
+        """Return True if this node should stay until the external log delivers the Seal.
 
-        Staying is harmless until the next epoch starts here.  And with an external log, only the
-        Seal tells what became of the writes that are still under way.
+        Staying is safe as long as the node has not started the next epoch. With an external log,
+        only the Seal reveals the outcome of the writes that are still in flight.
         """
         started = self.known.started
         if started is None or epoch.number != started.number + 1:
@@ -294,13 +299,13 @@ class Handover:
         return True
 
     def has_heard_of(self, number: int) -> bool:
-        """Whether that epoch is known, even if this node has not gone there yet."""
+        """Return True if epoch ``number`` is known, even if this node has not moved to it yet."""
         return number <= self.known.number or (
             self._awaited is not None and number <= self._awaited.number
         )
 
     def tick(self) -> None:
-        """Stop waiting for the Seal and leave without it."""
+        """Stop waiting for the Seal and leave the epoch without it."""
         if self._awaited is not None:
             self.learn(self._awaited)
 
@@ -314,7 +319,7 @@ class Handover:
         self._tokens.enter_epoch(self.core, self._now, epoch.first_leader)
 
     def _stop_core(self) -> None:
-        """Stop the core after passing on everything that it has decided."""
+        """Drain the core's remaining output, then replace the core with a learner log."""
         core = self.core
         if core is None:
             return
@@ -322,7 +327,7 @@ class Handover:
             self._outbox.step(self._step_of(core, ready))
         if self.handed < self.commit:
             self._outbox.step(self._handing_out())
-        self._sealed_by = None  # it cannot be newer than the epoch that this node leaves for
+        self._sealed_by = None  # The target epoch is at least as new.
         status = core.status
         entries = core.entries(self.snap.index + 1, status.last)
         self.learner_log = LearnerLog(
@@ -336,7 +341,7 @@ class Handover:
     # Starting an epoch
 
     def _try_start(self) -> bool:
-        """Start the coming epoch if the log has everything before it."""
+        """Start the upcoming epoch if the log has all earlier entries. Return True on success."""
         epoch, learner_log = self.known.coming, self.learner_log
         assert epoch is not None
         assert learner_log is not None
@@ -369,22 +374,22 @@ class Handover:
         if not self.has_space:
             core.set_disk_space(False)
         self.commit = max(self.commit, core.status.commit)
-        if self.applied >= boot.snap.index:  # otherwise that snapshot is still being loaded
+        if self.applied >= boot.snap.index:  # Otherwise, the snapshot is still loading.
             core.applied(self._now, self.applied)
         self._propose_opening_entry(core)
 
     def _propose_opening_entry(self, core: Core) -> None:
-        """Propose an empty entry as the leader of an epoch without any, so that it is released."""
+        """If this node leads an empty epoch, propose an empty entry to release the epoch."""
         epoch, status = self.known.started, core.status
         assert epoch is not None
         is_empty = status.last < epoch.first and epoch.number > self.known.released
         if is_empty and status.role == "leader":
             core.propose(self._now, b"", OPENING_ENTRY)
 
-    # The log without a core
+    # The learner log
 
     def take(self, entries: Sequence[Entry]) -> None:
-        """Add fetched entries.  If an epoch ends among them, continue in the next one."""
+        """Append fetched entries, moving to the next epoch whenever they cross a Seal."""
         while entries and (learner_log := self.learner_log) is not None:
             count = count_before(entries, self.known.started, self.known.coming)
             part, entries = entries[:count], entries[count:]
@@ -393,14 +398,14 @@ class Handover:
             self._log_grew(learner_log)
 
     def install(self, src: Nid, snap: Snap, epoch: Epoch) -> None:
-        """Use a peer's snapshot, which is durable here.  ``epoch`` is the newest that it knew."""
+        """Install a peer's locally stored snapshot. ``epoch`` is stored in the snapshot."""
         self.known.validate_lineage(epoch)
         if snap.index >= epoch.first:
             self.release(epoch.number)
         if epoch.number > self.known.number:
             self._leave_for(epoch)
         if snap.index <= self.commit:
-            return  # this node has caught up in the meantime
+            return  # This node has caught up in the meantime.
         learner_log = self.learner_log
         if learner_log is None:
             assert self.core is not None
@@ -415,23 +420,23 @@ class Handover:
         self._log_grew(learner_log)
 
     def _log_grew(self, learner_log: LearnerLog) -> None:
-        """Hand out the new part of the learner log, and start the coming epoch if possible."""
+        """Deliver the learner log's new entries, and start the upcoming epoch if possible."""
         self.commit = learner_log.commit
         if self.handed < self.commit:
             self._outbox.step(self._handing_out())
         coming = self.known.coming
         if coming is not None and not self._try_start() and learner_log.commit >= coming.first - 1:
             raise ProtocolViolation(
-                f"entry {coming.first - 1} is committed, but it is not the one before epoch "
-                f"{coming.number}: this node or the one that announced the epoch has another "
-                "history; check their data directories"
+                f"Committed entry {coming.first - 1} is not the entry that precedes epoch "
+                f"{coming.number}, so this node and the node that announced the epoch have "
+                "different histories. Check their data directories."
             )
         if coming is not None and self.known.coming is None:
             self._tokens.enter_epoch(self.core, self._now, coming.first_leader)
         self._leave_if_sealed()
 
     def compact(self, snap: Snap) -> None:
-        """Drop the log up to a snapshot that is verified and durable."""
+        """Discard the entries covered by a verified, durable snapshot."""
         if snap.index > self.snap.index:
             if self.core is not None:
                 self.core.compact(snap)
@@ -442,7 +447,7 @@ class Handover:
             self.snap = snap
 
     def _write(self, write: Write, restore: Snap | None = None) -> None:
-        """Add a write of this module.  There is no core at such a moment."""
+        """Queue a write while no core is running."""
         learner_log = self.learner_log
         assert learner_log is not None
         if write.hard is not None:
@@ -452,6 +457,6 @@ class Handover:
 
     @property
     def _seq(self) -> Seq:
-        """The number of the next write."""
+        """The sequence number of the next write."""
 
         return self._outbox.seq + 1

@@ -1,7 +1,8 @@
-"""The epochs that a node knows: the one it takes part in, and a newer one that it must still reach.
+"""Track a node's current epoch and the newer epoch that it is catching up to, if any.
 
-All of them have one lineage, that is, one history.  ``coming`` is newer than ``started``.  An epoch
-that was released stays released.
+All epochs belong to the same lineage (cluster history), and ``coming`` is always newer than
+``started``. An epoch is *released* once a quorum of its members has all earlier entries, and it
+then stays released.
 """
 
 from waypost._consensus.core.contract import Nid
@@ -10,17 +11,17 @@ from waypost.errors import ProtocolViolation
 
 
 class KnownEpochs:
-    """The epochs that one node knows."""
+    """The current and upcoming epochs of one node."""
 
     def __init__(self, me: Nid, lineage: int, started: Epoch | None, left: Epoch | None) -> None:
         self._me = me
         self.lineage = lineage
         self.started = started
-        """The epoch that this node takes part in, as a member or a learner."""
+        """The epoch in which this node participates, as a member or a learner."""
         self.coming: Epoch | None = None
-        """The newer epoch that it has left that one for, but whose log it does not have yet."""
+        """A newer epoch that this node cannot start until it has fetched the earlier entries."""
         self.released = 0
-        """The number of the newest epoch that is known to be released."""
+        """The number of the newest epoch known to be released."""
         for epoch in (started, left):
             if epoch is not None:
                 self.validate_lineage(epoch)
@@ -29,35 +30,35 @@ class KnownEpochs:
 
     @property
     def newest(self) -> Epoch | None:
-        """The newest epoch that is known."""
+        """The newest known epoch, or None if no epoch is known."""
         return self.coming or self.started
 
     @property
     def number(self) -> int:
-        """The number of the newest epoch; 0 if none is known."""
+        """The number of the newest known epoch, or 0 if no epoch is known."""
         newest = self.newest
         return newest.number if newest is not None else 0
 
     @property
     def is_released(self) -> bool:
-        """Whether the epochs before the newest one are no longer needed."""
+        """True if the newest epoch no longer depends on the members of earlier epochs."""
         return 0 < self.number <= self.released
 
     @property
     def peers(self) -> dict[Nid, Peer]:
-        """The members of the newest epoch and of the one before it, without this node."""
+        """The members of the two newest epochs, excluding this node."""
         newest = self.newest
         known = {} if newest is None else {**newest.sources, **newest.members}
         return {nid: known[nid] for nid in sorted(known) if nid != self._me}
 
     def is_member(self, epoch: Epoch | None) -> bool:
-        """Whether this node votes in an epoch."""
+        """Return True if this node is a voting member of ``epoch``."""
         return epoch is not None and self._me in epoch.members
 
     def validate_lineage(self, epoch: Epoch) -> None:
-        """Raise ``ProtocolViolation`` if an epoch belongs to another history."""
+        """Raise ``ProtocolViolation`` if ``epoch`` belongs to a different cluster history."""
         if epoch.lineage != self.lineage:
             raise ProtocolViolation(
-                f"epoch {epoch.number} has the lineage {epoch.lineage:#x}, but this cluster has "
-                f"{self.lineage:#x}: check the address of the node that sent it"
+                f"Epoch {epoch.number} has lineage {epoch.lineage:#x}, but this cluster has "
+                f"lineage {self.lineage:#x}. Check the address of the node that sent it."
             )

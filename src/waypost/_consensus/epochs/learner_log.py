@@ -1,7 +1,7 @@
-"""The log at a node that has no core and only follows.
+"""The log of a learner, which is a node that replicates without running a core.
 
-``entries`` follow ``snap`` without a gap, and everything up to ``commit`` is committed.  Entries
-above ``commit`` come from a core that this node has left, and may be replaced.
+``entries`` follow ``snap`` without a gap. Entries up to ``commit`` are committed. Later entries are
+left over from a stopped core and may be replaced.
 """
 
 from collections.abc import Sequence
@@ -21,9 +21,11 @@ class LearnerLog:
         self.snap = snap
         self.entries = list(entries)
         self._faulty: set[Index] = {index for index in faulty if index > snap.index}
-        # An unreadable entry cannot be applied.  The log from there on is fetched again.
+        # An unreadable entry cannot be applied, so the log is fetched again from that index.
         self.commit = max(snap.index, min([commit, *(index - 1 for index in self._faulty)]))
-        assert self.commit <= self.last, f"committed {self.commit}, and the log ends at {self.last}"
+        assert self.commit <= self.last, (
+            f"Commit index {self.commit} is beyond the last entry {self.last}."
+        )
 
     @property
     def last(self) -> Index:
@@ -36,25 +38,25 @@ class LearnerLog:
         return tuple(sorted(self._faulty))
 
     def slice(self, first: Index, last: Index) -> Sequence[Entry]:
-        """Return the entries from ``first`` to ``last``, both included."""
+        """Return the entries from ``first`` to ``last``, inclusive."""
         begin = self.snap.index
         assert begin < first <= last + 1 <= self.last + 1, (
-            f"entries {first} to {last} are outside {begin + 1} to {self.last}"
+            f"Entries {first} to {last} are outside {begin + 1} to {self.last}."
         )
         return self.entries[first - begin - 1 : last - begin]
 
     def at(self, index: Index) -> Snap:
-        """Return the identity of a snapshot taken at ``index``."""
+        """Return the metadata for a snapshot taken at ``index``."""
         if index == self.snap.index:
             return self.snap
         entry = self.slice(index, index)[0]
         return Snap(index, entry.ballot, entry.kind, entry.chain if entry.frame else 0)
 
     def holds_up_to(self, epoch: Epoch) -> bool:
-        """Whether everything before ``epoch`` is here and readable.
+        """Return True if all entries before ``epoch`` are present and readable.
 
-        The ballot of the last entry decides, not its index alone.  That entry is a Seal, except
-        before an epoch that was forced after the loss of a majority.
+        The last of these entries must match by ballot as well as by index. It is a Seal, unless the
+        epoch was forced after a loss of quorum.
         """
         last = epoch.first - 1
         if last <= self.snap.index:
@@ -64,9 +66,9 @@ class LearnerLog:
         return self.entries[last - self.snap.index - 1].ballot == epoch.seal_ballot
 
     def take(self, entries: Sequence[Entry]) -> tuple[Index | None, tuple[Entry, ...]]:
-        """Add committed entries.  The first of them must follow ``commit``.
+        """Add committed entries, which must start at ``commit + 1``.
 
-        Returns what to write: where to cut the log, if at all, and what to append.
+        Return the index at which to truncate the on-disk log (or None) and the entries to append.
         """
         self._check(entries)
         begin = self.snap.index
@@ -91,23 +93,23 @@ class LearnerLog:
         index, chain = self.commit, self.at(self.commit).chain
         for entry in entries:
             header = header_at(entry.frame)
-            assert header is not None, "entries are parsed before they get here"
+            assert header is not None, "Entries must be parsed before they are added."
             if entry.index != index + 1 or (chain and header.prev != chain):
                 raise CorruptData(
-                    f"entry {entry.index} does not follow committed entry {index}: the node "
-                    "that sent it has another log; stop that node and check its data directory"
+                    f"Entry {entry.index} does not follow committed entry {index}, so the sender "
+                    "has a different log. Stop that node and check its data directory."
                 )
             index, chain = entry.index, header.crc
 
     def cut(self, start: Index) -> None:
-        """Drop the log from ``start`` on."""
-        assert start > self.commit, f"entry {start} is committed"
+        """Remove the entries from ``start`` onward."""
+        assert start > self.commit, f"Committed entry {start} must not be removed."
         del self.entries[start - self.snap.index - 1 :]
         self._faulty = {index for index in self._faulty if index < start}
 
     def install(self, snap: Snap) -> Index | None:
-        """Use a snapshot that reaches further; returns where to cut the log on disk, if at all."""
-        assert snap.index > self.commit, f"{snap.index} is committed here already"
+        """Install a newer snapshot. Return the index at which to truncate on disk, or None."""
+        assert snap.index > self.commit, f"Index {snap.index} is already committed."
         begin, first = self.snap.index, self.commit + 1
         cut = None
         if snap.index <= self.last:
@@ -125,7 +127,7 @@ class LearnerLog:
 
     def compact(self, snap: Snap) -> None:
         """Drop the entries that a durable snapshot covers."""
-        assert snap.index <= self.commit, f"a snapshot at {snap.index} of what is not committed"
+        assert snap.index <= self.commit, f"Snapshot {snap.index} covers uncommitted entries."
         if snap.index > self.snap.index:
             self._drop_up_to(snap)
 
@@ -135,7 +137,7 @@ class LearnerLog:
         self.snap = snap
 
     def end_before(self, first: Index) -> Index | None:
-        """Commit everything before ``first`` and drop the rest; returns where to cut on disk."""
+        """Commit the entries before ``first`` and drop the rest. Return the truncation index."""
         start = max(first, self.snap.index + 1)
         cut = start if self.last >= start else None
         if cut is not None:
@@ -144,12 +146,12 @@ class LearnerLog:
         return cut
 
     def with_commit(self, hard: Hard) -> Hard:
-        """Return what to store with an entry: the promises, unchanged, and the commit index."""
+        """Return a copy of ``hard`` with this log's commit index."""
         return Hard(hard.promised, hard.accepted, self.commit, hard.suspect)
 
 
 def count_before(entries: Sequence[Entry], epoch: Epoch | None, coming: Epoch | None) -> int:
-    """Count the entries before the next epoch, which is known or sealed by one of them."""
+    """Return how many of ``entries`` come before the start of the next epoch."""
     for position, entry in enumerate(entries):
         if coming is not None:
             is_end = entry.index == coming.first - 1
@@ -165,7 +167,7 @@ def count_before(entries: Sequence[Entry], epoch: Epoch | None, coming: Epoch | 
 def unreadable(entries: Sequence[Entry], above: Index) -> tuple[Index, ...]:
     """Return the indexes after ``above`` of entries whose payload is damaged or missing.
 
-    Entries up to ``above`` have been applied and need no payload.
+    Entries up to ``above`` have already been applied, so their payloads are not needed.
     """
 
     return tuple(

@@ -1,21 +1,22 @@
-"""One node's part in the log over all epochs.  Drivers use this instead of a core.
+"""One node's view of the replicated log across all epochs.
 
-A member of the present epoch runs a core, and every other node follows the committed log.
-``handover`` takes the node from one epoch to the next.  This module is the interface, and handles
-the messages between nodes that do not belong to a core:
+Drivers use a ``Member`` rather than a core. A voting member of the current epoch runs a core, and
+every other node replicates the committed log as a learner. ``handover`` moves the node between
+epochs. This module provides the interface and handles the peer messages that do not belong to a
+core:
 
-* an epoch is *released* once a majority of its members has everything before it.  Until then, every
-  node that knows the epoch announces it to the old and new members (``announcement``);
-* a node without a core fetches committed entries and gets new ones as they come, so it never counts
-  in a quorum (``catch_up``, ``catch_up_source``);
-* an epoch is ended only if the next one can work (``seal_conditions``).
+* An epoch is *released* once a quorum of its members has all earlier entries. Until then, every
+  node that has the epoch announces it to the old and new members (``announcement``).
+* A learner fetches entries as they are committed and never counts toward a quorum (``catch_up``,
+  ``catch_up_source``).
+* An epoch is sealed only if the next epoch can make progress (``seal_conditions``).
 
-Every token gets exactly one answer, across epochs too.  Writes that arrive while a Seal is under
-way are held back and go into the next epoch.
+Every request gets exactly one result, even across epochs. Writes that arrive while a Seal is
+pending are held back and proposed in the next epoch.
 
-This module knows no protocol: ``make_core`` creates the cores.  It has no clock, no I/O and no
-randomness of its own.  Sources: Lamport, Malkhi and Zhou, "Stoppable Paxos" (2008); OmniPaxos
-(EuroSys 2023); Delos (OSDI 2020).
+The module is independent of the consensus protocol, because ``make_core`` creates the cores. Time
+and randomness are passed in, and there is no I/O. Sources: Lamport, Malkhi and Zhou, "Stoppable
+Paxos" (2008); OmniPaxos (EuroSys 2023); Delos (OSDI 2020).
 """
 
 from collections.abc import Callable, Mapping
@@ -53,7 +54,7 @@ __all__ = ["MakeCore", "Member", "MemberStatus", "Step"]
 
 
 class Member:
-    """One node of the log.  Its driver has the obligations that ``consensus.core`` describes."""
+    """One node of the replicated log. Its driver must follow the rules in ``core.contract``."""
 
     def __init__(
         self,
@@ -67,8 +68,8 @@ class Member:
         draw: Callable[[], float],
         settings: Settings,
     ) -> None:
-        """``applied`` is the index of the state machine: that of ``boot.snap``, or 0."""
-        assert me > 0, "0 is not a node id"
+        """Create a member. ``applied`` is the state machine's index: ``boot.snap.index`` or 0."""
+        assert me > 0, "A node id must be positive."
         self._me = me
         self._lineage = lineage
         self._now = now
@@ -91,7 +92,7 @@ class Member:
             lineage, settings.election, draw, self._outbox, self._tokens
         )
         self._acted_on = (0, False)
-        """The newest epoch at the last ``_follow_up``, and whether a core was running."""
+        """The newest epoch number at the last ``_follow_up``, and whether a core was running."""
         self._is_retired = False
         self._living = LivePeers(2 * settings.election)
         self._log.boot(now, boot)
@@ -114,7 +115,7 @@ class Member:
 
     @property
     def status(self) -> MemberStatus:
-        """The present role and progress."""
+        """The current role and log progress."""
         log, known = self._log, self._known
         core, learner_log = log.core, log.learner_log
         learners = tuple((nid, learner.commit) for nid, learner in self._source.learners.items())
@@ -146,22 +147,22 @@ class Member:
 
     @property
     def _leader(self) -> Nid:
-        """The leader, or the node that will probably lead; 0 if none is known."""
+        """The current or expected leader, or 0 if unknown."""
         if self._log.core is not None:
             return self._log.core.status.leader
         newest = self._known.newest
         return self._catch_up.leader or (newest.first_leader if newest is not None else 0)
 
-    # What a driver asks for
+    # Requests from the driver
 
     def begin_epoch(self, now: Ns, epoch: Epoch) -> None:
-        """Begin with this epoch: a new cluster starts, or a peer has told about it."""
+        """Move to ``epoch``, which either bootstraps a cluster or was received from a peer."""
         self._set_time(now)
         self._log.learn(epoch)
         self._follow_up()
 
     def peer_connected(self, now: Ns, nid: Nid) -> None:
-        """A connection to this node is open: exchange the newest epoch."""
+        """Exchange the newest epoch with a peer that has just connected."""
         self._set_time(now)
         if self._known.newest is None:
             self._outbox.send(nid, AskEpoch(self._lineage, 0))
@@ -169,19 +170,19 @@ class Member:
             self._announce_to(nid)
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
-        """The process of this node has probably ended: nothing listens at its address any more."""
+        """Report that node ``nid`` has probably exited, because it refuses connections."""
         self._set_time(now)
         if self._log.core is not None:
             self._log.core.peer_ended(now, nid)
 
     def append(self, now: Ns, payload: bytes, token: Token) -> None:
-        """Append a batch and answer with a ``Done``.  It is held back while a Seal is under way."""
+        """Propose a batch, after any pending Seal. The result is reported in ``Step.done``."""
         self._set_time(now)
         core = self._log.core
         self._tokens.append(core, now, payload, token, 0 if core is not None else self._leader)
 
     def read(self, now: Ns, token: Token) -> None:
-        """Ask for a read index.  Many linearizable reads may share one token."""
+        """Request a read index. Several linearizable reads may share one request."""
         self._set_time(now)
         core = self._log.core
         if core is not None:
@@ -199,9 +200,10 @@ class Member:
         settings: Mapping[str, str],
         token: Token,
     ) -> None:
-        """End this epoch and begin the next one with these members.  The answer is a ``Done``.
+        """Seal this epoch and start the next with the given engine and members.
 
-        Raises ``Invalid`` if such an epoch could never work, and ``Unavailable`` if it cannot now.
+        The result is reported in ``Step.done``. This raises ``Invalid`` if the new epoch could
+        never work, and ``Unavailable`` if it cannot work yet.
         """
         self._set_time(now)
         core, epoch = self._log.core, self._known.started
@@ -225,31 +227,31 @@ class Member:
         self._tokens.seal(core, now, encode_proposed(proposed), token)
 
     def transfer(self, now: Ns, to: Nid) -> None:
-        """Transfer the leadership to another node, if this one leads."""
+        """Transfer leadership to ``to`` if this node is the leader."""
         self._set_time(now)
         if self._log.core is not None:
             self._log.core.transfer(now, to)
 
     def set_disk_space(self, ok: bool) -> None:
-        """Say whether the disk has room.  Without room, only proposals are refused."""
+        """Report whether the disk has free space. A full disk only blocks proposals."""
         self._log.has_space = ok
         if self._log.core is not None:
             self._log.core.set_disk_space(ok)
 
-    # What a driver reports
+    # Notifications from the driver
 
     def persisted(self, now: Ns, seq: Seq) -> None:
-        """Every write up to ``seq`` is durable."""
+        """Report that all writes up to ``seq`` are durable."""
         self._set_time(now)
         self._outbox.persisted(seq)
         self._log.persisted(seq)
 
     def applied(self, now: Ns, index: Index) -> None:
-        """The state machine has applied everything up to ``index``."""
+        """Report that the state machine has applied all entries up to ``index``."""
         self._set_time(now)
         log = self._log
         assert log.applied <= index <= log.handed, (
-            f"applied {index} is outside {log.applied} to {log.handed}"
+            f"Applied index {index} is outside {log.applied} to {log.handed}."
         )
         log.applied = index
         if log.core is not None:
@@ -258,34 +260,34 @@ class Member:
             self._catch_up.applied(index)
 
     def snap(self, index: Index) -> Snap:
-        """Return the identity of a snapshot of the state right after ``index`` was applied."""
+        """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if self._log.core is not None:
             return self._log.core.snap(index)
         assert self._log.learner_log is not None
         return self._log.learner_log.at(index)
 
     def compact(self, snap: Snap) -> None:
-        """Drop the log up to a snapshot that is verified and durable."""
+        """Discard the entries covered by a verified, durable snapshot."""
         self._log.compact(snap)
 
     def snapshot_staged(self, now: Ns, src: Nid, snap: Snap, epoch: Epoch) -> None:
-        """Use a snapshot from a peer that is complete, verified and durable here."""
+        """Install a peer's snapshot that has been fully received, verified and made durable."""
         self._set_time(now)
         self._log.install(src, snap, epoch)
         self._follow_up()
 
     def snapshot_sent(self, now: Ns, to: Nid, index: Index, *, ok: bool) -> None:
-        """Note how a transfer that ``Step.send_snapshot`` asked for has ended."""
+        """Report the result of a transfer requested by ``Step.send_snapshot``."""
         self._set_time(now)
         if not self._source.snapshot_sent(to, ok=ok):
             self._log.snapshot_sent(to, index, ok=ok)
 
     def external_log_changed(self, now: Ns) -> None:
-        """The external log has changed the core by itself: only the time is to be set."""
+        """Advance the clock after the external log adapter has updated the core directly."""
         self._set_time(now)
 
     def tick(self, now: Ns) -> None:
-        """Do what is due by now."""
+        """Run the timers that have expired by ``now``."""
         self._set_time(now)
         core = self._log.core
         if core is not None and now >= core.deadline:
@@ -303,10 +305,10 @@ class Member:
         if now >= self._source.deadline:
             self._serve_learners()
 
-    # What the driver must do
+    # Output for the driver
 
     def ready(self) -> Step | None:
-        """Return the next step; None if there is nothing to do."""
+        """Return the next step, or None if there is nothing to do."""
         outbox = self._outbox
         step = outbox.next_step()
         if step is None:
@@ -317,7 +319,7 @@ class Member:
         return self._last_step() if step is None else step
 
     def _last_step(self) -> Step | None:
-        """Return a step with all remaining messages and answers."""
+        """Return a step with the remaining messages and results, or None if there are none."""
         outbox = self._outbox
         if self._tokens.has_confirmed:
             outbox.reads += self._tokens.take_reads(self._log.handed)
@@ -329,7 +331,7 @@ class Member:
         return outbox.last_step(self.status, is_retired=is_retired)
 
     def _follow_up(self) -> None:
-        """Act on a log that has moved or an epoch that has begun: serve, announce, fetch."""
+        """Serve learners and update announcing and fetching after a log or epoch change."""
         if self._source.is_due:
             self._serve_learners()
         known, has_core = self._known, self._log.core is not None
@@ -350,15 +352,15 @@ class Member:
     def receive(self, now: Ns, src: Nid, message: PeerMessage) -> None:
         """Handle a message from a peer.
 
-        Raises ``ProtocolViolation`` if it belongs to another history, and ``CorruptData`` if its
-        entries contradict the log here.
+        This raises ``ProtocolViolation`` if the message belongs to a different cluster history, and
+        ``CorruptData`` if its entries contradict the local log.
         """
         self._set_time(now)
         lineage = message.epoch.lineage if isinstance(message, EpochKnown) else message.lineage
         if lineage != self._lineage:
             raise ProtocolViolation(
-                f"node {src} has the lineage {lineage:#x}, but this cluster has "
-                f"{self._lineage:#x}: check that address"
+                f"Node {src} has lineage {lineage:#x}, but this cluster has lineage "
+                f"{self._lineage:#x}. Check that node's address."
             )
         self._living.heard(now, src)
         match message:
@@ -387,7 +389,7 @@ class Member:
         self._log.receive(src, number, message.message)
 
     def _compare_epochs(self, src: Nid, number: int) -> None:
-        """Compare epochs with a peer that knows epoch ``number``, and inform the one behind."""
+        """Request or announce the newest epoch if the peer's epoch ``number`` differs."""
         known = self._known.number
         if number > known:
             if not self._log.has_heard_of(number):
@@ -409,7 +411,7 @@ class Member:
         self._serve_learners()
 
     def _serve_learners(self) -> None:
-        """Send the learners what is new, or tell them that there is nothing."""
+        """Send new entries or heartbeats to the learners."""
 
         core = self._log.core
         if core is None:

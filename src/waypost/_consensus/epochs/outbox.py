@@ -1,7 +1,7 @@
-"""Orders what a member asks its driver to do: steps, writes and messages.
+"""The ordered queue of steps, writes and messages that a member passes to its driver.
 
-Writes are numbered without gaps, and steps leave in the order in which they were made.  Messages of
-a new epoch's core wait until the start of the epoch is durable.
+Writes are numbered without gaps, and steps are returned in creation order. Messages from a new
+epoch's core are held back until the start of the epoch is durable.
 """
 
 from collections import deque
@@ -12,11 +12,11 @@ from waypost._consensus.epochs.step import MemberStatus, Step
 
 
 class Outbox:
-    """The steps that are due, and the messages and answers that are not part of one yet."""
+    """Queued steps, plus the messages and results that have not been added to a step yet."""
 
     def __init__(self) -> None:
         self.seq: Seq = 0
-        """The number of the last write."""
+        """The sequence number of the last write."""
         self.durable_seq: Seq = 0
         self.done: list[Done] = []
         self.reads: list[tuple[Token, Index]] = []
@@ -29,16 +29,16 @@ class Outbox:
         self._gated: list[tuple[Nid, InEpoch]] = []
 
     def send(self, nid: Nid, message: PeerMessage) -> None:
-        """Send a message that is true at any time."""
+        """Queue a message that does not depend on any pending write."""
         self._send.append((nid, message))
 
     def step(self, step: Step) -> None:
-        """Add a step after all others."""
+        """Append a step to the queue."""
         self._steps.append(step)
 
     def write(self, write: Write, restore: Snap | None = None) -> None:
-        """Add a write as the last step.  It must have the next number."""
-        assert write.seq == self.seq + 1, f"write {write.seq} after {self.seq}"
+        """Append a step for ``write``, which must have the next sequence number."""
+        assert write.seq == self.seq + 1, f"Write {write.seq} does not follow write {self.seq}."
         self.seq = write.seq
         self._steps.append(Step(write=write, restore=restore))
 
@@ -52,28 +52,28 @@ class Outbox:
     def pass_gate(
         self, messages: tuple[tuple[Nid, InEpoch], ...]
     ) -> tuple[tuple[Nid, InEpoch], ...]:
-        """Return the core's messages if they may leave now, and hold them back otherwise."""
+        """Return the core's messages if the gate is open. Otherwise, hold them back."""
         if self.durable_seq >= self._gate:
             return messages
         self._gated += messages
         return ()
 
     def persisted(self, seq: Seq) -> None:
-        """Every write up to ``seq`` is durable."""
-        assert seq <= self.seq, f"write {seq} was never handed out, the last one is {self.seq}"
+        """Record that all writes up to ``seq`` are durable."""
+        assert seq <= self.seq, f"Write {seq} was never issued. The last write is {self.seq}."
         self.durable_seq = seq
         if self._gated and seq >= self._gate:
             self._send += self._gated
             self._gated.clear()
 
-    # What the driver takes
+    # Output for the driver
 
     def next_step(self) -> Step | None:
-        """Return the step that is due first."""
+        """Remove and return the oldest queued step, or None if the queue is empty."""
         return self._steps.popleft() if self._steps else None
 
     def last_step(self, status: MemberStatus | None, *, is_retired: bool) -> Step | None:
-        """Return a step with all other messages and answers; None if there are none."""
+        """Return a step with the remaining messages and results, or None if there are none."""
         if not (
             self._send
             or self.done

@@ -1,16 +1,16 @@
-"""The messages about the log between nodes: those of the cores, and those between epochs.
+"""The log replication messages that nodes exchange.
 
     InEpoch      a message between the cores of two members of one epoch
-    EpochKnown   the newest epoch that the sender knows; true no matter which node sends it
+    EpochKnown   the sender's newest epoch, which is valid regardless of the sender
     AskEpoch     a request for ``EpochKnown``
-    Fetch        a request for committed entries, from a node without a core
-    Fetched      the answer, at once or as soon as there are new entries
-    AskIndex     a request for a read index, from a node without a core
-    IndexAt      the answer
+    Fetch        a learner's request for committed entries
+    Fetched      the response, sent as soon as there are new entries
+    AskIndex     a learner's request for a read index
+    IndexAt      the response
 
-The format is positional MessagePack with integer tags, and fields are only ever appended.  Messages
-may be lost, duplicated and reordered.  Therefore a message only says what is durable and stays
-true.
+Messages are encoded as positional MessagePack with integer tags, so new fields must be appended.
+Because messages may be lost, duplicated or reordered, they only report facts that are durable and
+remain true.
 """
 
 import msgspec
@@ -21,72 +21,77 @@ from waypost._consensus.core.messages import CoreMessage
 
 
 class InEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """A core's message.  Its ballot contains the number of the epoch."""
+    """An envelope for a core's message. The message's ballot identifies the epoch."""
 
     lineage: int
     message: CoreMessage
     epoch: Epoch | None = None
-    """The epoch itself, until the receiver has sent something in it.  A node that does not know the
-    epoch yet can then start it and handle the message in one step."""
+    """The full epoch, attached until the receiver has sent a message in it.
+
+    This lets a node that has not seen the epoch start it and handle the message in one step.
+    """
 
 
 class EpochKnown(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The newest epoch that the sender knows."""
+    """An announcement of the sender's newest epoch."""
 
     epoch: Epoch
     released: bool
-    """Whether an entry of it is committed, so that a majority has everything before it."""
+    """True if the epoch has a committed entry, which means that a quorum has all earlier entries.
+    """
 
 
 class AskEpoch(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """Ask for ``EpochKnown``.  The sender knows the epoch ``number``, or none if that is 0."""
+    """A request for ``EpochKnown``. ``number`` is the sender's newest epoch, or 0 for none."""
 
     lineage: int
     number: int
 
 
 class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """Ask for the entries committed after ``commit``, now and as they come."""
+    """A long-poll request for the committed entries after ``commit``."""
 
     lineage: int
     number: int
-    """The number of the newest epoch that the sender knows."""
+    """The number of the sender's newest epoch."""
     commit: Index
     sent: Ns
-    """The sender's clock.  The answer repeats it, and only the sender interprets it."""
+    """The sender's timestamp, which the response echoes back unchanged."""
     has_voted: bool
-    """Whether the sender may have been a member: then it cannot become one again under this id."""
+    """True if the sender may have been a member. A former member cannot rejoin with the same id."""
     epoch: Epoch | None = None
-    """The epoch that the sender cannot start yet.  A member of the old epoch learns from it that
-    the Seal was committed."""
+    """The epoch that the sender is waiting to start.
+
+    It proves to a member of the old epoch that the Seal was committed.
+    """
 
 
 class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """The entries committed after ``after``; empty if there are no new ones."""
+    """The response to ``Fetch``, with the committed entries after index ``after``, if any."""
 
     lineage: int
     number: int
     after: Index
     frames: tuple[bytes, ...]
     commit: Index
-    """How far the sender has passed the log to its own state machine."""
+    """The last index that the sender has delivered to its own state machine."""
     leader: Nid
     echo: Ns
-    """``Fetch.sent`` of the sender's latest request: the answer is no older than that."""
+    """``Fetch.sent`` from the latest request. The response was created after that time."""
     age: Ns
-    """How old ``commit`` may have been when this was sent, by the sender's clock; -1 if unknown."""
+    """The maximum age of ``commit`` when this message was sent, or -1 if unknown."""
     released: bool
 
 
 class AskIndex(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Ask the leader for a read index.  Many reads may share one request."""
+    """A learner's request for a read index. Several reads may share one request."""
 
     lineage: int
     number: int
 
 
 class IndexAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """The answer to ``AskIndex``; index 0 means that it was refused."""
+    """The response to ``AskIndex``. An index of 0 means that the request was rejected."""
 
     lineage: int
     number: int
@@ -105,5 +110,5 @@ def encode_message(message: PeerMessage) -> bytes:
 
 
 def decode_message(data: bytes | memoryview) -> PeerMessage:
-    """Decode a message; raises ``msgspec.MsgspecError`` if it is not one."""
+    """Decode a peer message. Raise ``msgspec.MsgspecError`` if the data is malformed."""
     return _decoder.decode(data)

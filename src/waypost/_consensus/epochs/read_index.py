@@ -1,8 +1,8 @@
-"""Linearizable reads at a node without a core: it asks the leader for the read index.
+"""Linearizable reads on a learner, which requests the read index from the leader.
 
-An answer is valid for a read only if the request was sent after the read arrived.  So every request
-has its own number.  The first number is random, so that an answer from before a restart matches no
-request.
+A response is valid for a read only if the request was sent after the read arrived, so every request
+has its own number. The numbers start at a random value, so that a response from before a restart
+matches no request.
 """
 
 from collections.abc import Callable
@@ -13,10 +13,14 @@ from waypost._consensus.epochs.peer_messages import AskIndex
 from waypost._consensus.epochs.tokens import Tokens
 
 TIMEOUT_ELECTIONS = 2
+"""The request timeout, in election timeouts.
+
+It outlasts the 1.5 timeouts after which a leader without a quorum steps down and rejects the read.
+"""
 
 
 class ReadIndexRequests:
-    """The requests that have not been answered yet."""
+    """Tracks the read index requests that are waiting for a response."""
 
     def __init__(
         self, lineage: int, election: Ns, draw: Callable[[], float], outbox: Outbox, tokens: Tokens
@@ -30,7 +34,7 @@ class ReadIndexRequests:
         self.deadline: Ns = FOREVER
 
     def ask(self, now: Ns, leader: Nid, token: Token) -> None:
-        """Ask the leader for a read index, for one read or for many that share a token."""
+        """Request a read index from the leader, or fail the read if no leader is known."""
         if leader == 0:
             self._outbox.reads_failed.append(token)
             return
@@ -40,7 +44,7 @@ class ReadIndexRequests:
         self._outbox.send(leader, AskIndex(self._lineage, self._number))
 
     def on_answer(self, number: int, index: Index) -> None:
-        """Handle the leader's answer.  Index 0 means that it could not confirm its leadership."""
+        """Handle the leader's response. An index of 0 means that the read was not confirmed."""
         request = self._pending.pop(number, None)
         if request is None:
             return
@@ -50,7 +54,7 @@ class ReadIndexRequests:
             self._outbox.reads_failed.append(request[0])
 
     def tick(self, now: Ns) -> None:
-        """Fail the requests that have waited for too long."""
+        """Fail the requests that have timed out."""
         for number, (token, until) in list(self._pending.items()):
             if now < until:
                 break

@@ -1,8 +1,8 @@
-"""The conditions under which an epoch may be ended.  They are checked before its Seal is proposed.
+"""Checks that must pass before an epoch's Seal is proposed.
 
-A Seal whose members can never form a majority would stop the log for good.  Therefore every new
-member must be connected and have almost caught up.  A member of the present epoch may be down,
-since it may be the one that is being replaced, as long as a majority of the next epoch is up.
+If the next epoch's members could never form a quorum, the log would stop permanently. Every new
+member must therefore be connected and nearly caught up. An existing member may be down, for example
+because it is being replaced, as long as a quorum of the next epoch is up.
 """
 
 from collections.abc import Mapping, Set
@@ -14,26 +14,31 @@ from waypost._consensus.epochs.known_epochs import KnownEpochs
 from waypost.errors import Invalid, Unavailable
 
 WINDOW_ENTRIES = 1024
-"""How many entries a new member may lag behind.  It fetches them while the Seal is committed."""
+"""How many entries a new member may lag behind.
+
+Some lag is unavoidable under load, and the member fetches the rest while the Seal is being
+committed.
+"""
 LOCAL_ENGINE = "local"
 MEMBERS_MAX = 9
+"""The maximum number of voters. Each additional voter adds replication work to every write."""
 
 
 class LivePeers:
-    """The nodes that were heard from lately."""
+    """Tracks which peers have recently sent a message."""
 
     __slots__ = ("_for", "_heard")
 
     def __init__(self, living_for: Ns) -> None:
         self._for = living_for
-        self._heard: dict[Nid, Ns] = {}  # when each other node last said anything
+        self._heard: dict[Nid, Ns] = {}  # The time of each peer's last message.
 
     def heard(self, now: Ns, nid: Nid) -> None:
-        """Note that a node has sent something."""
+        """Record that a message arrived from node ``nid``."""
         self._heard[nid] = now
 
     def at(self, now: Ns) -> Set[Nid]:
-        """Return the nodes that were heard from recently enough to count as alive."""
+        """Return the nodes that have sent a message recently enough to count as alive."""
         return {nid for nid, heard in self._heard.items() if now - heard <= self._for}
 
 
@@ -43,31 +48,37 @@ def validate_next_epoch(
     """Raise ``Invalid`` if the proposed epoch could never work, or changes nothing."""
     if not members or 0 in members or len(members) > MEMBERS_MAX:
         raise Invalid(
-            f"members: {sorted(members)}: name 1 to {MEMBERS_MAX} nodes, none of them 0",
+            f"The member list {sorted(members)} is invalid. Specify 1 to {MEMBERS_MAX} nodes with "
+            "nonzero ids.",
             field="members",
         )
     if engine == LOCAL_ENGINE and len(members) > 1:
         raise Invalid(
-            f"engine: {engine!r} is for one node, not for {len(members)}: choose raft or paxos",
+            f"The {engine!r} engine is for one node, but there are {len(members)} members. Choose "
+            "raft or paxos.",
             field="engine",
         )
     if first_leader and first_leader not in members:
         raise Invalid(
-            f"first leader: node {first_leader} is not among the members {sorted(members)}",
+            f"The first leader must be one of the members {sorted(members)}, but it is node "
+            f"{first_leader}.",
             field="first leader",
         )
     if (engine, members) == (epoch.engine, epoch.members):
-        raise Invalid(f"members: epoch {epoch.number} has these members already: nothing to change")
+        raise Invalid(
+            f"Epoch {epoch.number} already has this engine and these members, so there is "
+            "nothing to change."
+        )
 
 
 def require_released(known: KnownEpochs, *, is_sealing: bool) -> None:
-    """Raise ``Unavailable`` while an earlier change is still under way."""
+    """Raise ``Unavailable`` if an earlier epoch change is still in progress."""
     if is_sealing:
-        raise Unavailable("members: another change is under way: retry in a moment")
+        raise Unavailable("Another membership change is in progress. Try again in a moment.")
     if not known.is_released:
         raise Unavailable(
-            f"members: epoch {known.number} has just begun, and a majority is still catching up: "
-            "retry in a moment"
+            f"Epoch {known.number} has just started, and a majority of its members is still "
+            "catching up. Try again in a moment."
         )
 
 
@@ -80,10 +91,10 @@ def require_ready_majority(
     learners: Mapping[Nid, Learner],
     living: Set[Nid],
 ) -> None:
-    """Raise ``Unavailable`` if a new member is not ready or a majority would not be up.
+    """Raise an error if a new member is not ready or the next epoch would lack a quorum.
 
-    Being up is checked separately from the log, because what a node had when it was last heard from
-    does not say whether it can vote now.
+    Liveness is checked separately from log progress, because a node that was up to date at its last
+    contact may have gone down since.
     """
     floor = last - WINDOW_ENTRIES
     ready = 0
@@ -92,31 +103,32 @@ def require_ready_majority(
         if nid == me:
             ready += 1
         elif nid in epoch.members:
-            # A member without a confirmed entry has not been heard from in this ballot, or cannot
-            # vote, because its disk may have lost a promise.
+            # A member with no acknowledged entry has either not responded in this ballot or cannot
+            # vote because its disk may have lost a promise.
             ready += nid in living and matches.get(nid, 0) >= max(floor, min(last, 1))
         elif (
             (learner := learners.get(nid)) is None
             or nid not in living
-            or learner.number < epoch.number  # from before this epoch: it may have voted since
+            or learner.number < epoch.number  # The node may have voted since this report.
         ):
             raise Unavailable(
-                f"members: {shown} does not follow the log yet: start it and let it catch up"
+                f"The new member {shown} does not follow the log yet. Start it and let it catch up."
             )
         elif learner.has_voted:
             raise Invalid(
-                f"members: {shown} was a member before, or its disk is damaged: start it with an "
-                "empty data directory, so that it joins as a new node",
+                f"The new member {shown} was a member before, or its disk is damaged. Start it "
+                "with an empty data directory so that it joins as a new node.",
                 field="members",
             )
         elif learner.commit < floor:
             raise Unavailable(
-                f"members: {shown} has the log up to {learner.commit} of {last}: wait for it"
+                f"The new member {shown} has only {learner.commit} of {last} log entries. Wait "
+                "for it to catch up."
             )
         else:
             ready += 1
     if 2 * ready <= len(members):
         raise Unavailable(
-            f"members: only {ready} of the {len(members)} nodes are up and have caught up: start "
-            "a majority of them first, or nothing could be committed"
+            f"The cluster would have no quorum, because only {ready} of the {len(members)} nodes "
+            "are up and have caught up. Start a majority of them first."
         )

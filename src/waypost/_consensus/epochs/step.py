@@ -1,4 +1,4 @@
-"""What a member tells its driver: the next step, and its status."""
+"""The steps and status that a member returns to its driver."""
 
 from typing import Final
 
@@ -20,63 +20,71 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.epochs.peer_messages import PeerMessage
 
 ANSWERED_FIRST_BYTES: Final = 4 << 10
+"""Entries up to this total size are applied before messages are sent.
+
+The limit is small so that applying them barely delays the messages.
+"""
 
 
 class MemberStatus(msgspec.Struct, frozen=True, gc=False):
-    """The role and the progress of a node."""
+    """A node's role and log progress."""
 
     role: Role
     ballot: Ballot
     leader: Nid
     epoch: Epoch
-    """The newest epoch that this node knows; number 0 if it knows none."""
+    """The newest known epoch. Its number is 0 if no epoch is known."""
     started: bool
-    """Whether it takes part in that epoch.  If not, it lacks entries from before it."""
+    """True if this node has started ``epoch``, or False if it still lacks earlier entries."""
     released: bool
-    """Whether a majority of its members has everything before it, so that others may stop."""
+    """True if a quorum of ``epoch`` has all earlier entries, so that former members may stop."""
     last: Index
     durable: Index
     commit: Index
     applied: Index
     fresh: Ns
-    """The state here is at least as new as what was committed at this time of our clock.
-    ``FOREVER`` if it is always current, 0 if it never was."""
+    """The local state includes everything that was committed at this local time.
+
+    The value is ``FOREVER`` if the state is always current, and 0 if it has never been current.
+    """
     matches: tuple[tuple[Nid, Index], ...]
-    """The index up to which other members and learners have the log, as far as this node knows."""
+    """The last known log index of each other member and learner."""
     peers: dict[Nid, Peer]
-    """The nodes that this node sends to by itself, with their addresses."""
+    """The nodes that this node contacts on its own initiative, with their addresses."""
 
 
 class Step(msgspec.Struct, frozen=True, gc=False):
-    """What the driver must do now: send, write, restore, apply, answer."""
+    """One unit of work for the driver, such as messages to send and entries to apply."""
 
     send: tuple[tuple[Nid, PeerMessage], ...] = ()
-    """May be sent at once, in any order, more than once, or never."""
+    """Messages that may be sent immediately. They may be reordered, duplicated or dropped."""
     write: Write | None = None
-    """The next write.  Writes are numbered from 1 without gaps, anew in each run of a node."""
+    """The next disk write. Writes are numbered from 1 without gaps each time the node starts."""
     entries: tuple[Entry, ...] = ()
-    """Newly committed entries, to be applied in this order and reported with ``applied``.  Nothing
-    is reported if there are none."""
+    """Newly committed entries.
+
+    If there are any, the driver applies them in order and then calls ``applied``.
+    """
     done: tuple[Done, ...] = ()
-    """The answers to proposals.  The entry of a committed one is among ``entries``."""
+    """The results of proposals. The entry of each committed proposal is in ``entries``."""
     reads: tuple[tuple[Token, Index], ...] = ()
-    """Reads to serve after this step: by then, everything that they must see has been applied."""
+    """Reads that may be served once this step's entries have been applied."""
     reads_failed: tuple[Token, ...] = ()
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
-    """Send the newest snapshot to these nodes, then call ``snapshot_sent``."""
+    """The nodes that need the latest snapshot. The driver calls ``snapshot_sent`` for each."""
     restore: Snap | None = None
-    """Replace the state machine by this staged snapshot before anything is applied."""
+    """A staged snapshot that must replace the state machine before any more entries are applied."""
     status: MemberStatus | None = None
-    """Set when the role, leader, epoch or release has changed.  Indexes change without notice."""
+    """The new status if the role, leader, epoch or release changed, but not for index changes."""
     retired: bool = False
-    """This node was removed and is no longer needed: it may stop."""
+    """True if this node has been removed, is no longer needed and may stop."""
 
     @property
     def answers_first(self) -> bool:
-        """Whether to apply and answer before anything is sent.
+        """True if the driver should apply entries and respond to clients before sending.
 
-        Applying a few small entries takes no time, and a client waits for the answer.  The peers
-        can learn about the commit afterwards.
+        Applying a few small entries is fast, and a client is waiting for the response. Peers can
+        learn about the commit slightly later.
         """
         size = sum(len(entry.frame) for entry in self.entries)
         return self.write is None and 0 < size <= ANSWERED_FIRST_BYTES

@@ -1,8 +1,8 @@
-"""Keeps every token that a driver or another node waits for, so that each gets exactly one answer.
+"""Track pending proposals and reads across epochs, so that each gets exactly one result.
 
-A core answers the tokens that it was given.  When its epoch ends, the remaining ones are answered
-here or move to the next epoch.  Batches that arrive while a Seal is under way are held back: they
-are not in the log of this epoch, and are not refused either.
+A core resolves the requests that were passed to it. When its epoch ends, the remaining requests are
+resolved here or moved to the next epoch. Batches that arrive while a Seal is pending are held back
+for the next epoch instead of being rejected.
 """
 
 from waypost._consensus.core.contract import Core, Done, Index, Nid, Ns, Token
@@ -10,14 +10,15 @@ from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import IndexAt
 
 HELD_BYTES_MAX = 16 << 20
+"""Bounds the memory for held-back batches. It matches a core's limit for uncommitted payloads."""
 OPENING_ENTRY: Token = -1
-"""The token of the empty first entry of an epoch.  Its commit releases everything before it."""
+"""The request id of an epoch's empty first entry. Committing that entry releases the epoch."""
 _FIRST_REMOTE: Token = 1 << 62
-"""Tokens from here on are reads for other nodes, which have no core."""
+"""Request ids above this value are reads on behalf of learners. Local ids never get this high."""
 
 
 class Tokens:
-    """The tokens without an answer at one node."""
+    """The requests on one node that have no result yet."""
 
     def __init__(self, me: Nid, lineage: int, outbox: Outbox) -> None:
         self._me = me
@@ -25,7 +26,7 @@ class Tokens:
         self._outbox = outbox
         self._proposed: dict[Token, None] = {}
         self._reading: dict[Token, None] = {}
-        self._confirmed: list[tuple[Token, Index]] = []  # at indexes that are not applied yet
+        self._confirmed: list[tuple[Token, Index]] = []  # Waiting for their index to apply.
         self._remote: dict[Token, tuple[Nid, int]] = {}
         self._last_remote = _FIRST_REMOTE
         self._seal: Token | None = None
@@ -34,16 +35,16 @@ class Tokens:
 
     @property
     def is_sealing(self) -> bool:
-        """Whether this node has proposed a Seal that is not committed yet."""
+        """True while a Seal proposed by this node is pending."""
         return self._seal is not None
 
     @property
     def has_confirmed(self) -> bool:
-        """Whether confirmed reads wait until their index is handed out."""
+        """True if confirmed reads are waiting for their index to be delivered."""
         return bool(self._confirmed)
 
     def append(self, core: Core | None, now: Ns, payload: bytes, token: Token, hint: Nid) -> None:
-        """Propose a batch, hold it back, or refuse it."""
+        """Propose a batch, hold it back while a Seal is pending, or reject it."""
         if core is None:
             self._outbox.done.append(Done(token, "refused", 0, hint))
         elif self._seal is None:
@@ -56,18 +57,18 @@ class Tokens:
             self._held_bytes += len(payload)
 
     def seal(self, core: Core, now: Ns, payload: bytes, token: Token) -> None:
-        """Propose the Seal.  From now on, batches are held back."""
+        """Propose the Seal and start holding back new batches."""
         self._seal = token
         self._proposed[token] = None
         core.seal(now, payload, token)
 
     def read(self, core: Core, now: Ns, token: Token) -> None:
-        """Have the core confirm a read."""
+        """Pass a read to the core for confirmation."""
         self._reading[token] = None
         core.read(now, token)
 
     def read_for(self, core: Core | None, now: Ns, nid: Nid, number: int) -> None:
-        """Have the core confirm a read for a node that has none."""
+        """Confirm a read on behalf of a learner, or reject it if this node is not the leader."""
         if core is None or core.status.role != "leader":
             self._outbox.send(nid, IndexAt(self._lineage, number, 0))
             return
@@ -75,10 +76,10 @@ class Tokens:
         self._remote[token] = (nid, number)
         self.read(core, now, token)
 
-    # Answers
+    # Results
 
     def take_answers(self, core: Core, now: Ns, done: tuple[Done, ...]) -> tuple[Done, ...]:
-        """Return the answers that the driver must pass on."""
+        """Stop tracking the finished proposals and return the results meant for the driver."""
         if len(done) == 1 and done[0].token != OPENING_ENTRY and self._seal is None:
             del self._proposed[done[0].token]
             return done
@@ -94,7 +95,7 @@ class Tokens:
         return tuple(ours)
 
     def confirmed(self, reads: tuple[tuple[Token, Index], ...]) -> None:
-        """Note the reads that a core has confirmed."""
+        """Record the reads that the core has confirmed, and respond to learners' reads."""
         for token, index in reads:
             del self._reading[token]
             if token in self._remote:
@@ -104,11 +105,11 @@ class Tokens:
                 self._confirmed.append((token, index))
 
     def confirmed_by_leader(self, token: Token, index: Index) -> None:
-        """Note a read of this node that the leader has confirmed."""
+        """Record a local read that the leader has confirmed."""
         self._confirmed.append((token, index))
 
     def failed(self, reads: tuple[Token, ...]) -> tuple[Token, ...]:
-        """Return the driver's reads among those that a core gave up, and refuse the others."""
+        """Return the local reads among the failed ``reads``, and reject the learners' reads."""
         ours: list[Token] = []
         for token in reads:
             del self._reading[token]
@@ -120,7 +121,7 @@ class Tokens:
         return tuple(ours)
 
     def take_reads(self, handed: Index) -> tuple[tuple[Token, Index], ...]:
-        """Return the reads whose index has been handed out."""
+        """Remove and return the confirmed reads whose index is at most ``handed``."""
         if not self._confirmed:
             return ()
         reads = tuple([read for read in self._confirmed if read[1] <= handed])
@@ -128,10 +129,10 @@ class Tokens:
             self._confirmed = [read for read in self._confirmed if read[1] > handed]
         return reads
 
-    # From one epoch to the next
+    # Epoch changes
 
     def enter_epoch(self, core: Core | None, now: Ns, hint: Nid) -> None:
-        """Move to the next epoch.  ``core`` is None if this node has no core in it yet."""
+        """Carry pending requests into the next epoch. ``core`` is None if none is running."""
         self._outbox.done += [Done(token, "unknown") for token in self._proposed]
         self._proposed.clear()
         if core is None:
@@ -142,7 +143,7 @@ class Tokens:
         self._release_held(core, now, hint)
 
     def _release_held(self, core: Core | None, now: Ns, hint: Nid) -> None:
-        """Propose or refuse the batches that were held back for a Seal."""
+        """Propose or reject the batches that were held back while a Seal was pending."""
         held, self._held = self._held, []
         self._held_bytes = 0
         self._seal = None

@@ -1,8 +1,7 @@
-"""The files of one node: the write-ahead log and the snapshots.
+"""A node's on-disk storage, consisting of the write-ahead log and snapshots.
 
-Everything here blocks, and belongs on a thread of its own.  ``disk`` defines the file operations
-that the rest needs, and ``simdisk`` is a disk in memory that can lose power.  ``records`` is the
-byte layout, ``recovery`` decides what of it is valid after a crash, ``wal`` is the log, and
-``snapshots`` are the files that allow it to be shortened.  ``docs/wal-format.md`` describes the
-layout for other programs.
+All operations block, so they should run on a dedicated thread. ``disk`` defines the file
+operations, ``records`` defines the byte layout, and ``recovery`` determines which data is valid
+after a crash. ``wal`` implements the log, and ``snapshots`` stores the files that allow the log to
+be compacted. The format is documented in ``docs/wal-format.md``.
 """

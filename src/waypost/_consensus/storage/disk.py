@@ -1,13 +1,16 @@
-"""The file operations that storage needs, and their implementation on a real file system.
+"""The file operations that the storage layer needs, and their file system implementation.
 
-A disk is one flat directory.  Every implementation guarantees this: nothing is durable before
-``sync`` (bytes and length of a file) or ``sync_names`` (which names exist) has returned; bytes that
-were never written read as zeros; a read beyond the end is short.  An operation does all of its work
-or raises ``OSError``.  After an ``OSError`` from ``sync``, the unwritten pages are lost for good,
-although they may still be readable (Rebello et al., "Can Applications Recover from fsync
-Failures?", ATC 2020).  Callers must then end the process.
+A disk is one flat directory with these semantics:
 
-Several threads may use a disk at once, on different files.
+* A file's content and length are durable only after ``sync``, and file names only after
+  ``sync_names``.
+* Bytes that were never written read as zeros, and a read past the end of a file is short.
+* An operation either completes or raises ``OSError``.
+* If ``sync`` fails, the unwritten pages are permanently lost even though they may still be readable
+  (Rebello et al., "Can Applications Recover from fsync Failures?", ATC 2020). The caller must then
+  exit the process.
+
+Multiple threads may use a disk concurrently, as long as they use different files.
 """
 
 import contextlib
@@ -28,12 +31,14 @@ LOCK_NAME = "lock"
 _BUFFERS_MAX = 1024  # IOV_MAX of Linux and macOS
 _ZEROS = bytes(1 << 20)
 _RESERVE = 16
-"""File descriptors that are reserved for the disk, because clients may use up all others."""
+"""The number of file descriptors reserved for storage, because client connections may use up all
+others. Storage keeps only a few files open at a time.
+"""
 _FULLFSYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
 
 
 class Disk(Protocol):
-    """One directory."""
+    """The file operations on one flat directory."""
 
     def names(self) -> list[str]:
         """Return the names of all files, sorted."""
@@ -44,7 +49,7 @@ class Disk(Protocol):
         ...
 
     def open(self, name: str) -> File:
-        """Open a file.  Reads return what the medium has, as far as that can be ensured."""
+        """Open a file, bypassing previously cached pages where possible."""
         ...
 
     def close(self, file: File) -> None:
@@ -52,11 +57,11 @@ class Disk(Protocol):
         ...
 
     def read(self, file: File, offset: int, size: int) -> bytes:
-        """Read up to ``size`` bytes; fewer at the end of the file."""
+        """Read ``size`` bytes at ``offset``, or fewer if the file ends first."""
         ...
 
     def write(self, file: File, buffers: Sequence[bytes | memoryview], offset: int) -> None:
-        """Write all buffers, one after the other."""
+        """Write the buffers consecutively, starting at ``offset``."""
         ...
 
     def sync(self, file: File) -> None:
@@ -72,7 +77,7 @@ class Disk(Protocol):
         ...
 
     def sync_names(self) -> None:
-        """Make all created, renamed and deleted names durable."""
+        """Make all file creations, renames and deletions durable."""
         ...
 
 
@@ -92,12 +97,12 @@ class RealDisk:
         self._keep_reserve()
 
     def _keep_reserve(self) -> None:
-        with contextlib.suppress(OSError):  # none is free now
+        with contextlib.suppress(OSError):  # No descriptor is available right now.
             while len(self._reserve) < _RESERVE:
                 self._reserve.append(os.dup(self._dir))
 
     def _with_a_file(self, work: Callable[[], _T]) -> _T:
-        """Do work that needs one more file descriptor, with a reserved one if necessary."""
+        """Call ``work``, freeing a reserved file descriptor and retrying if none is available."""
         while True:
             try:
                 return work()
@@ -107,7 +112,7 @@ class RealDisk:
                 os.close(self._reserve.pop())
 
     def shut(self) -> None:
-        """Release the lock.  The end of the process releases it, too."""
+        """Close the directory and release its lock, as a process exit also would."""
         while self._reserve:
             os.close(self._reserve.pop())
         os.close(self._lock)
@@ -133,7 +138,7 @@ class RealDisk:
         return file
 
     def open(self, name: str) -> File:
-        """Open a file, and ask the kernel to read it from the medium and not from its cache."""
+        """Open a file and evict its cached pages, so that reads come from the device."""
         flags = os.O_RDWR | os.O_CLOEXEC
         file = self._with_a_file(lambda: os.open(name, flags, dir_fd=self._dir))
         if hasattr(os, "posix_fadvise"):
@@ -145,11 +150,11 @@ class RealDisk:
         self._keep_reserve()
 
     def read(self, file: File, offset: int, size: int) -> bytes:
-        """Read until there are ``size`` bytes or the file ends."""
+        """Read ``size`` bytes at ``offset``, or fewer if the file ends first."""
         return read_at(file, offset, size)
 
     def write(self, file: File, buffers: Sequence[bytes | memoryview], offset: int) -> None:
-        """Write with a single ``pwritev`` if the kernel accepts everything at once."""
+        """Write the buffers with ``pwritev``, continuing after any partial write."""
         for start in range(0, len(buffers), _BUFFERS_MAX):
             some = buffers[start : start + _BUFFERS_MAX]
             size = sum(map(len, some))
@@ -159,12 +164,12 @@ class RealDisk:
                 while done < size:
                     count = os.pwrite(file, rest[done:], offset + done)
                     if not count:
-                        raise OSError(errno.EIO, "wrote nothing")
+                        raise OSError(errno.EIO, "The write made no progress")
                     done += count
             offset += size
 
     def sync(self, file: File) -> None:
-        """Use ``fdatasync``, or ``F_FULLFSYNC`` on macOS, where only that reaches the medium."""
+        """Sync with ``fdatasync``, or on macOS with ``F_FULLFSYNC`` to flush the drive cache."""
         if _FULLFSYNC is None:
             os.fdatasync(file)
         else:
@@ -181,7 +186,7 @@ class RealDisk:
 
 
 def read_at(file: File, offset: int, size: int) -> bytes:
-    """Read until there are ``size`` bytes or the file ends, in as many reads as necessary."""
+    """Read ``size`` bytes at ``offset``, retrying short reads until the file ends."""
     parts: list[bytes] = []
     while size > 0 and (part := os.pread(file, min(size, 1 << 30), offset)):
         parts.append(part)
@@ -205,7 +210,7 @@ def _reserve(file: File, size: int) -> None:
 
 
 def _lock(root: str, directory: File) -> File:
-    """Lock the directory.  Raises ``Invalid`` with the process that has locked it already."""
+    """Lock the directory. Raise ``Invalid`` if another process holds the lock."""
     file = os.open(LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600, dir_fd=directory)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -213,8 +218,8 @@ def _lock(root: str, directory: File) -> File:
         holder = os.pread(file, 32, 0).decode("ascii", "replace").strip() or "unknown"
         os.close(file)
         raise Invalid(
-            f"data directory: {root} is in use by process {holder}: stop that process, or give "
-            "this node a directory of its own",
+            f"The data directory {root} is in use by process {holder}. Stop that process, or use "
+            "a separate directory for this node.",
             field="data directory",
         ) from None
     except BaseException:

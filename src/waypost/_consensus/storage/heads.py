@@ -1,10 +1,8 @@
-"""The head of a segment: which log it belongs to, and the state of that log before the segment.
+"""Encode and decode the segment header, which identifies the log and stores its prior state.
 
-The head is written twice, in one sector each, so that a torn write or a damaged sector cannot
-destroy both copies.  It repeats everything about promises and the newest snapshot that earlier
-segments contain, so those can be deleted.
-
-These are pure functions.  An invalid head is returned as None.
+The header is stored twice, in separate sectors, so that a torn write or a damaged sector cannot
+destroy both copies. It repeats the hard state and the latest snapshot metadata, so earlier segments
+can be deleted.
 """
 
 import struct
@@ -23,31 +21,31 @@ _HEAD_MAGIC = b"WAYPOST\n"
 
 
 class SegmentHead(msgspec.Struct, frozen=True, gc=False):
-    """What a segment says about itself, and about the log before it."""
+    """A segment's identity and the state of the log at the start of the segment."""
 
     cluster: int
     node: int
     number: int
-    """The number of the segment.  Each new one has a higher number."""
+    """The segment's sequence number, which increases with every new segment."""
     segment: int
-    """A random number that every batch header repeats, so that old data is not taken for new."""
+    """A random id that every batch header repeats, so that stale data is never accepted."""
     first: Index
-    """The index of the first entry after those before this segment."""
+    """The index that follows the last entry of the previous segment."""
     chain: int
-    """The header checksum of the last entry before this segment; 0 if unknown."""
+    """The header checksum of the last entry before this segment, or 0 if unknown."""
     hard: Hard
     snap: Snap
     """The newest snapshot that was recorded before this segment."""
     previous: int
-    """The number of the segment before this one; 0 if the log begins here."""
+    """The number of the previous segment, or 0 if the log starts with this segment."""
     previous_end: int
-    """How many bytes of that segment were written and are durable."""
+    """The number of durable bytes in the previous segment."""
     durable_end: int
-    """How many bytes of this segment were durable when it got its name."""
+    """The number of bytes that were durable when this segment was renamed into place."""
 
 
 def encode_head(head: SegmentHead) -> bytes:
-    """Encode both copies of a head."""
+    """Encode both copies of a segment header."""
     hard, snap = head.hard, head.snap
     data = _HEAD.pack(
         _HEAD_MAGIC,
@@ -81,7 +79,7 @@ def encode_head(head: SegmentHead) -> bytes:
 
 
 def head_version(data: bytes) -> int | None:
-    """Return the format version from the first copy that is intact; None if neither is."""
+    """Return the format version of the first intact copy, or None if both are damaged."""
     for start in (0, SECTOR):
         copy = data[start : start + SECTOR]
         if (
@@ -94,7 +92,7 @@ def head_version(data: bytes) -> int | None:
 
 
 def decode_head(data: bytes) -> SegmentHead | None:
-    """Decode the head from the first 1024 bytes of a segment.  One intact copy is enough."""
+    """Decode a segment's first 1024 bytes. Return None if neither header copy is valid."""
     if head_version(data) != VERSION:
         return None
     start = 0 if head_version(data[:SECTOR]) == VERSION else SECTOR

@@ -1,7 +1,7 @@
-"""A read-only view of a data directory, whether its node is stopped or running.
+"""A read-only view of the data directory of a stopped or running node.
 
-It takes no lock, so files that a running node is writing may be incomplete.  Recovery deletes
-temporary files of a crash; here, ``unlink`` only hides them.
+The view takes no lock, so files that a running node is writing may be incomplete. Recovery normally
+deletes temporary files left by a crash, but this view only hides them.
 """
 
 import errno
@@ -14,14 +14,14 @@ from waypost._consensus.storage.disk import LOCK_NAME, File, read_at
 
 
 class ReadOnlyDisk:
-    """A ``Disk`` that refuses every change except ``unlink``, which only hides the file."""
+    """A ``Disk`` that rejects all changes except ``unlink``, which only hides the file."""
 
     def __init__(self, root: str | os.PathLike[str]) -> None:
         self._root = Path(root)
         self._removed: set[str] = set()
 
     def names(self) -> list[str]:
-        """Return the names of all files except the lock and the hidden ones, sorted."""
+        """Return the sorted file names, excluding the lock file and hidden files."""
         found = {path.name for path in self._root.iterdir() if path.is_file()}
         return sorted(found - self._removed - {LOCK_NAME})
 
@@ -29,7 +29,7 @@ class ReadOnlyDisk:
         return (self._root / name).stat().st_size
 
     def holder(self) -> str:
-        """Return the process that runs on this directory; empty if there is none."""
+        """Return the id of the process that holds the directory lock, or "" if it is unlocked."""
         try:
             with (self._root / LOCK_NAME).open("rb") as lock:
                 try:
@@ -50,7 +50,7 @@ class ReadOnlyDisk:
         os.close(file)
 
     def read(self, file: File, offset: int, size: int) -> bytes:
-        """Read until there are ``size`` bytes or the file ends."""
+        """Read ``size`` bytes at ``offset``, or fewer if the file ends first."""
         return read_at(file, offset, size)
 
     def write(self, file: File, buffers: Sequence[bytes | memoryview], offset: int) -> None:  # noqa: ARG002
@@ -63,11 +63,11 @@ class ReadOnlyDisk:
         raise _refusal(old)
 
     def unlink(self, name: str) -> None:
-        """Hide a file."""
+        """Hide a file from ``names`` without deleting it."""
         self._removed.add(name)
 
     def sync_names(self) -> None:
-        """Do nothing: nothing has changed."""
+        """Do nothing, because this disk never changes any file."""
 
 
 def _refusal(name: str) -> OSError:

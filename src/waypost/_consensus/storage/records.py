@@ -1,20 +1,19 @@
-"""The byte layout of the write-ahead log: batch headers, and the frames that are not log entries.
+"""The byte layout of the write-ahead log's batches and local records.
 
-A segment file begins with two copies of its head (512 bytes each, see ``heads``); batches follow.
-A batch is a header of 56 bytes, frames, and filler up to the next multiple of 512.  A frame is
-either a log entry or a note of this node.  All frames have the header that
-``waypost._consensus.core.entry`` describes.
+A segment file starts with two 512-byte copies of its header (see ``heads``), followed by batches. A
+batch consists of a 56-byte header, frames, and filler up to the next multiple of 512 bytes. A frame
+is either a log entry or a *note*, which is a local record such as the hard state. All frames use
+the header described in ``waypost._consensus.core.entry``.
 
-Two properties make damage recognisable:
+Two properties make damage recognizable:
 
-* Each sector of 512 bytes belongs to one batch only, so a write that is torn by a power loss cannot
-  damage an earlier batch.
-* The filler is not zero.  So a sector of a complete batch begins or ends with eight zero bytes only
-  if a field or a payload happens to be zero there.  Sectors that were never written read as zeros,
-  and that distinguishes a torn write from damage (``sector_is_missing``).
+* Each 512-byte sector belongs to only one batch, so a torn write cannot damage an earlier batch.
+* The filler is nonzero, so a fully written sector starts or ends with eight zero bytes only if a
+  field or payload happens to be zero there. Unwritten sectors read as zeros, which distinguishes a
+  torn write from corruption (see ``sector_is_missing``).
 
-These are pure functions.  An invalid record is returned as None; ``recovery`` decides what that
-means.
+The functions are pure. They return None for an invalid record and leave its interpretation to
+``recovery``.
 """
 
 import struct
@@ -39,6 +38,7 @@ from waypost._consensus.core.entry import (
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 
 SECTOR = 512
+"""The smallest sector size of common disks, and so the unit in which writes may be torn."""
 BODY_START = 2 * SECTOR
 """The offset of the first batch in a segment."""
 BATCH_HEADER_BYTES = 56
@@ -62,18 +62,18 @@ _ACCEPTED = struct.Struct("<QQII")
 
 
 class BatchHeader(msgspec.Struct, frozen=True, gc=False):
-    """The header of a batch, that is, of frames that became durable together."""
+    """The header of a batch, which is a group of frames that are written atomically."""
 
     offset: int
     body_bytes: int
     frames: int
     durable_end: int
-    """The end of the last batch in this segment that was durable when this one was written."""
+    """The offset up to which the segment was durable when this batch was written."""
     last: Index
     """The last index of the log after this batch."""
     frames_crc: int
     notes: int
-    """How many frames are not entries, from the start of the segment to this batch's end."""
+    """The number of non-entry frames from the start of the segment to the end of this batch."""
 
     @property
     def body(self) -> int:
@@ -87,25 +87,25 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 class Truncate(msgspec.Struct, frozen=True, gc=False):
-    """The log from ``start`` on was dropped."""
+    """A record that the log was truncated from index ``start`` onward."""
 
     start: Index
 
 
 class Hole(msgspec.Struct, frozen=True, gc=False):
-    """An entry of which nothing is readable any more."""
+    """A placeholder for an entry that is completely unreadable."""
 
     index: Index
 
 
 class EpochStarted(msgspec.Struct, frozen=True, gc=False):
-    """This node takes part in ``epoch`` from here on."""
+    """A record that this node has started ``epoch``."""
 
     epoch: Epoch
 
 
 class EpochLeft(msgspec.Struct, frozen=True, gc=False):
-    """This node has left its epoch for ``epoch``, which it has not started yet."""
+    """A record that this node has left its epoch for ``epoch`` but has not started it yet."""
 
     epoch: Epoch
 
@@ -114,10 +114,10 @@ Record = Entry | Hard | Truncate | Snap | Hole | EpochStarted | EpochLeft
 
 
 class Frame(msgspec.Struct, frozen=True, gc=False):
-    """A frame found on disk.
+    """A frame read from disk.
 
-    ``record`` is present for every entry, even if its payload is damaged (``is_whole`` is false
-    then).  It is None for a note that is damaged or of an unknown kind.
+    ``record`` is set for every log entry, even if its payload is damaged (``is_whole`` is then
+    False). It is None for a local record that is damaged or of an unknown kind.
     """
 
     offset: int
@@ -132,17 +132,17 @@ class Frame(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_note(self) -> bool:
-        """Whether this is a note and not a log entry."""
+        """True if the frame is a local record rather than a log entry."""
         return self.header.kind >= LOCAL_KINDS
 
     @property
     def is_sound(self) -> bool:
-        """Whether the frame is intact and understood."""
+        """True if the frame is intact and could be decoded."""
         return self.is_whole and self.record is not None
 
 
 class Gap(msgspec.Struct, frozen=True, gc=False):
-    """A range of bytes where frames were written, but none can be found."""
+    """A byte range that should contain frames but has no valid frame header."""
 
     offset: int
     end: int
@@ -195,7 +195,7 @@ def next_batch(data: bytes, offset: int, segment: int) -> BatchHeader | None:
 
 
 def frames_crc(frames: Sequence[bytes]) -> int:
-    """Return a checksum over the frames' header checksums: it ties a batch to its frames."""
+    """Return a checksum of the frames' header checksums, which ties a batch to its frames."""
     return zlib.crc32(b"".join([frame[:4] for frame in frames]))
 
 
@@ -208,34 +208,35 @@ def encode_hard(hard: Hard) -> bytes:
 
 
 def encode_truncate(start: Index) -> bytes:
-    """Encode that the log from ``start`` on was dropped."""
+    """Encode a record that truncates the log from index ``start`` onward."""
     return pack(KIND_TRUNCATE, start, NO_BALLOT)
 
 
 def encode_snapmark(snap: Snap) -> bytes:
-    """Encode that a snapshot is durable."""
+    """Encode a record that marks a snapshot as durable."""
     return pack(KIND_SNAPMARK, snap.index, snap.ballot, prev=snap.chain, flags=snap.kind)
 
 
 def encode_hole(index: Index) -> bytes:
-    """Encode an entry that has become unreadable."""
+    """Encode a placeholder for an unreadable entry."""
     return pack(KIND_HOLE, index, NO_BALLOT)
 
 
 def encode_started(epoch: Epoch) -> bytes:
-    """Encode that this node takes part in ``epoch``."""
+    """Encode a record that this node has started ``epoch``."""
     return pack(KIND_EPOCH, epoch.first, epoch.seal_ballot, encode_epoch(epoch))
 
 
 def encode_left(epoch: Epoch) -> bytes:
-    """Encode that this node has left its epoch for ``epoch``."""
+    """Encode a record that this node has left its epoch for ``epoch``."""
     return pack(KIND_LEFT, epoch.first, epoch.seal_ballot, encode_epoch(epoch))
 
 
 def body_at(data: bytes, start: int, end: int) -> list[Frame | Gap]:
-    """Find the frames from ``start`` on; after damage, look at every multiple of 8.
+    """Return the frames and damaged ranges between ``start`` and ``end``.
 
-    Filler up to ``end`` is the regular end of a body and not damage.
+    After damage, every 8-byte boundary is checked for the next frame. Trailing filler is not
+    damage.
     """
     parts: list[Frame | Gap] = []
     at = start
@@ -300,15 +301,14 @@ def _epoch_record(kind: int, payload: bytes) -> Record | None:
     try:
         epoch = decode_epoch(payload)
     except msgspec.MsgspecError:
-        return None  # of a newer version, or written wrongly: the checksum is correct
+        return None  # The checksum is valid, so a newer version or a bug wrote this record.
     return EpochStarted(epoch) if kind == KIND_EPOCH else EpochLeft(epoch)
 
 
 def sector_is_missing(data: bytes, start: int, end: int) -> bool:
-    """Whether a part of some sector between ``start`` and ``end`` was never written.
+    """Return True if a sector between ``start`` and ``end`` appears to be partly unwritten.
 
-    Such a part reads as zeros and touches the beginning or the end of its sector, or it lies beyond
-    the end of the file.
+    Such a sector starts or ends with zeros, or extends past the end of the file.
     """
     zeros = bytes(8)
     for offset in range(start - start % SECTOR, end, SECTOR):

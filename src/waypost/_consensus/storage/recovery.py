@@ -1,24 +1,25 @@
-"""Decides what is valid in the files after a crash: bytes in, and a ``ReplayedLog`` out.
+"""Determine which parts of the segment files are valid after a crash.
 
-``S`` is the end of what was certainly durable in a segment.  It is where the next segment says that
-this one ends, or the highest ``durable_end`` in the head and in any intact batch header.
+``S`` is the offset up to which a segment is known to have been durable. It is the end recorded by
+the next segment, or else the highest ``durable_end`` in the segment header and the intact batch
+headers.
 
-    found at offset o          below S                     beyond S, explained       beyond S, not
-                                                           by sectors that were      explained
-                                                           never written
-    bad batch header           damage: look for frames,    end of the log            suspect tail
-                               missing ones are faulty
-    bad payload, good header   faulty: index, ballot known torn: cut the batch       suspect tail
-    bad frame header           faulty: index known at best torn: cut the batch       suspect tail
-    promises unreadable        newer ones win, or suspect  torn: cut the batch       suspect tail
+    Finding                    Below S                     Beyond S, with            Beyond S,
+                                                           unwritten sectors         otherwise
+    bad batch header           scan for frames, mark       end of the log            suspect tail
+                               missing entries faulty
+    bad payload, good header   faulty, ballot known        torn: drop the batch      suspect tail
+    bad frame header           faulty, ballot unknown      torn: drop the batch      suspect tail
+    hard state unreadable      use a newer one, or suspect torn: drop the batch      suspect tail
     segment missing            stop, unless a snapshot covers its entries
 
-*Torn* data was never reported as durable, so it can be cut.  *Faulty* entries were durable: they
-are never cut, and must be fetched from a peer.  A *suspect* tail is the one case that a node cannot
-decide alone (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018).
-It is damage that no torn write causes, in a place where acknowledged writes may have been.
+*Torn* data was never reported as durable, so it can be dropped. *Faulty* entries were durable, so
+they are never dropped and must be fetched from a peer. A *suspect* tail is damage that a torn write
+cannot explain, in a region that may have held acknowledged writes. It is the only case that a node
+cannot resolve alone (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST
+2018).
 
-A power loss alone never causes a suspect tail; ``records`` explains why.  No file is touched here.
+A power loss alone never causes a suspect tail (see ``records``). This module performs no I/O.
 """
 
 from collections.abc import Iterable, Mapping
@@ -43,9 +44,9 @@ from waypost._consensus.storage.replay import Damage, ReplayedLog
 
 
 class Segment(msgspec.Struct, frozen=True):
-    """The content of a segment.  ``end`` is None for the newest one, which is not sealed.
+    """The content of a segment file. ``end`` is None for the newest, still open segment.
 
-    Zeros at the end of ``data`` may be missing.
+    Trailing zeros may be omitted from ``data``.
     """
 
     file: str
@@ -57,8 +58,8 @@ class Segment(msgspec.Struct, frozen=True):
 def chain_of(heads: Mapping[str, SegmentHead]) -> list[str]:
     """Return the files that make up the log, oldest first.
 
-    They are found by going back from the newest one.  Other files are left over from a crash during
-    a replacement or deletion of segments.
+    The chain is followed backward from the newest segment. Any other files are left over from a
+    crash while segments were being replaced or deleted.
     """
     by_number = {head.number: file for file, head in heads.items()}
     file: str | None = max(heads, key=lambda file: heads[file].number)
@@ -80,7 +81,7 @@ def replay(segments: Iterable[Segment]) -> ReplayedLog:
 
 
 def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
-    """Read the batches of one segment, up to its end or to the last valid one."""
+    """Replay a segment's batches up to its recorded end or its last valid batch."""
     data, file = segment.data, segment.file
     at = BODY_START
     while segment.end is None or at < segment.end:
@@ -92,7 +93,7 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
                 return
             at = _salvage(log, segment, at, durable_end)
             continue
-        if header.end > len(data):  # its last bytes are zeros that were left out
+        if header.end > len(data):  # Restore the omitted trailing zeros.
             data = data.ljust(header.end, b"\0")
         parts = _body(data, header)
         damaged = [(p.offset, p.end) for p in parts if isinstance(p, Gap) or not p.is_sound]
@@ -100,15 +101,15 @@ def _replay_segment(log: ReplayedLog, segment: Segment) -> None:
             _judge_tail(log, segment, header, damaged)
             return
         if damaged:
-            where = Damage(file, damaged[0][0], f"rot in a batch of {header.frames} frames")
+            where = Damage(file, damaged[0][0], f"A batch of {header.frames} frames is corrupt")
         else:
-            where = Damage(file, at, "unreadable since an earlier start")
+            where = Damage(file, at, "The entry was already unreadable at an earlier start")
         log.apply(parts, header, where, is_damaged=bool(damaged))
         at = header.end
 
 
 def _durable_end(segment: Segment, at: int) -> int:
-    """Return ``S`` of the table, as far as it is known at or after ``at``."""
+    """Return the offset up to which the segment was durable, using the headers from ``at`` on."""
     if segment.end is not None:
         return segment.end
     durable_end = segment.head.durable_end
@@ -135,18 +136,18 @@ def _salvage(log: ReplayedLog, segment: Segment, at: int, durable_end: int) -> i
     following = next_batch(segment.data, at + SECTOR, segment.head.segment)
     end = durable_end if following is None else min(following.offset, durable_end)
     parts = body_at(segment.data.ljust(end, b"\0"), at + BATCH_HEADER_BYTES, end)
-    where = Damage(segment.file, at, "rot in the header of a batch")
+    where = Damage(segment.file, at, "A batch header is corrupt")
     log.apply(parts, None, where, is_damaged=True)
     return end
 
 
 def _judge_end(log: ReplayedLog, segment: Segment, at: int) -> None:
-    """Handle the end of the valid batches, where nothing more was known to be durable."""
+    """Classify the data after the last valid batch as empty, torn or suspect."""
     if not sector_is_missing(segment.data, at, at + SECTOR):
-        what = "no batch, nor the trace of a torn one: acknowledged writes may be lost"
+        what = "The data is neither a batch nor a torn write, so acknowledged writes may be lost"
         log.suspicion = Damage(segment.file, at, what)
     elif segment.data.count(b"\0", at) < len(segment.data) - at:
-        log.notes.append(Damage(segment.file, at, "cut a torn batch"))
+        log.notes.append(Damage(segment.file, at, "A torn batch was discarded"))
 
 
 def _judge_tail(
@@ -155,7 +156,7 @@ def _judge_tail(
     """Decide whether a damaged batch that may not have been durable is torn or suspect."""
 
     if any(sector_is_missing(segment.data, start, end) for start, end in damaged):
-        log.notes.append(Damage(segment.file, header.offset, "cut a torn batch"))
+        log.notes.append(Damage(segment.file, header.offset, "A torn batch was discarded"))
     else:
-        what = "damage that no torn write leaves: acknowledged writes may be lost"
+        what = "A torn write cannot explain this damage, so acknowledged writes may be lost"
         log.suspicion = Damage(segment.file, damaged[0][0], what)

@@ -1,12 +1,12 @@
-"""Rebuilds the log from its frames, batch by batch, even if some are damaged.
+"""Rebuild the log from its frames, batch by batch, tolerating damage.
 
-A ``ReplayedLog`` has no gap, and its entries begin at ``first``.  An entry that was durable and has
-become unreadable is in ``faulty``; it never just disappears.  An entry that a lost frame may have
-replaced is not trusted.  Two things prove that nothing was replaced: the next intact batch header
-counts the notes (frames that are not entries), and none is missing; or the ``prev`` of the next
-entry equals the header checksum of the entry before it.
+A ``ReplayedLog`` is contiguous from index ``first``. A durable entry that has become unreadable is
+listed in ``faulty`` and is never silently dropped. An entry is also distrusted if a lost frame may
+have replaced it, unless one of two checks rules that out. Either the next intact batch header's
+count of notes (non-entry frames) shows that no note is missing, or the next entry's ``prev``
+matches the entry's header checksum.
 
-This module is pure.  It does not decide what may be cut; ``recovery`` does.
+This module performs no I/O. ``recovery`` decides which data may be dropped.
 """
 
 from collections.abc import Sequence
@@ -31,18 +31,18 @@ from waypost._consensus.storage.records import (
 
 
 class Damage(msgspec.Struct, frozen=True):
-    """Something that is not as it should be, and its place."""
+    """A problem found in a file, and its location."""
 
     file: str
     offset: int
     what: str
 
     def __str__(self) -> str:
-        return f"{self.file}: offset {self.offset}: {self.what}"
+        return f"{self.what} ({self.file}, offset {self.offset})"
 
 
 class _DoubtfulEntries(msgspec.Struct, frozen=True):
-    """Frames were lost, and may have replaced the entries after ``commit`` and up to ``last``."""
+    """The entries from ``commit + 1`` to ``last``, which lost frames may have replaced."""
 
     commit: Index
     last: Index
@@ -50,7 +50,7 @@ class _DoubtfulEntries(msgspec.Struct, frozen=True):
 
 
 class ReplayedLog:
-    """The log so far, with the newest promises (``hard``) and snapshot mark (``mark``)."""
+    """The log replayed so far, with its latest hard state and snapshot marker."""
 
     def __init__(self) -> None:
         self.first: Index = 1
@@ -61,21 +61,21 @@ class ReplayedLog:
         self.epoch: Epoch | None = None
         self.left: Epoch | None = None
         self.suspicion: Damage | None = None
-        """Why promises or acknowledged writes may be missing."""
+        """The damage that may have destroyed promises or acknowledged writes, if any."""
         self.notes: list[Damage] = []
-        """Everything unusual, even if nothing was lost by it."""
+        """All anomalies found, including those that caused no data loss."""
         self.low: Index = 1
         """The lowest index that the newest segment has changed."""
         self.is_restarted = False
-        """Whether the newest segment starts the log over, so that no older one matters."""
-        self._chain = 0  # the header checksum of the entry before first; 0 if unknown
-        self._notes_seen = 0  # in the newest segment
-        self._lost_bytes = 0  # unreadable bytes since the last index was known for certain
-        self._lost_at: Damage | None = None  # the last of them
+        """True if the newest segment restarts the log, which makes older segments irrelevant."""
+        self._chain = 0  # The checksum of the entry before first, or 0 if unknown.
+        self._notes_seen = 0  # Non-entry frames in the newest segment.
+        self._lost_bytes = 0  # Unreadable bytes since the last known index.
+        self._lost_at: Damage | None = None  # The location of the latest unreadable bytes.
         self._replaced: _DoubtfulEntries | None = None
-        self._promises_lost: Damage | None = None  # in frames that are completely unreadable
-        self._promises_damaged: Damage | None = None  # in a frame with an unreadable payload
-        self._epoch_lost: Damage | None = None  # the same for the start of a newer epoch
+        self._promises_lost: Damage | None = None  # Unreadable frames may hide a hard state.
+        self._promises_damaged: Damage | None = None  # A hard state's payload is corrupt.
+        self._epoch_lost: Damage | None = None  # Unreadable frames may hide an epoch start.
         self._epoch_damaged: Damage | None = None
 
     @property
@@ -88,18 +88,18 @@ class ReplayedLog:
         return self.epoch.number if self.epoch is not None else 1
 
     def chain_at(self, index: Index) -> int:
-        """Return the header checksum of the entry at ``index``; 0 if unknown."""
+        """Return the header checksum of the entry at ``index``, or 0 if it is unknown."""
         if index < self.first:
             return self._chain if index == self.first - 1 else 0
         entry = self.entries[index - self.first]
         return entry.chain if entry.frame else 0
 
     def begin(self, file: str, head: SegmentHead, *, is_oldest: bool) -> None:
-        """Continue with another segment.  Its head repeats the state before it."""
+        """Start replaying the next segment from the state stored in its header."""
         if is_oldest:
             self._restart(head.first, head.chain)
         else:
-            self._settle(head.first - 1, Damage(file, 0, "entries before this segment are lost"))
+            self._settle(head.first - 1, Damage(file, 0, "Entries before this segment are lost"))
             if head.chain and head.chain == self.chain_at(self.last):
                 self._replaced = None
             self._distrust()
@@ -119,7 +119,7 @@ class ReplayedLog:
         *,
         is_damaged: bool,
     ) -> None:
-        """Apply the content of a batch.  ``header`` is None if it is unreadable."""
+        """Replay the frames of a batch. ``header`` is None if the batch header is unreadable."""
         if is_damaged:
             self.notes.append(where)
         self._notes_seen += sum(isinstance(part, Frame) and part.is_note for part in parts)
@@ -140,16 +140,20 @@ class ReplayedLog:
             self._lost_bytes = 0
 
     def finish(self) -> None:
-        """End the log.  Whatever could not be proved by now stays in doubt."""
+        """Finish the replay, marking unverified data as faulty or suspect."""
         self._distrust()
         lost = self._promises_lost or self._promises_damaged
         if lost is not None and self.suspicion is None:
-            self.suspicion = Damage(lost.file, lost.offset, f"promises may be lost: {lost.what}")
+            self.suspicion = Damage(lost.file, lost.offset, f"{lost.what}, so promises may be lost")
         lost = self._epoch_lost or self._epoch_damaged
         if lost is None and self.hard.promised.epoch > self._epoch_number:
-            lost = Damage("wal-*.log", 0, f"promises are of epoch {self.hard.promised.epoch}")
+            lost = Damage(
+                "wal-*.log",
+                0,
+                f"The promises belong to the unknown epoch {self.hard.promised.epoch}",
+            )
         if lost is not None and self.suspicion is None:
-            self.suspicion = Damage(lost.file, lost.offset, f"an epoch may be lost: {lost.what}")
+            self.suspicion = Damage(lost.file, lost.offset, f"{lost.what}, so an epoch may be lost")
 
     def _take(self, frame: Frame, where: Damage) -> None:
         match frame.record:
@@ -169,7 +173,7 @@ class ReplayedLog:
             case Hard() as hard:
                 self.hard = hard
                 if hard.promised.epoch <= self._epoch_number:
-                    self._epoch_lost = None  # a member's promises are of the epoch that it started
+                    self._epoch_lost = None  # Starting a newer epoch would have raised the promise.
                 self._promises_lost = self._promises_damaged = None
             case EpochStarted(epoch):
                 self.epoch = epoch
@@ -179,7 +183,7 @@ class ReplayedLog:
             case None if frame.header.kind == KIND_EPOCH:
                 self._epoch_damaged = where
             case None if frame.header.kind == KIND_LEFT:
-                pass  # harmless: any member of that epoch will announce it again
+                pass  # This is harmless, because the epoch's members will announce it again.
             case None:
                 self._promises_damaged = where
 
@@ -190,7 +194,7 @@ class ReplayedLog:
         if known and prev == known:
             self._replaced = None
         elif known and entry.frame and self._replaced is None:
-            what = f"entry {index} does not follow the one before it"
+            what = f"Entry {index} does not follow the previous entry"
             where = Damage(where.file, where.offset, what)
             self._replaced = self._doubt_above_commit(index - 1, where)
             self.notes.append(where)
@@ -198,13 +202,13 @@ class ReplayedLog:
         self.entries.append(entry)
 
     def _settle(self, last: Index, where: Damage) -> None:
-        """Make the log end at ``last``, as the lost frames would have done."""
+        """Truncate or pad the log so that it ends at ``last``, as the lost frames implied."""
         if self.last > last:
             self._truncate(last + 1)
         missing = last - self.last
         if missing > self._lost_bytes // HEADER_BYTES:
-            # The lost bytes cannot have contained so many entries, but the mark of a newer
-            # snapshot.
+            # The lost bytes are too few to hold that many entries, so they must have held the
+            # marker of a newer snapshot.
             self._restart(last + 1, 0)
             return
         for index in range(self.last + 1, last + 1):
@@ -212,11 +216,11 @@ class ReplayedLog:
             self.faulty[index] = self._lost_at or where
 
     def _doubt_above_commit(self, last: Index, where: Damage) -> _DoubtfulEntries:
-        """Note that frames are lost.  They cannot have replaced what was committed before."""
+        """Return the range of uncommitted entries that lost frames may have replaced."""
         return _DoubtfulEntries(max(self.hard.commit, self.mark.index), last, where)
 
     def _distrust(self) -> None:
-        """Mark doubtful entries as faulty: nothing proves that they were not replaced."""
+        """Mark the doubtful entries as faulty, because they could not be verified."""
         if self._replaced is None:
             return
         commit, last, where = self._replaced.commit, self._replaced.last, self._replaced.where
@@ -249,12 +253,12 @@ class ReplayedLog:
             self.faulty = {i: why for i, why in self.faulty.items() if first <= i <= last}
 
     def cut(self, start: Index) -> None:
-        """Drop the log from ``start`` on, and all doubts with it."""
+        """Drop the entries from ``start`` onward and clear the suspicion of data loss."""
         self._truncate(start)
         self.suspicion = None
 
     def restart_after(self, snap: Snap) -> None:
-        """Start the log over after a snapshot."""
+        """Discard all entries and restart the log after ``snap``."""
         self._restart(snap.index + 1, snap.chain)
 
 

@@ -1,11 +1,11 @@
-"""Reads the data directory of a node at its start, and decides whether the node can run on it.
+"""Read a node's data directory at startup and decide whether the node can run on it.
 
-``recovery`` handles the bytes of the segments.  This module combines them with the snapshot and the
-operator's decision into one ``Boot``.  A node with peers is told about damage and repairs it from
-them.  A node without peers refuses to start on damaged files, until the operator accepts the loss;
-the error names the file, the offset and what to do.
+``recovery`` interprets the segment files. This module combines the result with the snapshot and the
+operator's options into a ``Boot``. A node with peers receives a damage report and repairs itself
+from the peers. A node without peers refuses to start on damaged files until the operator accepts
+the data loss. The error names the file, the offset and the possible fixes.
 
-Nothing is changed, except that temporary files are deleted.
+The only change to the directory is that temporary files are deleted.
 """
 
 from collections.abc import Iterator
@@ -32,40 +32,41 @@ from waypost.errors import CorruptData, Invalid
 FLAG = "--accept-data-loss"
 _CHUNK = bytes(1 << 20)
 _BATCH_BYTES = 4 << 20
+"""The approximate batch size when a segment is copied, which bounds the size of each write."""
 
 
 class StoredBatch(msgspec.Struct, frozen=True, gc=False):
-    """Frames that become durable together."""
+    """A group of frames that are written atomically."""
 
     frames: list[bytes]
     body_bytes: int
     last: Index
-    """The last index of the log after them."""
+    """The last index of the log after this batch."""
     notes: int
-    """How many of them are not entries."""
+    """The number of frames that are not log entries."""
 
     @property
     def padded_bytes(self) -> int:
-        """The size on disk."""
+        """The size of the batch on disk, including its header and filler."""
         return padded(BATCH_HEADER_BYTES + self.body_bytes)
 
 
 class RecoveredDirectory(msgspec.Struct, frozen=True):
-    """What was found in a data directory."""
+    """The state recovered from a data directory."""
 
     boot: Boot
     log: ReplayedLog
     chain: tuple[tuple[str, SegmentHead], ...]
-    """The files of the log with their heads, oldest first."""
+    """The log's segment files and their headers, oldest first."""
     stale: tuple[str, ...]
-    """Other segments.  They can be deleted once the log has a new one."""
+    """Segment files that are not part of the log. They are deleted once a new segment exists."""
     number: int
-    """The highest number of a segment so far."""
+    """The highest segment number used so far."""
     notes: tuple[str, ...]
 
 
 def segment_name(number: int) -> str:
-    """Return the name of a segment's file.  The names sort like the numbers."""
+    """Return a segment's file name. The names sort in numeric order."""
     return f"wal-{number:016x}.log"
 
 
@@ -79,30 +80,30 @@ def recover_directory(
     has_peers: bool,
     accept_data_loss: bool,
 ) -> RecoveredDirectory:
-    """Read the log.  Raises ``CorruptData`` if it is damaged and nothing can repair it."""
+    """Recover the log. Raise ``CorruptData`` if it has damage that cannot be repaired."""
     files = _segment_files(disk)
     heads = _read_heads(disk, files, cluster, node)
     doubts: list[Damage] = []
     if files and files[-1] not in heads:
-        doubts.append(Damage(files[-1], 0, "both copies of the segment's head are unreadable"))
+        doubts.append(Damage(files[-1], 0, "Both copies of the segment header are unreadable"))
     elif snap.index and not files:
-        doubts.append(Damage("wal-*.log", 0, f"no log beside the snapshot at {snap.index}"))
+        doubts.append(Damage("wal-*.log", 0, f"There is a snapshot at {snap.index} but no log"))
     chain, log = _read_log(disk, heads, snap, accept_data_loss=accept_data_loss)
     newest = chain[-1] if chain else "wal-*.log"
     if log.first > snap.index + 1:
-        what = f"entries {snap.index + 1} to {log.first - 1} are in no snapshot and no segment"
+        what = f"Entries {snap.index + 1} to {log.first - 1} are in no snapshot and no segment"
         doubts.append(Damage(chain[0], 0, what))
     if doubts and not accept_data_loss:
-        raise _refusal(doubts[0], snap.index + 1)  # even with peers, there is nothing to start from
+        raise _refusal(doubts[0], snap.index + 1)  # Even peers cannot repair this.
 
     doubts += _join(log, snap, newest, has_peers=has_peers)
     if log.suspicion is not None:
         doubts.append(log.suspicion)
     elif log.hard.suspect:
-        doubts.append(Damage(newest, 0, "in doubt since an earlier start"))
+        doubts.append(Damage(newest, 0, "An earlier start found possible data loss"))
     reach = max(log.last, snap.index)
     if log.hard.commit > reach:
-        what = f"the log ends at {reach}, yet {log.hard.commit} was committed"
+        what = f"The log ends at {reach}, but entry {log.hard.commit} was committed"
         doubts.append(Damage(newest, 0, what))
     faulty = sorted(index for index in log.faulty if index > snap.index)
     notes = tuple(str(damage) for damage in (*log.notes, *doubts))
@@ -117,7 +118,7 @@ def recover_directory(
         raise _refusal(doubts[0], reach + 1)
 
     log.hard = Hard(
-        # Promises only grow, so a head that is no longer part of the log still counts.
+        # Promises never decrease, so headers of stale segments still count.
         max([log.hard.promised, *(head.hard.promised for head in heads.values())]),
         log.hard.accepted,
         min(max(log.hard.commit, snap.index), reach),
@@ -135,7 +136,7 @@ def recover_directory(
 
 
 def _left(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
-    """Return the newest epoch that is known but not started.  A peer's snapshot may name one."""
+    """Return the newest epoch in the log or the snapshot that this node has not started."""
     number = log.epoch.number if log.epoch is not None else 0
     left: Epoch | None = None
     for epoch in (log.left, snap_epoch):
@@ -145,7 +146,7 @@ def _left(log: ReplayedLog, snap_epoch: Epoch | None) -> Epoch | None:
 
 
 def epochs_of(epoch: Epoch | None, left: Epoch | None, last: Index) -> tuple[StoredBatch, ...]:
-    """Return the epochs as a batch, with which every segment begins."""
+    """Return the batch of epoch records that starts every segment, if there are any."""
     frames: list[bytes] = []
     if epoch is not None:
         frames.append(encode_started(epoch))
@@ -186,7 +187,7 @@ def _segment_files(disk: Disk) -> list[str]:
 
 
 def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[str, SegmentHead]:
-    """Read all readable heads, and check that they belong to this node."""
+    """Return the readable segment headers, after checking that they belong to this node."""
     heads: dict[str, SegmentHead] = {}
     for name in files:
         file = disk.open(name)
@@ -195,16 +196,17 @@ def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[s
         version = head_version(data)
         if version is not None and version != VERSION:
             raise CorruptData(
-                f"{name}: written in format {version}, and this version of Waypost reads format "
-                f"{VERSION}: upgrade Waypost, or start the version that wrote it"
+                f"The file {name} has format {version}, but this version of Waypost reads format "
+                f"{VERSION}. Upgrade Waypost, or run the version that wrote the file."
             )
         head = decode_head(data)
         if head is None:
             continue
         if (head.cluster, head.node) != (cluster, node):
             raise Invalid(
-                f"data directory: it belongs to node {head.node} of cluster {head.cluster:#x}, and "
-                f"this is node {node} of cluster {cluster:#x}: give each node its own directory",
+                f"The data directory belongs to node {head.node} of cluster {head.cluster:#x}, "
+                f"but this is node {node} of cluster {cluster:#x}. Use a separate directory for "
+                "each node.",
                 field="data directory",
             )
         heads[name] = head
@@ -214,7 +216,7 @@ def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[s
 def _read_log(
     disk: Disk, heads: dict[str, SegmentHead], snap: Snap, *, accept_data_loss: bool
 ) -> tuple[list[str], ReplayedLog]:
-    """Read the log that ends in the newest segment, or else in the newest usable one."""
+    """Replay the log. If data loss is accepted, skip segments that follow a gap."""
     usable = dict(heads)
     while True:
         chain = chain_of(usable) if usable else []
@@ -237,10 +239,10 @@ def _read_segments(
 
 
 def _read_used(disk: Disk, file: File) -> bytes:
-    """Return the content of a segment without the reserved space at its end.
+    """Return the content of a segment without the preallocated space at its end.
 
-    Most of a new segment is such space.  It consists of zeros, and ``replay`` treats everything
-    beyond the end as zeros.
+    That space makes up most of a new segment. It contains only zeros, and ``replay`` treats missing
+    trailing bytes as zeros.
     """
     used = offset = 0
     while chunk := disk.read(file, offset, len(_CHUNK)):
@@ -251,20 +253,21 @@ def _read_used(disk: Disk, file: File) -> bytes:
 
 
 def _join(log: ReplayedLog, snap: Snap, file: str, *, has_peers: bool) -> list[Damage]:
-    """Make the log continue after the snapshot; return what is wrong with that."""
+    """Make the log continue after the snapshot, and return any inconsistencies found."""
     doubts: list[Damage] = []
     if log.last < snap.index:
-        what = f"the log ends at {log.last}, before the snapshot at {snap.index}"
+        what = f"The log ends at {log.last}, before the snapshot at {snap.index}"
     elif snap.index < log.first or log.entries[snap.index - log.first].ballot in (
         snap.ballot,
         NO_BALLOT,
     ):
         return doubts
     else:
-        what = f"entry {snap.index} is not the one that the snapshot was taken at"
+        what = f"Entry {snap.index} does not match the snapshot"
     if not has_peers:
         doubts.append(Damage(file, 0, what))
-        # With peers, this is a snapshot that they sent.  It was durable before the log recorded it.
+        # With peers, this is expected, because a received snapshot is stored before the log records
+        # it.
     log.restart_after(snap)
     return doubts
 
@@ -272,6 +275,6 @@ def _join(log: ReplayedLog, snap: Snap, file: str, *, has_peers: bool) -> list[D
 def _refusal(damage: Damage, index: Index) -> CorruptData:
     return CorruptData(
         f"{damage}. Acknowledged writes from entry {index} on may be lost. Restore the directory "
-        "from a backup; or, in a cluster, remove it and let this node join anew; or copy it away "
-        f"and start once with {FLAG}, to go on without those entries"
+        "from a backup, or remove it and let this node rejoin its cluster. To continue without "
+        f"those entries, make a copy of the directory and start once with {FLAG}."
     )

@@ -1,13 +1,12 @@
-"""The files of the log: sealed ones, the one that is being written, and a prepared one.
+"""Manage the log's segment files: the sealed segments, the active segment and a spare.
 
-The space of a segment is reserved before it is used.  So a full disk is noticed while the next
-segment is prepared, and never in the middle of a batch.  A segment gets its name only when its head
-is durable, and no further batch is written before the name is durable.
+Segments are preallocated, so a full disk is detected while the next segment is prepared and never
+in the middle of a batch. A segment is renamed into place only after its header is durable, and no
+further batch is written until the rename is durable.
 
-``durable_end <= end <= size`` always holds, and everything after ``end`` is zero.  After
-``StorageFailed`` nothing more is accepted, and the process must end.
-
-This module handles batches and does not know their content; ``wal`` does.
+``durable_end <= end <= size`` always holds, and all bytes after ``end`` are zero. After
+``StorageFailed``, all operations are rejected and the process must exit. The content of batches is
+handled by ``wal``.
 """
 
 import errno
@@ -33,11 +32,12 @@ from waypost.errors import ReadOnly, StorageFailed
 
 _ZEROS = memoryview(bytes(1 << 20))
 _RESERVE_BYTES = 64 << 10
+"""The free space in a segment created on a nearly full disk. It only has to fit a few writes."""
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 
 class LogPosition(msgspec.Struct, frozen=True, gc=False):
-    """The state of the log where a segment begins."""
+    """The state of the log at the start of a segment."""
 
     first: Index
     chain: int
@@ -46,7 +46,7 @@ class LogPosition(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Spare(msgspec.Struct, frozen=True, gc=False):
-    """A prepared segment: its space is reserved, and it has no head yet."""
+    """A preallocated segment file that has no header yet."""
 
     name: str
     file: File
@@ -54,7 +54,7 @@ class _Spare(msgspec.Struct, frozen=True, gc=False):
 
 
 class Segments:
-    """The segments of one log.  One thread writes; another one may call ``prepare``."""
+    """The segment files of one log. One thread writes, and another may call ``prepare``."""
 
     def __init__(
         self,
@@ -75,13 +75,13 @@ class Segments:
         self._spare: _Spare | None = None
         self._preparing = threading.Lock()
         self.sealed: list[tuple[str, SegmentHead]] = []  # oldest first
-        # The segment that is being written
+        # The active segment
         self.name = ""
         self._head: SegmentHead
         self._file: File = -1
         self._size = 0
-        self._notes = 0  # frames in it that are not entries
-        self._recorded_end = BODY_START  # the highest durable_end in a header
+        self._notes = 0  # The number of non-entry frames.
+        self._recorded_end = BODY_START  # The highest durable_end in any header.
         self.end = BODY_START
         self.durable_end = BODY_START
 
@@ -91,34 +91,34 @@ class Segments:
             raise StorageFailed(self._failure)
 
     def failed(self, doing: str, error: OSError) -> StorageFailed:
-        """Accept nothing more from now on; return the error to raise."""
+        """Mark the disk as failed and return the error to raise."""
         self._failure = (
-            f"disk: {doing} failed: {error}: this process must end; what is on the disk is checked "
-            "at the next start"
+            f"The process must exit, because {doing} failed: {error}. The data on disk will be "
+            "checked at the next start."
         )
         return StorageFailed(self._failure)
 
     @property
     def first(self) -> Index:
-        """The first index of the segment that is being written."""
+        """The first index of the active segment."""
         return self._head.first
 
     @property
     def needs_spare(self) -> bool:
-        """Whether half of the segment is used, and no other one is ready."""
+        """True if the active segment is half full and there is no spare."""
         return self._spare is None and 2 * self.end >= self._size
 
     @property
     def needs_mark(self) -> bool:
-        """Whether everything is durable, but no header says so yet."""
+        """True if all batches are durable but no header records that yet."""
         return self._recorded_end < self.durable_end == self.end < self._size
 
     def has_room(self, need: int) -> bool:
-        """Whether a batch of ``need`` bytes, with padding, fits into the segment."""
+        """Return True if ``need`` more bytes fit in the active segment."""
         return self.end + need <= self._size
 
     def append(self, batch: StoredBatch) -> None:
-        """Write a batch without a sync."""
+        """Write a batch without syncing it."""
         offset, body_bytes, notes = self.end, batch.body_bytes, self._notes + batch.notes
         frames = batch.frames
         header = encode_batch_header(
@@ -150,7 +150,7 @@ class Segments:
                 self._spare = self._reserve(self._segment_bytes, is_filled=True)
 
     def rotate(self, need: int, basis: LogPosition, batches: Sequence[StoredBatch]) -> None:
-        """Seal this segment and begin the next with ``batches`` and room for ``need`` bytes.
+        """Seal the active segment and start a new one with ``batches`` and ``need`` free bytes.
 
         If this raises ``ReadOnly``, nothing has changed.
         """
@@ -176,12 +176,12 @@ class Segments:
         previous_end: int,
         batches: Sequence[StoredBatch],
     ) -> None:
-        """Begin the first segment of this run with ``batches``."""
+        """Create the first segment after startup and write ``batches`` to it."""
         need = BODY_START + sum(batch.padded_bytes for batch in batches)
         try:
             spare = self._reserve(max(self._segment_bytes, need))
         except ReadOnly:
-            spare = self._reserve(need + _RESERVE_BYTES)  # enough to serve what is there
+            spare = self._reserve(need + _RESERVE_BYTES)  # Enough to serve the existing data.
         self._begin(spare, basis, number, previous, previous_end, batches)
 
     def _begin(
@@ -230,7 +230,7 @@ class Segments:
             self._disk.sync(file)
             for offset in range(0, size if is_filled else 0, len(_ZEROS)):
                 self._disk.write(file, (_ZEROS[: size - offset],), offset)
-                self._disk.sync(file)  # in pieces, so that no sync of the log waits for long
+                self._disk.sync(file)  # Sync in chunks to avoid stalling the log's own syncs.
         except OSError as error:
             if error.errno not in _NO_ROOM:
                 raise self.failed("preparing a segment", error) from error
@@ -238,13 +238,13 @@ class Segments:
                 self._disk.close(file)
                 self._disk.unlink(name)
             raise ReadOnly(
-                f"disk full: no room for a log segment of {size} bytes: free some space; writes "
-                "are accepted again as soon as it is there"
+                f"The disk is full and has no room for a log segment of {size} bytes. Free some "
+                "space, and writes will resume automatically."
             ) from error
         return _Spare(name, file, size)
 
     def drop_sealed(self, count: int) -> None:
-        """Delete the oldest segments."""
+        """Delete the ``count`` oldest sealed segments."""
         self.delete(name for name, _ in self.sealed[:count])
         del self.sealed[:count]
 
@@ -255,7 +255,7 @@ class Segments:
         self._disk.sync_names()
 
     def close(self) -> None:
-        """Close the files; the log stays as it is."""
+        """Close the files without modifying the log."""
         self._disk.close(self._file)
         if self._spare is not None:
             self._disk.close(self._spare.file)

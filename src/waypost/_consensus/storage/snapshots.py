@@ -1,20 +1,20 @@
-"""Snapshot files, written beside the log and verified by reading them back.  Two are kept.
+r"""Write, verify and read snapshot files.
 
-A file consists of a header of 72 bytes, chunks, and a footer.  All numbers are little-endian:
+A file consists of a 72-byte header, chunks and a footer. All integers are little-endian:
 
-    header  magic "WPSNAP\\r\\n", version u32, crc u32 over all but itself, cluster u64, node u32,
+    header  magic "WPSNAP\\r\\n", version u32, crc u32 of the other fields, cluster u64, node u32,
             kind u32, index u64, ballot (epoch u64, round u64, node u32), chain u32,
-            epoch_bytes u32, epoch_crc u32; then the newest known epoch in so many bytes of
-            MessagePack (none in a backup)
-    chunk   crc u32 over the bytes; length u32 above 0; the bytes
-    footer  crc u32 over the rest, u32 0, count of chunks u64, bytes u64, SHA-256 of all bytes
+            epoch_bytes u32, epoch_crc u32; then the newest known epoch as epoch_bytes bytes of
+            MessagePack (absent in a backup)
+    chunk   crc u32 of the data, length u32 (nonzero), data
+    footer  crc u32 of the other fields, u32 0, chunk count u64, bytes u64, SHA-256 of all data
 
-A file named ``*.snap`` was complete, durable and verified before it got that name.  So if it is
-damaged, the medium has damaged it later.  In that case there is still the snapshot before it, and
-``floor`` keeps the log that this one needs.
+A file is renamed to ``*.snap`` only after it is complete, durable and verified by reading it back.
+Any damage must therefore have occurred later. The previous snapshot is retained as a fallback, and
+``floor`` preserves the log entries that it needs.
 
-This module does not know the content of a chunk.  A writer may work on its own thread while the log
-is written.  The store itself is for one thread at a time.
+Chunks are opaque to this module. A writer may run on its own thread while the log is being written,
+but the store itself is not thread-safe.
 """
 
 import errno
@@ -31,7 +31,9 @@ from waypost._consensus.storage.disk import Disk, File
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
 KEPT = 2
+"""The number of snapshots to retain. The older snapshot is a fallback if the newer is damaged."""
 CHUNK_BYTES_MAX = 64 << 20
+"""The maximum chunk size, which prevents a corrupt length from causing a huge allocation."""
 VERSION = 2
 
 _MAGIC = b"WPSNAP\r\n"
@@ -39,6 +41,8 @@ _HEADER = struct.Struct("<8sIIQIIQQQIIII")
 _CHUNK = struct.Struct("<II")
 _FOOTER = struct.Struct("<IIQQ32s")
 _SYNC_EVERY_BYTES = 8 << 20
+"""How often a snapshot is synced while it is written, so that it never stalls log syncs for long.
+"""
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -47,7 +51,7 @@ class StoredSnapshot(msgspec.Struct, frozen=True):
 
     snap: Snap
     epoch: Epoch
-    """The newest epoch that was known when it was taken."""
+    """The newest epoch known when the snapshot was taken."""
     chunks: Iterator[bytes]
 
 
@@ -60,15 +64,15 @@ class _Head(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotStore:
-    """The snapshots of one node, on the same disk as its log."""
+    """A node's snapshot files, stored in the same directory as its log."""
 
     def __init__(self, disk: Disk, *, cluster: int, node: Nid) -> None:
         self.notes: list[str] = []
-        """Damage that was found; the node logs it."""
+        """Descriptions of damaged snapshots, for the node to log."""
         self._disk = disk
         self._cluster = cluster
         self._node = node
-        self._kept: list[Index] = []  # newest first, without those known to be damaged
+        self._kept: list[Index] = []  # Newest first, excluding damaged snapshots.
         try:
             for name in disk.names():
                 if name.startswith("snap-") and name.endswith(".tmp"):
@@ -80,22 +84,21 @@ class SnapshotStore:
 
     @property
     def floor(self) -> Index:
-        """The index up to which no kept snapshot needs the log: for ``Wal.drop_below``.
+        """The index up to which the log may be deleted with ``Wal.drop_below``.
 
-        It is 0 until there are two snapshots, because a single one may be damaged, and then the
-        whole log is needed.
+        It is 0 until there are two snapshots, because the whole log is needed if the only snapshot
+        turns out to be damaged.
         """
         return self._kept[KEPT - 1] if len(self._kept) >= KEPT else 0
 
     def begin(self, snap: Snap, epoch: Epoch) -> "SnapshotWriter":
-        """Start a snapshot file.  It does not count before ``finish``."""
+        """Start writing a snapshot. The store ignores it until ``finish`` is called."""
         return SnapshotWriter(self._disk, snap, epoch, self._cluster, self._node, self._adopt)
 
     def newest(self) -> "StoredSnapshot | None":
-        """Return the newest complete snapshot.
+        """Return the newest intact snapshot, or None if there is none.
 
-        Every byte is verified before the first chunk is returned, so that a state machine never
-        gets half of a snapshot.
+        The whole file is verified first, so a state machine never loads a partial snapshot.
         """
         while self._kept:
             name = _name(self._kept[0])
@@ -105,7 +108,7 @@ class SnapshotStore:
                 self.notes.append(error.message)
                 del self._kept[0]
             else:
-                assert head.epoch is not None, "only a backup has none"
+                assert head.epoch is not None, "Only a backup may lack an epoch."
                 return StoredSnapshot(head.snap, head.epoch, self._chunks(name, head.end))
         return None
 
@@ -120,7 +123,7 @@ class SnapshotStore:
             raise _failed(f"reading {name}", error) from error
 
     def _adopt(self, temporary: str, snap: Snap) -> None:
-        """Give a verified file its name, and delete all but the two newest."""
+        """Rename a verified file into place and delete all but the two newest snapshots."""
         name = _name(snap.index)
         self._disk.rename(temporary, name)
         self._disk.sync_names()
@@ -134,9 +137,10 @@ class SnapshotStore:
 
 
 class SnapshotWriter:
-    """Writes one snapshot: ``add`` chunks, then ``finish`` or ``abort``.
+    """Writes one snapshot. Call ``add`` for each chunk, then ``finish`` or ``abort``.
 
-    If the disk is full, it raises ``ReadOnly`` and leaves nothing behind.  The log is not affected.
+    If the disk is full, the writer deletes its file and raises ``ReadOnly``. The log is not
+    affected.
     """
 
     def __init__(
@@ -168,8 +172,8 @@ class SnapshotWriter:
             raise self._failed_write(error) from error
 
     def add(self, chunk: bytes) -> None:
-        """Append one chunk; 1 MB is a good size."""
-        assert 0 < len(chunk) <= CHUNK_BYTES_MAX, f"a chunk of {len(chunk)} bytes"
+        """Append one chunk. About 1 MB is a good size."""
+        assert 0 < len(chunk) <= CHUNK_BYTES_MAX, f"Invalid chunk size {len(chunk)}."
         crc = zlib.crc32(chunk)
         self._digest.update(chunk)
         try:
@@ -185,7 +189,7 @@ class SnapshotWriter:
         self._bytes += len(chunk)
 
     def finish(self) -> Snap:
-        """Make the snapshot durable, verify it, and give it its name."""
+        """Make the snapshot durable, verify it, and rename it into place."""
         footer = _encode_footer(self._count, self._bytes, self._digest.digest())
         try:
             self._disk.write(self._file, (footer,), self._end)
@@ -193,7 +197,7 @@ class SnapshotWriter:
             self._disk.close(self._file)
             self._file = -1
             found = _verify(self._disk, self._name, self._cluster, self._node).snap
-            assert found == self._snap, f"wrote {self._snap}, read {found}"
+            assert found == self._snap, f"Wrote {self._snap}, but read back {found}."
             self._adopt(self._name, self._snap)
         except OSError as error:
             raise self._failed_write(error) from error
@@ -203,7 +207,7 @@ class SnapshotWriter:
         return self._snap
 
     def abort(self) -> None:
-        """Delete the unfinished file.  Has no effect after ``finish`` or a second time."""
+        """Delete the unfinished file. This does nothing after ``finish`` or an earlier call."""
         try:
             if self._file >= 0:
                 self._disk.close(self._file)
@@ -218,13 +222,13 @@ class SnapshotWriter:
             return _failed(f"writing {self._name}", error)
         self.abort()
         return ReadOnly(
-            f"disk full: no room for the snapshot at {self._snap.index}: free some space; until "
-            "then the log is kept whole and grows"
+            f"The disk is full and has no room for the snapshot at {self._snap.index}. Free some "
+            "space, because the log keeps growing until a snapshot succeeds."
         )
 
 
 def backup(snap: Snap, chunks: Iterable[bytes], *, cluster: int) -> Iterator[bytes]:
-    """Yield the bytes of a backup: a snapshot file without a node and an epoch."""
+    """Yield the bytes of a backup, which is a snapshot file without a node id or an epoch."""
     yield _encode_header(snap, None, cluster, 0)
     count = size = 0
     digest = hashlib.sha256()
@@ -238,11 +242,11 @@ def backup(snap: Snap, chunks: Iterable[bytes], *, cluster: int) -> Iterator[byt
 
 
 class SnapshotInfo(msgspec.Struct, frozen=True):
-    """A snapshot file of any node or cluster."""
+    """The metadata of a snapshot file, which may belong to any node or cluster."""
 
     cluster: int
     node: Nid
-    """0 for a backup, which belongs to no data directory."""
+    """The node that wrote the file, or 0 for a backup."""
     snap: Snap
     epoch: Epoch | None
     bytes: int
@@ -251,7 +255,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
 
 
 def read_snapshot_info(disk: Disk, name: str) -> SnapshotInfo:
-    """Read and verify a snapshot file of any node; raises ``CorruptData`` if it is damaged."""
+    """Verify a snapshot file and return its metadata. Raise ``CorruptData`` if it is damaged."""
     digest = hashlib.sha256()
     size = 0
     try:
@@ -286,11 +290,13 @@ def _name(index: Index) -> str:
 
 
 def _failed(doing: str, error: OSError) -> StorageFailed:
-    return StorageFailed(f"disk: {doing} failed: {error}: check the file system and restart")
+    return StorageFailed(
+        f"A disk error occurred while {doing}: {error}. Check the file system and restart the node."
+    )
 
 
 def _verify(disk: Disk, name: str, cluster: int, node: Nid) -> _Head:
-    """Read a file to its end.  Raises ``CorruptData`` if it is damaged."""
+    """Verify a whole file and return its header. Raise ``CorruptData`` if it is damaged."""
     try:
         file = disk.open(name)
         try:
@@ -332,8 +338,9 @@ def _read_header(disk: Disk, file: File, name: str, cluster: int, node: Nid) -> 
     head = _read_any_header(disk, file, name)
     if (head.cluster, head.node) != (cluster, node):
         raise Invalid(
-            f"data directory: {name} belongs to node {head.node} of cluster {head.cluster:#x}, and "
-            f"this is node {node} of cluster {cluster:#x}: give each node its own directory",
+            f"The snapshot {name} belongs to node {head.node} of cluster {head.cluster:#x}, but "
+            f"this is node {node} of cluster {cluster:#x}. Use a separate data directory for each "
+            "node.",
             field="data directory",
         )
     return head
@@ -349,7 +356,9 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
     if zlib.crc32(data[:12] + bytes(4) + data[16:]) != crc:
         raise _damaged(name, 0, "the header does not match its checksum")
     if version != VERSION:
-        raise _damaged(name, 0, f"format {version}, and this version of Waypost reads {VERSION}")
+        raise _damaged(
+            name, 0, f"it has format {version}, but this version of Waypost reads format {VERSION}"
+        )
     epoch_data = disk.read(file, _HEADER.size, epoch_bytes)
     if len(epoch_data) != epoch_bytes or zlib.crc32(epoch_data) != epoch_crc:
         raise _damaged(name, _HEADER.size, "the epoch does not match its checksum")
@@ -362,7 +371,7 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
 
 
 def _read_chunks(disk: Disk, file: File, name: str, begin: int) -> Iterator[bytes]:
-    """Yield every chunk after verifying it; end only if the whole file is intact."""
+    """Yield each chunk after verifying it. Raise ``CorruptData`` if any part is damaged."""
 
     offset, count, size = begin, 0, 0
     digest = hashlib.sha256()
@@ -382,8 +391,11 @@ def _read_chunks(disk: Disk, file: File, name: str, begin: int) -> Iterator[byte
         size += length
         yield chunk
     if disk.read(file, offset, _FOOTER.size + 1) != _encode_footer(count, size, digest.digest()):
-        raise _damaged(name, offset, "the footer does not match what stands before it")
+        raise _damaged(name, offset, "the footer does not match the chunks")
 
 
 def _damaged(name: str, offset: int, what: str) -> CorruptData:
-    return CorruptData(f"{name}: offset {offset}: {what}: use an older snapshot or a peer")
+    return CorruptData(
+        f"Cannot read {name} at offset {offset}, because {what}. Use an older snapshot or "
+        "restore from a peer."
+    )

@@ -1,16 +1,15 @@
-"""The write-ahead log: it makes the writes of a core durable, in order.
+"""The write-ahead log, which makes a core's writes durable in order.
 
-``write`` puts any number of writes into one batch, with one ``pwritev`` of the frames that the core
-has encoded and one ``fdatasync``.  A batch is either valid as a whole or not at all.  So recovery
-always returns the state after some whole number of writes (D3 in
-``waypost._consensus.core.contract``).
+``write`` combines any number of writes into one batch, using one ``pwritev`` of the already encoded
+frames and one ``fdatasync``. A batch is atomic, so recovery always returns the state after a whole
+number of writes (guarantee D3 in ``waypost._consensus.core.contract``).
 
-At every start, the newest segment is copied into a new one.  If a failed fsync had left bytes in
-the page cache, they become durable or disappear before anyone sees them.
+On every start, the newest segment is copied to a new file. Any bytes that a failed fsync left in
+the page cache therefore either become durable or disappear before they can be observed.
 
-``write``, ``mark`` and ``drop_below`` are for one thread, the disk thread.  ``prepare`` may run on
-another one at the same time.  After ``StorageFailed`` nothing more is accepted, and the process
-must end.
+``write``, ``mark`` and ``drop_below`` must be called from a single thread. ``prepare`` may run
+concurrently on another thread. After ``StorageFailed``, all operations are rejected and the process
+must exit.
 """
 
 import os
@@ -38,25 +37,25 @@ from waypost._consensus.storage.restart import (
 from waypost._consensus.storage.segments import LogPosition, Segments
 
 SEGMENT_BYTES = 16 << 20
-"""A start reads a whole segment into memory."""
+"""The size of a segment file. It is kept small because startup reads each segment into memory."""
 
 
 def random_id() -> int:
-    """Return 64 random bits that are not all 0."""
+    """Return a random nonzero 64-bit integer."""
     return int.from_bytes(os.urandom(8), "little") or 1
 
 
 class Wal:
-    """The log of one node."""
+    """A node's write-ahead log."""
 
     def __init__(self, segments: Segments, found: RecoveredDirectory) -> None:
-        """Continue after recovery.  Use ``open`` to get here."""
+        """Initialize the log from recovered state. Use ``open`` instead of calling this."""
         log = found.log
         self.notes = found.notes
-        """What recovery found unusual; the node logs it."""
+        """Anomalies found during recovery, for the node to log."""
         self._segments = segments
         self._last = log.last
-        self._chain = log.chain_at(log.last)  # header checksum of the last entry, 0 if unknown
+        self._chain = log.chain_at(log.last)  # The last entry's checksum, or 0 if unknown.
         self._hard = log.hard
         self._mark = log.mark
         self._epoch = found.boot.epoch
@@ -78,11 +77,12 @@ class Wal:
         accept_data_loss: bool = False,
         draw_id: Callable[[], int] = random_id,
     ) -> "tuple[Wal, Boot]":
-        """Recover the log and begin a new segment.  Answer no request before this returns.
+        """Recover the log and start a new segment. Serve no requests until this returns.
 
-        ``snap`` is the newest snapshot that could be verified, and ``snap_epoch`` the epoch that
-        came with it.  If there are peers, damage is reported in the ``Boot``.  Without peers it
-        raises ``CorruptData``, unless ``accept_data_loss`` gives up everything from the damage on.
+        ``snap`` is the newest verified snapshot, and ``snap_epoch`` is the epoch stored with it. If
+        the node has peers, damage is reported in the returned ``Boot``. Otherwise, damage raises
+        ``CorruptData``, unless ``accept_data_loss`` allows discarding the log from the first
+        damaged entry.
         """
         segments = Segments(
             disk, cluster=cluster, node=node, segment_bytes=segment_bytes, draw_id=draw_id
@@ -104,18 +104,18 @@ class Wal:
 
     @property
     def durable_seq(self) -> Seq:
-        """The highest ``Write.seq`` of this run that is durable together with all before it."""
+        """The sequence number up to which all writes since startup are durable."""
         return self._durable_seq
 
     @property
     def needs_segment(self) -> bool:
-        """Whether to call ``prepare``: half of the segment is used, and no other one is ready."""
+        """True if ``prepare`` is due, because the segment is half full and there is no spare."""
         return self._segments.needs_spare
 
     def write(self, writes: Sequence[Write]) -> Seq:
-        """Append writes as one batch, sync it if one of them asks, and return ``durable_seq``.
+        """Append writes as one batch, sync if any write requires it, and return ``durable_seq``.
 
-        Raises ``ReadOnly`` and writes nothing if both the segment and the disk are full.
+        If both the segment and the disk are full, this raises ``ReadOnly`` and writes nothing.
         """
         segments = self._segments
         segments.check()
@@ -129,13 +129,15 @@ class Wal:
                 left = write.left
                 frames.append(encode_left(left))
             if write.truncate is not None:
-                assert write.truncate <= last + 1, f"nothing to cut at {write.truncate}"
+                assert write.truncate <= last + 1, (
+                    f"Truncation index {write.truncate} is beyond the log."
+                )
                 frames.append(encode_truncate(write.truncate))
                 last, chain = write.truncate - 1, 0
             if write.entries:
                 for entry in write.entries:
                     last += 1
-                    assert entry.index == last, f"entry {entry.index} cannot stand at {last}"
+                    assert entry.index == last, f"Expected entry {last}, got {entry.index}."
                     frames.append(entry.frame or encode_hole(last))
                     entries += entry.frame != b""
                 chain = write.entries[-1].chain
@@ -173,9 +175,9 @@ class Wal:
         return self._durable_seq
 
     def mark(self) -> None:
-        """Record how far the log is durable, without a sync; for a log that is idle.
+        """Record the durable end of an idle log, without syncing.
 
-        Nothing before this record can be taken for a torn tail any more.
+        This prevents recovery from mistaking damage in earlier batches for a torn write.
         """
         segments = self._segments
         segments.check()
@@ -186,7 +188,7 @@ class Wal:
                 raise segments.failed(f"writing {segments.name}", error) from error
 
     def prepare(self) -> None:
-        """Reserve the next segment.  Raises ``ReadOnly`` while the disk is full."""
+        """Preallocate the next segment. Raise ``ReadOnly`` if the disk is full."""
         self._segments.prepare()
 
     def drop_below(self, index: Index) -> None:
@@ -198,7 +200,7 @@ class Wal:
         segments = self._segments
         segments.check()
         assert index <= self._durable_mark, (
-            f"no snapshot at {index} is marked durably, only at {self._durable_mark}"
+            f"Index {index} is beyond the last durable snapshot at {self._durable_mark}."
         )
         firsts = [head.first for _, head in segments.sealed[1:]] + [segments.first]
         count = 0
@@ -211,12 +213,12 @@ class Wal:
                 raise segments.failed("deleting old segments", error) from error
 
     def close(self) -> None:
-        """Close the files; the log stays as it is."""
+        """Close the files without modifying the log."""
         self._segments.close()
 
 
 def _copy_newest(segments: Segments, found: RecoveredDirectory) -> None:
-    """Begin a segment with the content of the newest one, and delete what it replaces."""
+    """Copy the newest segment to a new file and delete the files that the copy replaces."""
     log = found.log
     if log.is_restarted or not found.chain:
         first, chain, previous, previous_end = log.first, log.chain_at(log.first - 1), 0, 0

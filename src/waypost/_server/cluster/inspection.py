@@ -130,7 +130,7 @@ def inspect_directory(path: Path) -> Inspection:
         ((each.file, found) for each, found in examined if found is not None), ("", None)
     )
     cluster, node = _whose(head, newest)
-    damage = [f"{each.file}: {each.damage}" for each in reports if each.damage]
+    damage = [each.damage for each in reports if each.damage]
     boot, notes = _boot(disk, cluster, node, newest)
     log_bytes = sum(map(disk.bytes_of, logs))
     contents = whole = None
@@ -244,7 +244,7 @@ def _examined(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo
             index=0,
             epoch=None,
             sha256="",
-            damage=error.message.removeprefix(f"{name}: "),
+            damage=error.message,
         )
         return damaged, None
     report = SnapshotFile(
