@@ -35,9 +35,9 @@ from waypost._server.pki.server_certificate import DoorCertificate, SignedByRegi
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.runner import CheckRunner
 from waypost._server.probes.script_probe import Scripts
-from waypost._server.registry.auth.bootstrap import wait_until_secured
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.securing import wait_until_secured
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.settings import NodeSettings
 from waypost._server.transport.allowed_addresses import AllowedAddresses

@@ -15,8 +15,8 @@ from waypost._protocol.wire import DEADLINE_MS
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
 from waypost._server.app import Standalone
-from waypost._server.registry.reads.pull_watch import follow
 from waypost._server.registry.sessions.leases import PINGS_PER_LEASE
+from waypost._server.registry.views.pull_watch import follow
 from waypost.errors import Invalid, UnknownInstance
 from waypost.model import HealthFilter, Instance, Query, Record
 from waypost.testing._partition import Cut

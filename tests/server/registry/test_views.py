@@ -20,13 +20,13 @@ from waypost._server.cluster.bootstrap import NodeConfig, open_node
 from waypost._server.registry.auth.principals import OperatorCaller
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads import catalog_reader
-from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.reads.watches import Burst, WatchOptions
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.merged_catalog import MergedCatalog
 from waypost._server.registry.sites.site import Site
 from waypost._server.registry.views.filtered import FilteredView
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
-from waypost._server.registry.views.interface import ReadView, WatchOptions
+from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView, MergedView, SiteView
 from waypost.errors import Denied
 from waypost.model import AT_SITE, PLAIN_QUERY, Instance, Record

@@ -8,8 +8,8 @@ from typing import Final
 
 from waypost._protocol.host_port import split_host_port
 from waypost._server.api.dns.names import read_host
-from waypost._server.registry.reads.instance_index import InstanceIndex
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE, own_records
+from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Record, resolvable
 

@@ -35,7 +35,7 @@ from waypost._server.interop.eureka.bodies import (
 )
 from waypost._server.interop.eureka.names import app_of
 from waypost._server.registry.chunking import in_pieces, joined
-from waypost._server.registry.reads.instance_index import InstanceIndex
+from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import (
     Change,

@@ -19,8 +19,8 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Caller
 from waypost._server.registry.chunking import in_pieces
-from waypost._server.registry.reads.watches import Burst
-from waypost._server.registry.views.interface import ReadView, WatchOptions
+from waypost._server.registry.reads.watches import Burst, WatchOptions
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded
 
 REPEAT_NS: Final = 3_000_000_000

@@ -15,8 +15,8 @@ from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Caller
 from waypost._server.registry.diagnostics.consumers import Consumer
 from waypost._server.registry.node import Node
-from waypost._server.registry.reads.watches import ALL, Burst, Watcher
-from waypost._server.registry.views.interface import ReadView, WatchOptions
+from waypost._server.registry.reads.watches import ALL, Burst, Watcher, WatchOptions
+from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, Overloaded, Unavailable
 from waypost.model import validate_service
 

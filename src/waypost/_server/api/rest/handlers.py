@@ -46,7 +46,7 @@ from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition, family
 from waypost._server.api.rest.streams import EventStream
 from waypost._server.registry.auth.principals import CALLER
 from waypost._server.registry.operations.incarnations import validate_incarnation
-from waypost._server.registry.reads.pull_watch import follow
+from waypost._server.registry.views.pull_watch import follow
 from waypost._server.transport.dialer import NotDialled
 from waypost.errors import UnknownCheck, UnknownInstance, UnknownService, WaypostError
 from waypost.model import HEALTHS, HealthFilter, Query, Revision, Source, validate_service

@@ -62,7 +62,7 @@ from waypost._server.registry.operations.reachability import Reachability
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.status import status_of
-from waypost._server.registry.views.filtered import filtered_for
+from waypost._server.registry.views.filtered import view_for
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.views.unfiltered import LocalView
 from waypost._server.registry.writes.admission import Backups
@@ -121,7 +121,7 @@ class NodeRegistry:
 
     def view(self, principal: Caller | None) -> ReadView:
         """Return this site as a principal may see it. None means that no grants apply."""
-        return filtered_for(self.unfiltered, principal)
+        return view_for(self.unfiltered, principal)
 
     def anonymous_view(self, identity: str) -> ReadView:
         """Return the view of an identity that needs no token, such as ``dns``."""

@@ -15,15 +15,16 @@ Invariant: a watcher that is not lagging has been sent everything up to the cata
 """
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Final, Protocol
 
+import msgspec
 from msgspec.structs import replace
 
 from waypost._server.catalog.history import EntryChanges
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
-from waypost.model import Change
+from waypost.model import Change, ServiceName
 
 ALL: Final = ""
 """The service name of a watch that sees every service."""
@@ -63,6 +64,23 @@ class Reader(Protocol):
     def send_bookmark(self, revision: int) -> None:
         """Say that nothing else changed up to ``revision``."""
         ...
+
+
+class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """Options of a watch."""
+
+    confirms: bool = False
+    """Whether the reader confirms the revisions that it has applied."""
+    may_be_ahead: bool = False
+    """Whether the start revision may come from another node of the same cluster."""
+    sees_by: bool = False
+    """Whether changes name their author."""
+    only: Collection[ServiceName] = ()
+    """Restricts the snapshots of a watch on all services to these."""
+    holds_other_sites: bool = False
+    """Whether the client has cached instances of other sites."""
+    shows: Callable[[ServiceName], bool] = lambda _: True
+    """Checked on each change, because ``orders.b`` may come to mean a hidden service."""
 
 
 class Watcher:

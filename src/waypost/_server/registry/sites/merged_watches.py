@@ -15,9 +15,8 @@ from time import thread_time
 from typing import Final
 
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher
+from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher, WatchOptions
 from waypost._server.registry.sites.lookup import Lookups
-from waypost._server.registry.views.interface import WatchOptions
 from waypost.model import ServiceName, resolvable
 
 RETRY_S: Final = 0.05

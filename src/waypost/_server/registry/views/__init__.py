@@ -2,5 +2,5 @@
 
 ``interface`` defines ``ReadView``. ``unfiltered`` implements it for this site, for another site and
 for all sites merged, and ``filtered`` restricts any of those to one principal's grants. The APIs
-import only the interface, and get an instance from ``NodeRegistry.view``.
+get an instance from ``NodeRegistry.view``. ``instance_index`` and ``pull_watch`` work on any view.
 """

@@ -14,14 +14,14 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.principals import Caller
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher
+from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher, WatchOptions
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
-from waypost._server.registry.views.interface import Location, ReadView, WatchOptions
+from waypost._server.registry.views.interface import Location, ReadView
 from waypost._server.registry.writes.admission import Kind
 from waypost.model import Query, Record, Revision, ServiceName, Source
 
 
-def filtered_for(whole: ReadView, principal: Caller | None) -> ReadView:
+def view_for(whole: ReadView, principal: Caller | None) -> ReadView:
     """Return a view restricted to a principal's grants, or ``whole`` if no grants apply."""
     if principal is None or not principal.is_limited or principal.identity.grants.admin:
         return whole

@@ -12,14 +12,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-import msgspec
-
 from waypost._protocol.wire import Resolve, Resolved, Services, ServiceSummary
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.watches import Reader, Watcher
+from waypost._server.registry.reads.watches import Reader, Watcher, WatchOptions
 from waypost._server.registry.writes.admission import Kind
 from waypost.errors import Unavailable, UnknownInstance, UnknownService
 from waypost.model import InstanceId, Query, Record, Revision, ServiceName, Source
@@ -59,23 +57,6 @@ class Location(Protocol):
     def is_plain(self) -> bool: ...
     @property
     def version(self) -> int: ...
-
-
-class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """Options of a watch."""
-
-    confirms: bool = False
-    """Whether the reader confirms the revisions that it has applied."""
-    may_be_ahead: bool = False
-    """Whether the start revision may come from another node of the same cluster."""
-    sees_by: bool = False
-    """Whether changes name their author."""
-    only: Collection[ServiceName] = ()
-    """Restricts the snapshots of a watch on all services to these."""
-    holds_other_sites: bool = False
-    """Whether the client has cached instances of other sites."""
-    shows: Callable[[ServiceName], bool] = lambda _: True
-    """Checked on each change, because ``orders.b`` may come to mean a hidden service."""
 
 
 class ReadView(ABC):

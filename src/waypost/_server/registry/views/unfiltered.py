@@ -10,10 +10,10 @@ from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.response_cache import EncodedAnswers
-from waypost._server.registry.reads.watches import Reader, Watcher, Watches
+from waypost._server.registry.reads.watches import Reader, Watcher, Watches, WatchOptions
 from waypost._server.registry.sites.all_sites import MergedSites, Sites
 from waypost._server.registry.sites.site import Site
-from waypost._server.registry.views.interface import Location, ReadView, WatchOptions
+from waypost._server.registry.views.interface import Location, ReadView
 from waypost._server.registry.writes.admission import Kind
 from waypost.errors import Invalid, TooStale
 from waypost.model import Query, Record, Revision, ServiceName, Source

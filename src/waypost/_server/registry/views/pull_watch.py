@@ -15,8 +15,8 @@ from waypost._protocol.wire import Changes
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import share_of
 from waypost._server.registry.auth.principals import Caller
-from waypost._server.registry.reads.watches import Burst
-from waypost._server.registry.views.interface import ReadView, WatchOptions
+from waypost._server.registry.reads.watches import Burst, WatchOptions
+from waypost._server.registry.views.interface import ReadView
 
 FEEDS_MAX: Final = 1024
 _PENDING_CHANGES_MAX: Final = 256
