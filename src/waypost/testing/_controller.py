@@ -211,7 +211,7 @@ class RegistryController:
         return [instance_view(record) for record in self._select(service, health)]
 
     def _select(self, service: str, health: HealthFilter = "resolvable") -> list[Record]:
-        _, records = self._node.answers.select(service, Query(health=health))
+        _, records = self._node.observers.answers.select(service, Query(health=health))
         return records
 
     async def wait_for(self, service: str, instances: int, *, timeout: float = WAIT_S) -> None:

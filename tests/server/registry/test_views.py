@@ -247,7 +247,7 @@ MAY_READ_UNFILTERED = {
     "nacos/logins.py": "identities",
     "nacos/registrations.py": "conflicts between writes",
     "native/handler.py": "writes and the auth mode",
-    "native/watch.py": "the client's own session",
+    "native/watch.py": "the client's own session, and the statistics of consumers",
 }
 
 
@@ -256,9 +256,7 @@ def test_only_reviewed_api_modules_reach_unfiltered_state() -> None:
         if not isinstance(node, ast.Attribute):
             return False
         is_on_node = ast.unparse(node.value).endswith("node")
-        return node.attr == "unfiltered" or (
-            is_on_node and node.attr in ("catalog", "answers", "watches")
-        )
+        return node.attr == "unfiltered" or (is_on_node and node.attr in ("catalog", "observers"))
 
     root = Path(waypost._server.api.__file__).parent
     modules = {

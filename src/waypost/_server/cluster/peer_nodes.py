@@ -147,7 +147,7 @@ class Cluster:
     async def _seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         service, revision, deadline_ms = _decode_drain(body)
         await self._node.barrier()  # watchers here are told of a revision once it is applied
-        seen = await self._node.watches.all_seen(service, revision, deadline_ms / 1000)
+        seen = await self._node.observers.watches.all_seen(service, revision, deadline_ms / 1000)
         return peer_frames.encode(seen)
 
     def members(self) -> list[MemberView]:

@@ -101,9 +101,9 @@ class CheckRunner:
     def start(self) -> None:
         """Run checks from now on; this costs next to nothing while there are none."""
         node = self._node
-        node.check_events.local_checks = self
-        node.check_events.listeners.append(self._changed)
-        self._unlisten = lambda: node.check_events.listeners.remove(self._changed)
+        node.observers.check_events.local_checks = self
+        node.observers.check_events.listeners.append(self._changed)
+        self._unlisten = lambda: node.observers.check_events.listeners.remove(self._changed)
         if node.peers is not None:
             node.peers.serve(RENEW_TTL, self._on_renewal)
         self._scan(is_first=True)
@@ -111,7 +111,7 @@ class CheckRunner:
 
     async def stop(self) -> None:
         self._unlisten()
-        self._node.check_events.local_checks = None
+        self._node.observers.check_events.local_checks = None
         for timer in (self._tick, self._scan_timer):
             if timer is not None:
                 timer.cancel()

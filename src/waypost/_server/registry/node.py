@@ -13,8 +13,8 @@ Invariant: doors see the catalog between two entries, never in the middle of one
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection, Iterator
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
 
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.state import Catalog
@@ -23,15 +23,11 @@ from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.connections import Visitors
 from waypost._server.registry.clients import Clients
-from waypost._server.registry.diagnostics.consumers import Consumers
 from waypost._server.registry.engine import Engine
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS, CUT_OFF_MS, Freshness
 from waypost._server.registry.load_rounds import LoadRounds
+from waypost._server.registry.observers import Observers
 from waypost._server.registry.peer_interfaces import PeerNodes
-from waypost._server.registry.reads.check_listeners import CheckEvents
-from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.response_cache import EncodedAnswers
-from waypost._server.registry.reads.watches import Watches
 from waypost._server.registry.sessions.leases import OwnedSession, SessionConnection
 from waypost._server.registry.sessions.liveness import Liveness
 from waypost._server.registry.settings import NodeSettings
@@ -42,9 +38,7 @@ from waypost._server.registry.writes.queue import WriteQueue
 from waypost._server.registry.writes.replica import Replica
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import ReadOnly, Unavailable, WaypostError
-from waypost.model import Attachment, Revision, ServiceName
-
-BOOKMARK_NS: Final = 10_000_000_000
+from waypost.model import Attachment, Revision
 
 
 class Startup(NamedTuple):
@@ -77,9 +71,8 @@ class Node:
         self.wall_ms = wall_ms
         self.catalog = catalog
         self.replica = Replica(catalog)
-        self.answers = EncodedAnswers(catalog)
-        self.watches, self.load_rounds, self.consumers = Watches(catalog), LoadRounds(), Consumers()
-        self.key_waits = KeyWaits()
+        self.observers = Observers(catalog, clock())
+        self.load_rounds = LoadRounds()
         self.startup = Startup(clock())
         self.writes = WriteQueue(self.replica, clock, wall_ms, asyncio.get_running_loop())
         self.offer = self.writes.offer
@@ -89,11 +82,8 @@ class Node:
         self.clients = Clients(clock())
         self.on_new_access: list[Callable[[], None]] = []
         """Called after each change of an identity, and of whether grants are enforced."""
-        self.on_services_changed: list[Callable[[Collection[ServiceName]], None]] = []
-        """Called with the services that changed, before their watchers are notified."""
         self.on_status: list[Callable[[], list[str]]] = []
         """Tell what an operator should do soon."""
-        self.check_events = CheckEvents()
         self.peers: PeerNodes | None = None
         """The other nodes of the cluster; None if no node can join this one."""
         self._liveness = Liveness(self)
@@ -111,7 +101,6 @@ class Node:
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
         self._failure: WaypostError | None = None
-        self._bookmarked_ns = clock()
         self.ticker = Ticker(self.tick, lambda late_ns: self._liveness.stalled(late_ns, clock()))
         self.commands_applied = 0
         self.is_expirer = False
@@ -195,16 +184,8 @@ class Node:
         """Apply a committed entry, answer its clients, and tell the watchers."""
         applied = self.replica.committed(index, payload, token)
         self.commands_applied += sum(map(len, applied.outcomes))
-        if applied.changed:
-            self.answers.forget(applied.changed)
-            for listener in self.on_services_changed:
-                listener(applied.changed)
-            self.consumers.note_emptied(applied, self.catalog)
-            self.watches.publish(applied.entry)
-        self.check_events.applied(index, applied, self.catalog)
+        self.observers.applied(index, applied, self.catalog)
         self._liveness.applied(applied)
-        if applied.touched is not None:
-            self.key_waits.publish(applied.touched)
         if applied.attributed and self.audit_trail is not None:
             self.audit_trail.applied(index, applied)
         if applied.has_new_access:
@@ -242,13 +223,8 @@ class Node:
     def restored(self, catalog: Catalog) -> None:
         """Go on from a snapshot of another node, and bring every watcher up to it."""
         before, self.catalog = self.catalog, catalog
-        for listener in self.on_services_changed:
-            listener({*before.services.by_name, *catalog.services.by_name})
         self.replica.catalog = catalog
-        self.answers.replace(catalog)
-        self.watches.replace(catalog)
-        self.check_events.restored(catalog)
-        self.key_waits.wake_all()
+        self.observers.restored(before, catalog)
         self._tell_of_new_access()
         self._liveness.reconcile(self.clock())
         self.settled()
@@ -374,9 +350,7 @@ class Node:
             self.audit_trail.tick()
         if self.peers is not None and self.clients.is_rebalance_due(now) and self.is_ready()[0]:
             self.clients.rebalance(self.peers, now)
-        if now - self._bookmarked_ns >= BOOKMARK_NS:
-            self._bookmarked_ns = now
-            self.watches.bookmark()
+        self.observers.tick(now)
 
     # Status
 

@@ -30,7 +30,7 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         instances=node.catalog.services.instance_count,
         sessions=len(node.sessions),
         connections=node.clients.connections,
-        watchers=len(node.watches),
+        watchers=len(node.observers.watches),
         members=list(engine.members),
         data_dir=node.settings.data_dir,
         released=engine.released,

@@ -40,7 +40,7 @@ async def test_an_address_is_registered_until_its_last_connection_has_left(world
     await until(lambda: weights(world) == [1])
     old.transport.abort()
     await until(lambda: weights(world) == [])
-    assert len(world.server.standalone.node.watches) == 0
+    assert len(world.server.standalone.node.observers.watches) == 0
 
 
 async def test_a_batch_also_replaces_what_another_connection_has_taken_over(world: World):

@@ -313,7 +313,7 @@ async def test_a_watcher_that_does_not_read_costs_little_and_then_gets_the_lates
             view |= {c.record.instance.id: c.record.instance.version for c in changes.changes}
             revision = changes.revision
     assert view == {f"o-{n}": "49" for n in range(400)}
-    assert world.node.watches.coalesced >= 1
+    assert world.node.observers.watches.coalesced >= 1
 
 
 async def test_a_client_that_is_reading_a_large_answer_is_not_taken_for_dead(

@@ -207,7 +207,7 @@ async def serve_on(world: World, good: Peer, n: int) -> None:
 async def leave_nothing(world: World, good: Peer) -> None:
     """Every trace of the hostile clients is gone, at the latest with their leases."""
     await until(lambda: len(world.server.connections) == 1)
-    await until(lambda: len(world.node.watches) == 0)
+    await until(lambda: len(world.node.observers.watches) == 0)
     for _ in range(10):
         await world.advance(1)
         await good.fence()

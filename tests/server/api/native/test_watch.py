@@ -6,7 +6,7 @@ from tests.server.api.native.world import World, opened, until
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register, SetHealth
 from waypost._server.catalog.history import History
-from waypost._server.registry.node import BOOKMARK_NS
+from waypost._server.registry.observers import BOOKMARK_NS
 from waypost.model import Change, Instance
 
 
@@ -112,7 +112,7 @@ async def test_a_watch_of_no_service_name_is_refused(world: World) -> None:
     peer = await world.connect()
 
     assert (await peer.fault(await watch(peer, "No\nName"))).field == "service"
-    assert len(world.node.watches) == 0
+    assert len(world.node.observers.watches) == 0
 
 
 async def test_a_watch_may_begin_before_the_first_instance(world: World) -> None:
@@ -189,7 +189,7 @@ async def test_the_id_of_an_open_watch_cannot_be_watched_with(world: World) -> N
     peer.say(wire.WATCH, 7, wire.Watch("invoices"))
 
     assert (await peer.fault(7)).field == "id"
-    assert len(world.node.watches) == 1
+    assert len(world.node.observers.watches) == 1
 
 
 async def test_an_unwatch_is_the_end_of_its_events_and_has_no_answer(world: World) -> None:

@@ -113,7 +113,7 @@ class World:
         assert self.trouble == [], self.trouble
         assert self.server.connections == []
         assert self.node.clients.connections == 0
-        assert len(self.node.watches) == 0
+        assert len(self.node.observers.watches) == 0
 
     async def connect(self, *, hello: bool = True, receive_bytes: int = 0) -> Peer:
         """Connect, and be welcomed.  ``receive_bytes`` makes a peer that soon takes no more."""

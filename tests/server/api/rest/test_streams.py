@@ -197,7 +197,7 @@ async def test_a_bookmark_is_sent_to_a_reader_for_whom_nothing_changes(world: Wo
     async with watching(world, "?service=web") as events:
         await take(events)
         await world.register("other", "a")
-        world.node.watches.bookmark()
+        world.node.observers.watches.bookmark()
         (bookmark,) = await take(events)
 
     assert bookmark == Event("bookmark", "1", {"revision": 1})
@@ -244,7 +244,7 @@ async def test_a_slow_reader_is_given_the_latest_state_and_not_a_backlog(world: 
     await world.register("web", "a", meta=BIG)
     loop = asyncio.get_running_loop()
     async with unread((world.host, world.port)) as reader:
-        await until(lambda: len(world.node.watches) == 1)
+        await until(lambda: len(world.node.observers.watches) == 1)
 
         for number in range(CHANGES):
             await world.registry.set_health("web", "a", "passing", f"n-{number}")
@@ -256,7 +256,7 @@ async def test_a_slow_reader_is_given_the_latest_state_and_not_a_backlog(world: 
             while b"the last" not in received[-100_000:]:
                 received += await loop.sock_recv(reader, 1 << 20)
 
-    assert world.node.watches.coalesced > 0
+    assert world.node.observers.watches.coalesced > 0
     assert received.count(b"event: change") < CHANGES * 0.7
     seen = [int(part.partition(b'"')[0]) for part in received.split(b'"why":"n-')[1:]]
     assert seen == sorted(set(seen))
@@ -281,10 +281,10 @@ async def test_streams_are_limited_and_a_place_becomes_free_again(
 async def test_a_reader_that_leaves_is_forgotten(world: World) -> None:
     async with watching(world) as events:
         await take(events)
-        assert len(world.node.watches) == 1
+        assert len(world.node.observers.watches) == 1
 
     await until_open(world, 0)
-    assert len(world.node.watches) == 0
+    assert len(world.node.observers.watches) == 0
 
 
 async def test_stopping_ends_every_stream_at_once(world: World) -> None:
@@ -305,7 +305,7 @@ async def test_a_reader_that_does_not_read_cannot_keep_the_server_from_stopping(
     await world.register("web", "a", meta=BIG)
     loop = asyncio.get_running_loop()
     async with unread((world.host, world.port)):
-        await until(lambda: len(world.node.watches) == 1)
+        await until(lambda: len(world.node.observers.watches) == 1)
         for number in range(3000):
             await world.registry.set_health("web", "a", "passing", f"n-{number}")
             if is_lagging(world):
@@ -316,7 +316,7 @@ async def test_a_reader_that_does_not_read_cannot_keep_the_server_from_stopping(
         await world.server.stop()
 
         assert loop.time() - started < 3
-        assert len(world.node.watches) == 0
+        assert len(world.node.observers.watches) == 0
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux has this option")
@@ -328,11 +328,11 @@ async def test_a_reader_that_never_reads_is_let_go(
     impatient = server_of(world.registry)
     address = await impatient.start()
     async with unread(address):
-        await until(lambda: len(world.node.watches) == 1)
+        await until(lambda: len(world.node.observers.watches) == 1)
         for number in range(200):
             await world.registry.set_health("web", "a", "passing", f"n-{number}")
 
-        await until(lambda: len(world.node.watches) == 0)
+        await until(lambda: len(world.node.observers.watches) == 0)
     await impatient.stop()
 
 
@@ -360,5 +360,5 @@ async def test_many_streams_are_told_the_same(world: World) -> None:
 
 
 def is_lagging(world: World) -> bool:
-    watchers = world.node.watches._by_service["web"]
+    watchers = world.node.observers.watches._by_service["web"]
     return any(watcher.is_lagging for watcher in watchers)

@@ -104,7 +104,7 @@ async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) 
     index = (await server.ask("/v1/health/service/orders", headers=headers)).headers
     path = f"/v1/health/service/orders?wait=9m&index={index['x-consul-index']}"
     waiting = asyncio.create_task(server.client.get(path, headers=headers))
-    watches = server.standalone.node.watches
+    watches = server.standalone.node.observers.watches
     while not len(watches):
         await asyncio.sleep(0.001)
 

@@ -240,7 +240,7 @@ def test_only_so_many_names_of_a_service_are_kept() -> None:
 
 
 def test_the_registry_is_watched_only_while_somebody_listens(registry: Registry) -> None:
-    watches = registry.standalone.node.watches
+    watches = registry.standalone.node.observers.watches
     assert len(watches) == 0
     one, other = Stream(registry), Stream(registry)
     for each in (one, other):

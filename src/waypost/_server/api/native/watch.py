@@ -143,7 +143,7 @@ class NativeWatches:
             said = caller.identity.name if caller and caller.has_token else watch.consumer[:128]
             ask = partial(self._connection.send, wire.WHICH, watch_id, b"")
             native.consumer = Consumer(lambda: self._own_service() or said, ask)
-            self._node.consumers.add(service, native.consumer)
+            self._node.observers.consumers.add(service, native.consumer)
 
     def _own_service(self) -> str:
         """The first one that this client has registered."""
@@ -162,7 +162,7 @@ class NativeWatches:
         if native is not None:
             native.reads.end_watch(native.watcher)
             if native.consumer is not None:
-                self._node.consumers.remove(native.watcher.service, native.consumer)
+                self._node.observers.consumers.remove(native.watcher.service, native.consumer)
             self._node.load_rounds.forget(native.watcher.service, native.send_weights)
             if self._usage is not None:
                 self._usage.give_back("watches")

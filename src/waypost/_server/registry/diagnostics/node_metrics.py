@@ -65,7 +65,7 @@ def metrics_of(node: Node) -> list[Metric]:
         _counter(
             "watch_coalesced_total",
             "Times a slow watcher got the latest state instead of each change.",
-            node.watches.coalesced,
+            node.observers.watches.coalesced,
         ),
         Metric("waypost_shed_total", "counter", "Requests refused under load.", shed),
         _gauge("files_max", "Files that this process may have open.", node.files.max),

@@ -49,14 +49,14 @@ def own_report(node: Node, topic: Topic, service: str) -> NodeReport:
         case "agreement":
             report.events = [*engine.trace.events, *engine.trace.writes]
         case "dependencies":
-            report.dependencies = node.consumers.dependencies()
+            report.dependencies = node.observers.consumers.dependencies()
         case "calls":
-            report.calls = node.consumers.samples(service)
+            report.calls = node.observers.consumers.samples(service)
     return report
 
 
 def missing_services(node: Node) -> list[str]:
-    return node.consumers.missing(node.catalog, node.wall_ms())
+    return node.observers.consumers.missing(node.catalog, node.wall_ms())
 
 
 async def answer_peer(node: Node, _: int, body: bytes) -> bytes:

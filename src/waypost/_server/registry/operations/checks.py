@@ -105,7 +105,7 @@ class CheckVerbs:
         command = ReportCheck(service, instance_id, node, check_id, status, output)
         require(command)
         await self._node.freshness.require_majority()
-        local_checks = self._node.check_events.local_checks
+        local_checks = self._node.observers.check_events.local_checks
         state = self._node.catalog.checks.find((service, instance_id), node, check_id)
         if (
             state is not None

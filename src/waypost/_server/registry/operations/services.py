@@ -272,7 +272,7 @@ class NodeRegistry:
         await self.set_health(service, instance_id, "draining", "drain asked for", incarnation)
         # Its latest change: if the instance was draining before, this call has changed nothing.
         revision = self._visible().record(service, instance_id).revision
-        here, peers = self._node.watches.all_seen, self._node.peers
+        here, peers = self._node.observers.watches.all_seen, self._node.peers
         if peers is None:
             watchers, unseen = await here(service, revision, deadline_ms / 1000)
             return Drained(revision, watchers, unseen)

@@ -44,7 +44,7 @@ class Sites:
         for site in self.others.values():
             site.on_change = partial(self.changed, site.name)
             site.on_first_snapshot = self.merged().watches.look_at_all
-        node.on_services_changed.append(partial(self.changed, own_name))
+        node.observers.on_services_changed.append(partial(self.changed, own_name))
         node.on_status.append(self.warnings)
 
     def merged(self, always: frozenset[str] = frozenset()) -> MergedSites:

@@ -16,7 +16,7 @@ from msgspec import structs
 from waypost._protocol import wire
 from waypost._protocol.commands import CloseLockSession, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
-from waypost._protocol.identities import Identity
+from waypost._protocol.identities import Identity, Mode
 from waypost._server.catalog.permissions import denied, may, may_ask
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.checks import States
@@ -46,10 +46,11 @@ class FilteredCatalog:
         self._last_shown = OWN_SERVICE
         """A request checks the same name several times, and matching grants is its main cost."""
         self.revision, self.now_ms = whole.revision, whole.now_ms
-        self.mode, self.spans_sites = whole.mode, whole.spans_sites
+        self.mode: Mode = whole.mode
+        self.spans_sites = whole.spans_sites
         self.services = _FilteredServices(whole.services)
-        self.nodes = _FilteredNodes(whole.nodes, self)
-        self.checks = _FilteredChecks(whole.checks, self)
+        self.nodes: _FilteredNodes = _FilteredNodes(whole.nodes, self)
+        self.checks: _FilteredChecks = _FilteredChecks(whole.checks, self)
         self.keys = _FilteredKeys(whole.keys, identity)
         self.lock_sessions = _FilteredLockSessions(whole.lock_sessions, identity)
         self.events = whole.events if may(identity, FireEvent("", "")) else EventLog()
@@ -81,7 +82,7 @@ class FilteredCatalog:
 
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` for a service that is hidden."""
-        if not self.shows(name):
+        if name != self._last_shown and not self.shows(name):
             raise denied(self._identity, f"resolve {name!r}")
 
     def service(self, name: ServiceName) -> Mapping[InstanceId, Record] | None:

@@ -25,8 +25,8 @@ class LocalView(ReadView):
     def __init__(self, node: Node, sites: Sites | None) -> None:
         self._node = node
         self._sites = sites
-        self._answers: EncodedAnswers = node.answers
-        self._watches: Watches = node.watches
+        self._answers: EncodedAnswers = node.observers.answers
+        self._watches: Watches = node.observers.watches
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
         """The revision, the age and the encoded first fields of the latest ``Resolved``."""
         self._local = self
@@ -130,13 +130,13 @@ class LocalView(ReadView):
         self._watches.catch_up(watcher)
 
     def on_checks(self, listener: CheckListener) -> Callable[[], None]:
-        listeners = self._node.check_events.listeners
+        listeners = self._node.observers.check_events.listeners
         listeners.append(listener)
         return lambda: listeners.remove(listener)
 
     @property
     def key_waits(self) -> KeyWaits:
-        return self._node.key_waits
+        return self._node.observers.key_waits
 
     @property
     def site_names(self) -> tuple[str, ...]:

@@ -1,0 +1,56 @@
+"""Notify caches, watches and waiting requests of each change to a node's catalog."""
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from waypost._server.catalog.state import Applied, Catalog
+from waypost._server.registry.diagnostics.consumers import Consumers
+from waypost._server.registry.reads.check_listeners import CheckEvents
+from waypost._server.registry.reads.key_waits import KeyWaits
+from waypost._server.registry.reads.response_cache import EncodedAnswers
+from waypost._server.registry.reads.watches import Watches
+from waypost.model import Revision, ServiceName
+
+BOOKMARK_NS: Final = 10_000_000_000
+"""How often idle watches get the current revision, so that they can resume without a snapshot."""
+
+
+class Observers:
+    """Everything that follows a node's catalog. Caches are cleared before watchers are notified."""
+
+    def __init__(self, catalog: Catalog, now_ns: int) -> None:
+        self.answers = EncodedAnswers(catalog)
+        self.watches = Watches(catalog)
+        self.key_waits = KeyWaits()
+        self.check_events = CheckEvents()
+        self.consumers = Consumers()
+        self.on_services_changed: list[Callable[[Collection[ServiceName]], None]] = []
+        """Called with the services that changed, before their watchers are notified."""
+        self._bookmarked_ns = now_ns
+
+    def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
+        """Publish the changes of one entry."""
+        if applied.changed:
+            self.answers.forget(applied.changed)
+            for listener in self.on_services_changed:
+                listener(applied.changed)
+            self.consumers.note_emptied(applied, catalog)
+            self.watches.publish(applied.entry)
+        self.check_events.applied(index, applied, catalog)
+        if applied.touched is not None:
+            self.key_waits.publish(applied.touched)
+
+    def restored(self, before: Catalog, catalog: Catalog) -> None:
+        """Switch to a catalog from a snapshot, and bring every watcher up to it."""
+        for listener in self.on_services_changed:
+            listener({*before.services.by_name, *catalog.services.by_name})
+        self.answers.replace(catalog)
+        self.watches.replace(catalog)
+        self.check_events.restored(catalog)
+        self.key_waits.wake_all()
+
+    def tick(self, now_ns: int) -> None:
+        """Send bookmarks if they are due."""
+        if now_ns - self._bookmarked_ns >= BOOKMARK_NS:
+            self._bookmarked_ns = now_ns
+            self.watches.bookmark()
