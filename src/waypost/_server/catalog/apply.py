@@ -6,7 +6,7 @@ revision of everything it changes. Time is the highest stamp applied so far; no 
 """
 
 from collections.abc import Callable
-from functools import partial
+from types import MethodType
 from typing import Any, Final
 
 from waypost._protocol.commands import (
@@ -78,9 +78,8 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     entry = EntryChanges(index, catalog.now_ms, batch.wall_ms)
     catalog.applied = applied = Applied(entry=entry)
     catalog.services.changes, catalog.services.changed = entry.changes, applied.changed
-    applied.outcomes, applied.repeated = catalog.origins.apply(
-        index, batch, partial(_run_part, catalog)
-    )
+    run_part = MethodType(_run_part, catalog)  # Faster to call than a functools.partial.
+    applied.outcomes, applied.repeated = catalog.origins.apply(index, batch, run_part)
     if entry.changes:
         catalog.history.add(entry, applied.changed)
     if catalog.owners.owned:
