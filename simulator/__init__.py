@@ -1,13 +1,12 @@
-"""Runs whole clusters in one process, on virtual time, from one seed.
+"""Deterministic simulation of whole clusters in one process, on virtual time.
 
-The nodes run the shipped code: members and their consensus cores, replicas and catalogs, and in
-some runs the write-ahead log.  The simulator provides their environment: the network, the disks,
-the clocks, the power supply, operators and clients, and every fault that a cluster has to survive.
-During a run, each step is checked against the invariants.  Then the faults stop, and the cluster
-must come to rest.
+The nodes run the production code for consensus, replicas and catalogs, and some runs also use the
+real write-ahead log. The simulator provides the network, disks, clocks, operators and clients, and
+injects faults. Invariants are checked after every step. At the end, the faults stop and the cluster
+must converge.
 
-Read ``plan`` first (what a seed decides), then ``world`` (how a run goes) and ``oracle`` (what is
-checked).  The same seed gives the same run on every machine, down to the last bit of its trace.
+Start with ``plan`` (the choices derived from a seed), then read ``world`` (the event loop) and
+``oracle`` (the checks). A seed produces the same trace on every machine.
 
-Modelled on the simulators of FoundationDB and TigerBeetle, and on the fuzzer of openraft.
+The design follows the simulators of FoundationDB and TigerBeetle and the fuzzer of openraft.
 """

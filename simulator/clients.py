@@ -1,12 +1,8 @@
-"""Simulated clients: they repeat requests until they are answered, and record what they saw.
+"""Simulated clients that retry requests and record the responses for the checkers.
 
-A client has one request under way.  If a node refuses it and names the leader, the client turns to
-that; if a node does not answer in time, it tries another one.  A repeated write keeps its origin,
-so that it takes effect once.  A client that has waited for too long gives up, and a new one takes
-its place.
-
-The recorded history is for the checkers.  It contains virtual times and the log indexes from the
-answers.
+Each client has one request in flight. It follows leader hints and tries another node after a
+timeout. A retried write keeps its origin, so it takes effect only once. A client that has waited
+too long gives up and is replaced by a new client.
 """
 
 from collections.abc import Callable, Mapping
@@ -28,7 +24,7 @@ from waypost.errors import UnknownInstance, UnknownService
 ATTEMPT: Ns = 120 * MS
 PAUSE: Ns = 10 * MS
 LATE: Ns = 400 * MS
-"""A task that is later than this is left out."""
+"""A task that is overdue by more than this is skipped, so that no backlog builds up."""
 STALE_ATTEMPTS = 4
 STALE: tuple[Ns, ...] = (20 * MS, 100 * MS, 500 * MS)
 _KINDS = {
@@ -42,11 +38,11 @@ _KINDS = {
     "cas_key": "cas",
     "read_key": "read",
 }
-"""The names that the checkers use."""
+"""Maps task kinds to the operation names that the checkers use."""
 
 
 class ClientEnvironment(Protocol):
-    """What a client needs from the simulated world."""
+    """The parts of the simulated world that a client uses."""
 
     def call(self, at: Ns, what: Callable[[Ns], None]) -> None:
         """Call a function at a given time."""
@@ -57,7 +53,7 @@ class ClientEnvironment(Protocol):
         ...
 
     def machine_of(self, nid: Nid) -> int | None:
-        """Return the machine of a node; None if the node no longer exists."""
+        """Return the machine of a node, or None if the node no longer exists."""
         ...
 
 
@@ -74,10 +70,9 @@ class HistoryRecorder:
         self.origins.append(origin)
 
     def settled(self, places: Mapping[Origin, Index]) -> list[Operation]:
-        """Return the history.
+        """Return the history, adding log indexes to operations that never returned.
 
-        An operation without an answer gets the index that the log has for it.  If the log does not
-        have it, it is left out.
+        Such an operation is omitted if it is not in the log.
         """
         kept: list[Operation] = []
         for operation, origin in zip(self.operations, self.origins, strict=True):
@@ -89,10 +84,7 @@ class HistoryRecorder:
 
 
 class SimulatedClient:
-    """One client.
-
-    At most one request is under way.  Its number is ``seq``.
-    """
+    """A client with at most one request in flight."""
 
     def __init__(
         self,
@@ -125,12 +117,12 @@ class SimulatedClient:
 
     @property
     def id(self) -> int:
-        """The id of the present client; the next one in its place gets another id."""
+        """The current client id. It changes when the client gives up and is replaced."""
         return self._life * 100 + self._number
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is under way and no tasks are left."""
+        """True if no request is in flight and no tasks are left."""
         return self._request is None and not self._tasks
 
     def start(self) -> None:
@@ -138,7 +130,7 @@ class SimulatedClient:
         self._next(0)
 
     def end(self) -> None:
-        """Start nothing new, and wait for the answer to the present request, however long."""
+        """Drop the remaining tasks and keep retrying the current request until it completes."""
         self._tasks.clear()
         self._is_ending = True
 
@@ -199,15 +191,15 @@ class SimulatedClient:
         self._attempt(now)
 
     def reply(self, now: Ns, reply: Reply) -> None:
-        """Handle an answer."""
+        """Handle a response."""
         request = self._request
         if request is None or (request.client, request.seq) != (reply.client, reply.seq):
             return
         if reply.what == "done":
-            # Any attempt will do: all of them are the same request.
+            # Accept a response to any attempt, because all attempts are the same request.
             self._done(now, request, reply)
         elif request.kind == "read_stale" and request.attempt >= STALE_ATTEMPTS:
-            # No node is that fresh.  A real caller would get an error.
+            # No node is fresh enough. A real client would get an error.
             self._marks.hit("stale read given up")
             self._request = None
             self._next(now)
@@ -239,7 +231,7 @@ class SimulatedClient:
     def _learn(self, request: Request, reply: Reply) -> None:
         if request.kind == "read_key":
             self._work.saw(request.subject, reply.result, reply.revision)
-        elif request.kind == "set_key" and reply.result == OK:  # a transaction says where it is
+        elif request.kind == "set_key" and reply.result == OK:  # The index is the new revision.
             self._work.saw(request.subject, self._args[-1], reply.index)
 
     def _give_up(self, now: Ns) -> None:

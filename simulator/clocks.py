@@ -1,8 +1,8 @@
-"""Simulated clocks: the monotonic clock of a machine, and the timers of a process on it.
+"""Simulated monotonic clocks and process timers.
 
-A clock runs too fast or too slow by a fixed rate.  It may jump forward, or stop and continue where
-it stopped, like the clock of a suspended virtual machine.  Waypost never compares two clocks, so
-offsets between them must not matter; the simulator has them to prove that.
+A clock drifts at a fixed rate. It may also jump forward, or stop and resume like the clock of a
+suspended virtual machine. Clocks have different offsets to verify that Waypost never compares
+timestamps from two machines.
 """
 
 from collections import deque
@@ -12,13 +12,14 @@ from waypost._consensus.core.contract import FOREVER, Ns
 
 _MILLION = 1_000_000
 FINEST: Ns = 1_000_000
-"""No event loop has finer timers, and a clock may have stopped while a timer waits."""
+"""The minimum timer delay. It matches real event loops and avoids spinning on a stopped clock."""
 
 
 class MachineClock:
-    """Converts between the time of the world and that of one machine.
+    """Converts between simulation time and one machine's local time.
 
-    ``read`` never decreases.  At the time ``when(local)``, the clock shows ``local`` or more.
+    ``read`` never decreases. At simulation time ``when(local)``, the clock shows at least
+    ``local``.
     """
 
     __slots__ = ("_piece", "_rate")
@@ -26,16 +27,16 @@ class MachineClock:
     def __init__(self, offset: Ns, drift_ppm: int) -> None:
         assert drift_ppm > -_MILLION, "a clock cannot run backwards"
         self._rate = _MILLION + drift_ppm
-        # The last change of the clock: the world's time, what the clock showed, and its rate since.
+        # The simulation time, local time and rate at the last clock change.
         self._piece: tuple[Ns, Ns, int] = (0, offset, self._rate)
 
     def read(self, now: Ns) -> Ns:
-        """Return the local time at the world's time ``now``."""
+        """Return the local time at simulation time ``now``."""
         at, local, rate = self._piece
         return local + (now - at) * rate // _MILLION
 
     def when(self, local: Ns) -> Ns:
-        """Return the first time of the world since the last fault at which ``local`` is shown."""
+        """Return the earliest simulation time since the last fault with local time ``local``."""
         at, shown, rate = self._piece
         ahead = local - shown
         if ahead <= 0:
@@ -52,12 +53,12 @@ class MachineClock:
         self._piece = (now, self.read(now), 0)
 
     def go(self, now: Ns) -> None:
-        """Let the clock continue where it stopped."""
+        """Resume the clock from where it stopped."""
         self._piece = (now, self.read(now), self._rate)
 
 
 class VirtualTimers:
-    """The ``Timers`` of one process, on its machine's time."""
+    """A ``Timers`` implementation that uses a simulated machine's clock."""
 
     def __init__(
         self, now: Callable[[], Ns], call_later: Callable[[Ns, Callable[[], None]], None]
@@ -67,11 +68,11 @@ class VirtualTimers:
         self._soon: deque[Callable[[], None]] = deque()
 
     def time(self) -> float:
-        """The present time in seconds."""
+        """Return the current time in seconds."""
         return self._now() / 1e9
 
     def call_soon(self, what: Callable[[], None], /) -> None:
-        """Call a function after the present input has been handled."""
+        """Call a function after the current input has been handled."""
         self._soon.append(what)
 
     def call_later(self, delay_s: float, what: Callable[[], None], /) -> "Planned":
@@ -81,13 +82,13 @@ class VirtualTimers:
         return planned
 
     def run(self) -> None:
-        """Make the calls that are due, and those that they lead to."""
+        """Run the pending callbacks, including any that they schedule."""
         while self._soon:
             self._soon.popleft()()
 
 
 class Planned:
-    """A call that can be cancelled until it is made."""
+    """A scheduled callback that can be canceled before it runs."""
 
     def __init__(self, what: Callable[[], None]) -> None:
         self._what: Callable[[], None] | None = what
@@ -97,6 +98,6 @@ class Planned:
         self._what = None
 
     def do(self) -> None:
-        """Make the call, unless it was cancelled."""
+        """Run the callback unless it was canceled."""
         if self._what is not None:
             self._what()

@@ -1,8 +1,7 @@
-"""``python -m simulator``: whole clusters on virtual time, with every fault that they must survive.
+"""The ``python -m simulator`` command.
 
-On a terminal it shows its progress; into a pipe it prints one line of JSON at the end.  The faults
-of a seed that fails are reduced to those that matter, and its run is printed on stderr and drawn
-into a page.
+It shows progress on a terminal and prints one line of JSON when piped. For a failing seed, it
+shrinks the faults to a minimal set, prints the run to stderr and writes an HTML timeline.
 """
 
 import sys
@@ -24,7 +23,10 @@ if TYPE_CHECKING:
     from simulator.run import Outcome
 
 FAILURES_SHOWN: Final = 3
-"""So many failing seeds are made small and told; the others are named."""
+"""How many failing seeds are shrunk and reported in detail.
+
+Shrinking is slow, so the rest are only listed.
+"""
 
 
 @click.command(short_help="Run whole clusters on virtual time.")
@@ -33,18 +35,18 @@ FAILURES_SHOWN: Final = 3
     type=Word(["raft", "paxos"]),
     default="raft",
     show_default=True,
-    help="What the clusters begin with; some of them switch.",
+    help="The initial consensus engine. Some runs switch engines.",
 )
 @click.option("--seeds", type=click.IntRange(min=1), default=100, show_default=True)
 @click.option("--first-seed", type=click.IntRange(min=0), default=0, show_default=True)
-@click.option("--seed", type=click.IntRange(min=0), help="Run this one, and tell what happens.")
-@click.option("--trace", is_flag=True, help="With --seed: every message too.")
+@click.option("--seed", type=click.IntRange(min=0), help="Run only this seed and print its events.")
+@click.option("--trace", is_flag=True, help="Also print every message. Requires --seed.")
 @click.option("--jobs", type=click.IntRange(min=1), default=1, show_default=True)
 @click.option(
     "--out",
     type=click.Path(file_okay=False, path_type=Path),
     default=".",
-    help="Where the pages of failing seeds go.",
+    help="The directory for the HTML timelines of failing seeds.",
 )
 @json_option
 def simulate(
@@ -56,12 +58,12 @@ def simulate(
     jobs: int,
     out: Path,
 ) -> int:
-    """Run whole clusters on virtual time, under faults, and check everything that they do.
+    """Simulate clusters under faults and check their invariants.
 
-    A seed decides the cluster, its faults and its clients.  The same seed gives the same run on
-    every machine: what fails once fails again.
+    A seed determines the cluster, its faults and its clients, so failures are reproducible on any
+    machine.
 
-    Exit codes: 0 nothing was wrong, 5 something was.
+    The exit code is 0 if all seeds pass and 5 if any seed fails.
     """
     chosen: Engine = next(each for each in ENGINES if each == engine)
     if trace and seed is None:
@@ -72,7 +74,7 @@ def simulate(
 
 
 class _Said(msgspec.Struct, frozen=True):
-    """The JSON of a single seed."""
+    """The JSON output for a single seed."""
 
     seed: int
     engine: str
@@ -83,7 +85,7 @@ class _Said(msgspec.Struct, frozen=True):
 
 
 class _Summed(msgspec.Struct, frozen=True):
-    """The JSON of many seeds."""
+    """The JSON output for a range of seeds."""
 
     engine: str
     first_seed: int
@@ -152,7 +154,7 @@ def _run_many(engine: Engine, seeds: range, jobs: int, out: Path) -> int:
 
 
 def _tell_failure(engine: Engine, seed: int, out: Path) -> None:
-    """Make a failing seed small, tell it, and draw it."""
+    """Shrink a failing seed, print its events and write its timeline."""
     from simulator.report import picture, story
     from simulator.run import run_plan
     from simulator.shrink import shrink
@@ -170,7 +172,7 @@ def _tell_failure(engine: Engine, seed: int, out: Path) -> None:
 def _with_progress(
     outcomes: "Iterable[Outcome]", summary: "Summary", total: int
 ) -> "Iterator[Outcome]":
-    """Show how far it is while they come."""
+    """Yield the outcomes while showing a progress bar."""
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
 
     columns = (

@@ -1,8 +1,8 @@
-"""The client connections of a simulated node: a client whose session has moved must be told.
+"""Simulated client connections, which must be notified when their session moves.
 
-This runs the shipped ``Liveness``.  When an attach to this node is applied, a connection is opened,
-as a door would do.  Connected clients are heard from all the time.  Now and then a connection
-breaks, and its client does not reconnect by itself.
+This module runs the production ``Liveness`` code. A connection opens when a session is attached to
+this node, and connected clients always count as alive. Connections occasionally break and are not
+reopened.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ BREAKS = 0.02
 
 
 class SimulatedConnection:
-    """One connection.  It stays open until it is told that its session is gone."""
+    """A connection that stays open until it is notified that its session is gone."""
 
     def __init__(self, node: SessionOwner, session: SessionId, attachment: Attachment) -> None:
         self.session = session
@@ -29,22 +29,22 @@ class SimulatedConnection:
 
     @property
     def heard_ns(self) -> Ns:
-        """The present time: a connected client is always heard from."""
+        """The current time, because a connected client always counts as alive."""
         return self._node.now_ns()
 
     def ping(self) -> None:
         """Do nothing: there is no client to ping."""
 
     def session_moved(self) -> None:
-        """Its session is attached elsewhere now."""
+        """Record that the session has moved to another connection."""
         self.is_told = True
 
     def session_expired(self) -> None:
-        """Its session has expired."""
+        """Record that the session has expired."""
         self.is_told = True
 
     def superseded(self, record: Record, by: int) -> None:
-        """Another session took over an instance of its session."""
+        """Ignore that another session has taken over one of this session's instances."""
 
 
 class SimulatedConnections:
@@ -76,7 +76,7 @@ class SimulatedConnections:
                 )
 
     def tick(self) -> None:
-        """Do what is due.  Then every connection whose session has moved must have been told."""
+        """Run the liveness timers, then check that connections of moved sessions were notified."""
         now = self._node.now_ns()
         self.liveness.tick(now)
         still_open = [connection for connection in self._open if not connection.is_told]

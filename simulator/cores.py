@@ -1,4 +1,4 @@
-"""Creates the consensus cores of simulated nodes.  No other module of the simulator names them."""
+"""Create the consensus cores of simulated nodes."""
 
 from collections.abc import Callable
 

@@ -1,12 +1,11 @@
-"""The disk of a simulated machine: what was written to it, and what of that survives a crash.
+"""Simulated log storage, which tracks the writes that survive a crash.
 
-A drive keeps the durable image of the log, and the writes that are still under way.  There are two
-kinds.  ``MemoryDrive`` behaves like the write-ahead log, but has no files, and is fast.
-``WalDrive`` lets the shipped ``Wal`` write to a simulated disk.  After each crash it checks that
-recovery returned the state after some whole number of writes (D3 in ``consensus.core``).
+A drive holds the durable image of the log and the pending writes. ``MemoryDrive`` is a fast model
+of the write-ahead log without files. ``WalDrive`` runs the production ``Wal`` on a simulated disk,
+and checks after each crash that recovery returns the state after a whole number of writes
+(guarantee D3 in ``core.contract``).
 
-Snapshots lie beside the log.  Each one is there completely or not at all: how snapshots are written
-is tested in ``storage``.
+Snapshots are stored atomically here. The storage tests cover snapshot files.
 """
 
 from collections.abc import Callable
@@ -42,14 +41,14 @@ class MemoryDrive:
     def __init__(self, choose: Choose) -> None:
         self.durable = Image()
         self.newest = Image()
-        """The log with all writes in ``pending``; the oracle keeps it up to date."""
+        """The log including the ``pending`` writes. The oracle keeps it up to date."""
         self.pending: list[Write] = []
         self.snapshots: dict[Index, tuple[Snap, bytes]] = {}
         self._choose = choose
 
     @property
     def wants_sync(self) -> bool:
-        """Whether one of the pending writes asks for a sync."""
+        """True if any pending write requires a sync."""
         return any(write.sync for write in self.pending)
 
     def sync(self, count: int) -> Seq:
@@ -62,18 +61,18 @@ class MemoryDrive:
         return batch[-1].seq
 
     def crash(self, under_way: int, *, power: bool) -> None:
-        """End the process, and the power supply too if ``power``.
+        """Simulate a process crash, or a power loss if ``power`` is set.
 
-        The first ``under_way`` writes were being written; any number of them may be durable.
+        The first ``under_way`` writes were in flight, and any prefix of them may survive.
         """
         self._crash_while_writing(self.pending[:under_way], power=power)
         self.pending.clear()
 
     def fail_sync(self, count: int) -> None:
-        """Fail a sync of the first ``count`` writes: any of them may be durable."""
+        """Fail the sync of the first ``count`` writes, which may or may not become durable."""
 
     def boot(self) -> Boot:
-        """Return what the next process finds; raises ``CorruptData`` if it cannot start on that."""
+        """Return the recovered state. Raise ``CorruptData`` if a node cannot start from it."""
         newest = self.newest_snapshot()
         if newest is not None:
             self.durable.join(newest[0])
@@ -91,14 +90,14 @@ class MemoryDrive:
             del self.snapshots[index]
 
     def rot(self) -> str:
-        """Make a durable part of the log unreadable.  Returns what, or "" if there is nothing."""
+        """Corrupt part of the durable log. Return a description, or "" if the log is empty."""
         image, choose = self.durable, self._choose
         entries = image.entries
         if not entries:
             return ""
         kind, at = choose(4), choose(len(entries))
         entry = entries[at]
-        if kind == 0:  # the disk lost what it had stored, and recovery noticed
+        if kind == 0:  # The disk lost data, and recovery detected the loss.
             lost = min(len(entries), 1 + choose(3))
             del entries[-lost:]
             image.faulty = {i: None for i in image.faulty if i <= image.last}
@@ -123,12 +122,12 @@ class MemoryDrive:
 
 
 class WalDrive(MemoryDrive):
-    """A disk with the files of the shipped write-ahead log."""
+    """A drive that runs the production write-ahead log on a simulated disk."""
 
     def __init__(self, choose: Choose, *, cluster: int, node: Nid) -> None:
         super().__init__(choose)
         self.notes: list[str] = []
-        """The notes of recovery about what it had to repair."""
+        """The anomalies that recovery has reported."""
         self._disk = SimDisk()
         self._wal: Wal | None = None
         self._cluster = cluster
@@ -202,7 +201,7 @@ class WalDrive(MemoryDrive):
             self._possible[-1].apply(write)
 
     def _check(self, boot: Boot, snap: Snap | None) -> None:
-        """Check that the recovered log is the one after some whole number of writes."""
+        """Check that the recovered log matches the state after a whole number of writes."""
         if not self._possible:
             return
         found = _identity(boot)
@@ -223,7 +222,7 @@ class WalDrive(MemoryDrive):
 
 
 def _identity(boot: Boot) -> tuple[object, ...]:
-    """Return what identifies the state of a log.  The commit index may lag, so it is left out."""
+    """Return a comparable summary of a log, without the commit index, which may lag."""
     last = boot.entries[-1] if boot.entries else None
     return (
         boot.hard.promised,

@@ -1,4 +1,4 @@
-"""Checks that equal logs have equal effects and states, and that no write counts twice.
+"""Check that equal logs produce equal results and states, and that no write applies twice.
 
 The first node that applies an entry sets the expected outcome for all others.
 """
@@ -30,7 +30,7 @@ class Effects:
 
     def __init__(self) -> None:
         self.once: list[tuple[str, int, Index]] = []
-        """Client, number and log index of every write that took effect."""
+        """The client, request number and log index of every write that took effect."""
         self.changes: list[WatchEvent[ChangeSummary]] = []
         """Every change of an instance, in log order."""
         self._outcomes: dict[Index, bytes] = {}
@@ -71,5 +71,5 @@ class Effects:
 
 
 def _is_too_old(outcome: Outcome) -> bool:
-    """Whether a write was repeated so late that its outcome is no longer known."""
+    """Return True if a write was retried so late that its outcome is no longer known."""
     return isinstance(outcome, Refused) and outcome.code == TooOld.code

@@ -1,4 +1,4 @@
-"""What a simulated machine needs from the world around it."""
+"""The interface between a simulated machine and the simulated world."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Protocol
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class MachineEnvironment(Protocol):
-    """The world, as a machine sees it."""
+    """The parts of the simulated world that a machine uses."""
 
     now: Ns
 
@@ -21,7 +21,7 @@ class MachineEnvironment(Protocol):
         ...
 
     def post(self, source: int, target: Nid, parcel: object) -> None:
-        """Send something to the machine of a node."""
+        """Send a message to the machine of node ``target``."""
         ...
 
     def name_of(self, nid: Nid) -> str:
@@ -29,25 +29,25 @@ class MachineEnvironment(Protocol):
         ...
 
     def life_of(self, nid: Nid) -> int:
-        """Return the number of a node's present process; 0 if it has none."""
+        """Return the incarnation number of a node's process, or 0 if it is not running."""
         ...
 
     def answer(self, machine: int, reply: Reply) -> None:
-        """Send an answer to a client."""
+        """Send a response to a client."""
         ...
 
     def retired(self, machine: "Machine") -> None:
-        """A removed node has stopped, because it is no longer needed."""
+        """Handle a removed node that has shut down."""
         ...
 
     def ended(self, machine: "Machine") -> None:
-        """The process on a machine has ended, and the machine is still up."""
+        """Handle a process exit on a machine that is still up."""
         ...
 
     def status_changed(self, machine: "Machine", status: MemberStatus) -> None:
-        """The role, leader or epoch of a node has changed."""
+        """Handle a change in a node's role, leader or epoch."""
         ...
 
     def story(self, what: str) -> None:
-        """Add a line to the story of the run."""
+        """Add a line to the run's event log."""
         ...

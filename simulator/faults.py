@@ -1,7 +1,7 @@
-"""Injects the faults of a plan into the world, and ends them.
+"""Inject a plan's faults into the simulation and heal them later.
 
-However many disks a plan would damage, a majority of every epoch that still matters keeps its data.
-Otherwise the fault is skipped, because Waypost promises nothing beyond that.
+A disk fault is skipped if it would leave an active epoch without a quorum of intact disks, because
+Waypost makes no guarantees in that case.
 """
 
 from collections.abc import Callable
@@ -17,7 +17,7 @@ from waypost._consensus.core.contract import Ns
 
 
 class FaultTargets(Protocol):
-    """The world, as faults see it."""
+    """The parts of the simulated world that faults act on."""
 
     now: Ns
     machines: list[Machine]
@@ -35,7 +35,7 @@ class FaultTargets(Protocol):
         ...
 
     def story(self, what: str) -> None:
-        """Add a line to the story of the run."""
+        """Add a line to the run's event log."""
         ...
 
     def new_node(self, machine: Machine) -> None:
@@ -176,7 +176,7 @@ def _inject_into_network(
             links = tuple(link for a in side for b in far for link in ((a, b), (b, a)))
     world.story(f"m{here}, m{there}: {fault.kind}, {what}")
     if fault.amount % 2:
-        world.refuse_links(links)  # like a firewall: the nodes cut off take the others for ended
+        world.refuse_links(links)  # Like a firewall, this makes the peers appear to have exited.
     join = network.cut_links(links)
 
     def heal(now: Ns) -> None:
@@ -218,7 +218,7 @@ def _start_later(world: FaultTargets, machine: Machine, at: Ns) -> None:
 
 
 def may_lose(world: FaultTargets, machine: Machine) -> bool:
-    """Whether this disk may be damaged: enough undamaged ones must remain."""
+    """Return True if a quorum of intact disks would remain after damaging this disk."""
     oracle = world.oracle
     if machine.nid not in oracle.nodes:
         return True

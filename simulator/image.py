@@ -1,6 +1,6 @@
-"""The log on a simulated disk after a whole number of writes.
+"""The state of a simulated log after a whole number of writes.
 
-The oracle compares every message with the image that is durable at its sender.
+The oracle checks every message against the sender's durable image.
 """
 
 from waypost._consensus.core.contract import (
@@ -36,7 +36,7 @@ class Image:
 
     @classmethod
     def of(cls, boot: Boot) -> "Image":
-        """Return the image of what was found on a disk."""
+        """Create an image from the state recovered from a disk."""
         image = cls()
         image.hard, image.snap = boot.hard, boot.snap
         image.entries = list(boot.entries)
@@ -85,7 +85,7 @@ class Image:
             self.hard = write.hard
 
     def join(self, snap: Snap) -> None:
-        """Continue after a newer snapshot that recovery found beside this log, as the WAL does."""
+        """Continue after a newer snapshot found during recovery, as the write-ahead log does."""
         if snap.index <= self.snap.index:
             return
         at = snap.index - self.snap.index - 1
@@ -95,7 +95,7 @@ class Image:
         self._drop_to(snap)
 
     def boot(self) -> Boot:
-        """Return what a node finds when it starts on this image."""
+        """Return the state that a node would recover from this image."""
 
         hard = self.hard
         commit = min(max(hard.commit, self.snap.index), self.last)

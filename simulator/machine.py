@@ -1,10 +1,8 @@
-"""One simulated machine: a clock, a disk, an inbox and, while it is up, a process.
+"""A simulated machine with a clock, a disk, an inbox and at most one process.
 
-A machine passes incoming messages to its process in order, at the machine's own time.  It also runs
-the disk: one sync at a time, and writes that arrive meanwhile go into the next one.
-
-After a process has ended, nothing reaches it any more.  Answers of the disk to an earlier process
-are dropped.
+The machine delivers messages to its process in order, using its local clock. The disk runs one sync
+at a time, and writes that arrive in the meantime join the next sync. Messages and disk completions
+for a process that has exited are dropped.
 """
 
 from collections.abc import Callable
@@ -36,16 +34,16 @@ from waypost.errors import CorruptData
 CLUSTER = 0x5EED
 CALM_SYNC: Ns = 10 * MS
 _DRIFT_SHARE = 20
-"""Two clocks differ by less than one part in this many."""
+"""The rates of two clocks differ by less than one part in this number."""
 
 MachineInput = MemberMessage | PeerFrame | SentSnapshot | SnapshotReceipt | Request
 
 CoreMaker = Callable[[Nid, Settings, Callable[[], float], Callable[[], Ns]], MakeCore]
-"""Takes a node, its settings, a random function and a clock; returns what creates its cores."""
+"""Builds a node's core factory from its id, settings, random function and clock."""
 
 
 class Machine:
-    """One machine of the world."""
+    """One simulated machine."""
 
     def __init__(
         self,
@@ -66,7 +64,7 @@ class Machine:
         self.process: Process | None = None
         self.is_paused = False
         self.is_gone = False
-        """Whether its node was removed and has stopped, so that it is not started again."""
+        """True if the node was removed and has stopped, so it must not be restarted."""
         self.stalled_until: Ns = 0
         self.is_sync_to_fail = False
         self.drive: MemoryDrive
@@ -80,13 +78,13 @@ class Machine:
         self._lag = setting.lag[number]
         self._sync_min, self._sync_max = setting.sync_min, setting.sync_max
         self._inbox: list[MachineInput] = []
-        self._life = 0  # the number of the present process
-        self._frames = 0  # how many frames all its processes have sent
+        self._life = 0  # The current process incarnation.
+        self._frames = 0  # Frames sent, across all incarnations.
         self._last_frame: dict[Nid, int] = {}  # the last frame received from each node
-        self._under_way = 0  # how many writes are in the present sync
+        self._under_way = 0  # The number of writes in the current sync.
         self._snapshots = Snapshots(self, environment, marks, keeps_tail=setting.keeps_tail)
         self._timer: Ns = FOREVER
-        self._wakeup_is_due = False  # whether a look into the inbox is scheduled
+        self._wakeup_is_due = False  # True if an inbox check is scheduled.
 
     @staticmethod
     def peer_of(number: int) -> Peer:
@@ -95,15 +93,15 @@ class Machine:
 
     @property
     def is_up(self) -> bool:
-        """Whether a process runs; it may be paused."""
+        """True if the process is running or paused."""
         return self.process is not None
 
     @property
     def life(self) -> int:
-        """The number of the running process, from 1; 0 if there is none."""
+        """The incarnation number of the running process, or 0 if there is none."""
         return 0 if self.process is None else self._life
 
-    # Start and end
+    # Starting and stopping
 
     def new_disk(self, nid: Nid) -> None:
         """Start over as a new node, with an empty disk."""
@@ -115,7 +113,7 @@ class Machine:
             self.drive = MemoryDrive(choose)
 
     def start(self) -> bool:
-        """Start a process on the present disk; returns False if it cannot start on that."""
+        """Start a process on the current disk. Return False if the disk is too damaged."""
         assert self.process is None, f"{self.name} runs"
         now = self._environment.now
         try:
@@ -154,7 +152,7 @@ class Machine:
         return True
 
     def end(self, *, power: bool) -> None:
-        """End the process at once, and the power supply too if ``power``."""
+        """Kill the process, simulating a power loss if ``power`` is set."""
         if self.process is None:
             return
         self._marks.hit("power lost" if power else "process killed")
@@ -172,7 +170,7 @@ class Machine:
     # Messages
 
     def receive(self, now: Ns, parcel: MachineInput) -> None:
-        """Take a message from the network."""
+        """Receive a message from the network."""
         process = self.process
         if process is None:
             return
@@ -202,7 +200,7 @@ class Machine:
             self._environment.call(now + self._lag, wake)
 
     def wake(self, now: Ns) -> None:
-        """Handle the inbox first, then the timers (D6)."""
+        """Drain the inbox before running timers, as the core's contract requires."""
         process = self.process
         if process is None:
             return
@@ -251,7 +249,7 @@ class Machine:
         self.is_paused = True
 
     def resume(self, now: Ns) -> None:
-        """Continue the process, which handles its inbox first."""
+        """Resume the paused process, starting with its inbox."""
         if self.is_paused:
             self.is_paused = False
             self.wake(now)
@@ -279,7 +277,7 @@ class Machine:
             self.settle()
 
     def settle(self) -> None:
-        """Let the process do what is due now, and set the timer."""
+        """Run the process's pending work and set its timer."""
         process = self.process
         assert process is not None
         process.run()
@@ -300,7 +298,7 @@ class Machine:
     # The disk
 
     def submit(self, write: Write) -> None:
-        """Take a write from the process."""
+        """Queue a disk write from the process."""
         process = self.process
         assert process is not None
         self._oracle.writes(process.life, write)
@@ -334,7 +332,7 @@ class Machine:
         seq = self.drive.sync(self._under_way)
         self._oracle.synced(self.nid)
         self._under_way = 0
-        # The disk continues while the process is paused; the process hears of it afterwards.
+        # The disk keeps working while the process is paused, and notifies it after it resumes.
         self._sync_later()
         self._when_awake(now, life, lambda at: self._persisted(at, seq))
 
@@ -354,13 +352,13 @@ class Machine:
         self.settle()
 
     def calm(self) -> None:
-        """Make the disk behave normally."""
+        """Clear all disk faults and limit the sync latency."""
         self.stalled_until = 0
         self.is_sync_to_fail = False
         self._sync_max = min(self._sync_max, CALM_SYNC)
 
     def later(self, at: Ns, what: Callable[[Ns, Process], None]) -> None:
-        """Call a function with the present process, once it is awake and if it still runs."""
+        """Schedule a callback for the current process. It is dropped if the process exits."""
         life = self._life
 
         def do(now: Ns) -> None:
@@ -371,7 +369,7 @@ class Machine:
         self._environment.call(at, lambda now: self._when_awake(now, life, do))
 
     def written_at(self, *, syncs: int) -> Ns:
-        """Return when the disk can have done work beside the log that takes some syncs."""
+        """Return the time at which a background write that needs ``syncs`` syncs completes."""
         return max(self._environment.now + syncs * self._sync_max, self.stalled_until)
 
     # Snapshots
@@ -388,22 +386,22 @@ class Machine:
         """Send the newest snapshot, which covers at least ``index``."""
         self._snapshots.send(target, index)
 
-    # What the world checks regularly
+    # Periodic work and checks
 
     def do_regular_work(self) -> None:
-        """Let the process do its regular work."""
+        """Run the process's periodic work."""
         if self.process is not None and not self.is_paused:
             self.process.do_regular_work(self.clock.read(self._environment.now))
             self.settle()
 
     def check_freshness(self) -> None:
-        """Check what the process says about the age of its state."""
+        """Check the process's claim about the age of its state."""
         process = self.process
         if process is None or self.is_paused:
             return
         fresh = process.member.status.fresh
         if 0 < fresh < FOREVER:
-            # It is an age, measured with its own clock and those of its peers.
+            # The age was measured on drifting clocks, so allow for the drift.
             age = self.clock.read(self._environment.now) - fresh
             moment = self._environment.now - age - age // _DRIFT_SHARE
             self._oracle.is_fresh(self.nid, process.applied, moment)
@@ -415,7 +413,7 @@ class Machine:
         self._environment.post(self.number, target, MemberMessage(self.nid, target, message))
 
     def send_frame(self, target: Nid, kind: int, body: bytes) -> bool:
-        """Send a frame on a connection; returns False if there is none."""
+        """Send a frame to a node. Return False if that node is not running."""
         life = self._environment.life_of(target)
         if life:
             self._frames += 1
@@ -429,15 +427,15 @@ class Machine:
 
     @property
     def is_writing(self) -> bool:
-        """Whether the disk has anything to write."""
+        """True if the disk has pending writes."""
         return bool(self.drive.pending)
 
     def reply(self, reply: Reply) -> None:
-        """Answer a client."""
+        """Send a response to a client."""
         self._environment.answer(self.number, reply)
 
     def world_now(self) -> Ns:
-        """The time of the world."""
+        """Return the simulation time."""
         return self._environment.now
 
     def observe(self, status: MemberStatus) -> None:

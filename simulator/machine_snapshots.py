@@ -1,8 +1,7 @@
-"""The snapshots of a simulated machine: written beside the log, and sent to other machines.
+"""Store a simulated machine's snapshots and transfer them to other machines.
 
-Real nodes send a snapshot in chunks (``waypost._server.cluster.snapshot_transfer``).  Here it
-arrives whole
-or not at all, which makes no difference to the log.
+Real nodes send a snapshot in chunks. Here a transfer is atomic, which makes no difference to the
+log.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 
 LOADING_MAX: Final[Ns] = 600 * MS
 PATIENCE: Final[Ns] = 500 * MS
-"""After this long, a sender notices that its snapshot does not arrive."""
+"""How long a sender waits for a receipt before it reports the transfer as failed."""
 
 
 class Snapshots:
@@ -36,16 +35,17 @@ class Snapshots:
         self._keeps_tail = keeps_tail
 
     def read(self, index: Index) -> Catalog:
-        """Load the state of a snapshot.
+        """Load the catalog from a snapshot.
 
-        Every second machine does without the compiled part, so the oracle compares the two.
+        Every second machine disables the compiled code, so the oracle compares both
+        implementations.
         """
         catalog = load([self._machine.drive.snapshots[index][1]]) if index else Catalog()
         catalog.is_compiled &= self._machine.number % 2 == 0
         return catalog
 
     def load(self, index: Index, draw: float) -> None:
-        """Load a snapshot while the process continues.  Short times are the most likely."""
+        """Load a snapshot in the background after a random delay, which is usually short."""
         machine = self._machine
 
         def loaded(now: Ns, process: Process) -> None:
@@ -54,7 +54,7 @@ class Snapshots:
         machine.later(self._environment.now + int(draw**3 * LOADING_MAX), loaded)
 
     def take(self, snap: Snap, data: bytes) -> None:
-        """Write a snapshot, then tell the process how much of the log it may drop."""
+        """Write a snapshot, then notify the process of how much log it may drop."""
         self._marks.hit("snapshot taken")
         machine = self._machine
 

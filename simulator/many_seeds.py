@@ -1,7 +1,6 @@
-"""Runs many seeds, in parallel if wanted, and counts what they reached.
+"""Run many seeds, optionally in parallel, and aggregate their coverage counters.
 
-Seeds are independent of each other, so neither the order nor the number of parallel jobs changes
-which of them fail.
+Seeds are independent, so the results do not depend on the order or the number of jobs.
 """
 
 from collections.abc import Iterator, Sequence

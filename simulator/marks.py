@@ -1,6 +1,6 @@
-"""Counts how often the runs reached the situations that they are meant to reach.
+"""Coverage counters that show which situations the runs actually reached.
 
-What was not reached was not tested.  The idea is that of TigerBeetle's coverage marks.
+The idea comes from TigerBeetle's coverage marks.
 """
 
 

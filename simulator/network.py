@@ -1,7 +1,7 @@
-"""The network between simulated machines: it loses, duplicates, delays, reorders and cuts.
+"""A simulated network that drops, duplicates, delays and reorders messages.
 
-A message arrives once, twice or never, and each copy has its own delay.  Cuts and clogs are
-counted, so that faults can overlap and each one undoes only what it did.
+A message arrives once, twice or never, and each copy has its own delay. Cuts and clogs are
+reference counted, so overlapping faults can be undone independently.
 """
 
 from collections.abc import Callable, Iterable
@@ -80,11 +80,11 @@ class Network:
         return at
 
     def is_cut(self, source: int, target: int) -> bool:
-        """Whether nothing passes on this link."""
+        """Return True if the link drops all messages."""
         return self._cuts.get((source, target), 0) > 0
 
     def cut_links(self, links: Iterable[Link]) -> Callable[[Ns], None]:
-        """Cut links; returns the function that undoes it."""
+        """Cut links and return a function that restores them."""
         cut = tuple(links)
         for link in cut:
             self._cuts[link] = self._cuts.get(link, 0) + 1
@@ -97,7 +97,7 @@ class Network:
         return join
 
     def clog(self, link: Link) -> Callable[[Ns], None]:
-        """Hold back the messages on a link; returns the function that lets them all arrive."""
+        """Hold back a link's messages and return a function that releases them."""
         self._clogs[link] = self._clogs.get(link, 0) + 1
 
         def release(now: Ns) -> None:
@@ -109,7 +109,7 @@ class Network:
         return release
 
     def slow_down(self, link: Link, by: Ns) -> Callable[[Ns], None]:
-        """Make a link slower; returns the function that undoes it."""
+        """Add latency to a link and return a function that removes it."""
         self._slow[link] = self._slow.get(link, 0) + by
 
         def quicken(_: Ns) -> None:

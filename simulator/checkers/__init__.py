@@ -1,7 +1,7 @@
-"""Checks what clients saw: pure functions from a history to a verdict.
+"""Pure functions that check the history of operations that clients observed.
 
-``operations`` defines a history, and ``models`` what a registry may answer.  ``witness`` checks
-hundreds of thousands of operations by the log indexes in the answers.  ``wgl`` is slower and does
-not trust these indexes.  ``session_guarantees`` and ``watch_order`` check what is promised to a
-single client.  ``minimise`` reduces a failing history, and ``timeline`` draws it.
+``operations`` defines a history, and ``models`` defines the valid responses. ``witness`` uses the
+log indexes in the responses to check large histories quickly. ``wgl`` is slower but does not trust
+those indexes. ``session_guarantees`` and ``watch_order`` check per-client guarantees. ``minimise``
+shrinks a failing history, and ``timeline`` renders it.
 """

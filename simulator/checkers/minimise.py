@@ -1,13 +1,13 @@
-"""Reduces a failing history to a small one that still fails.
+"""Shrink a failing history to a small history that still fails.
 
-``ddmin`` is delta debugging by Zeller and Hildebrandt ("Simplifying and isolating failure-inducing
-input", 2002).  Not every operation can be removed from a history: without the write, a read of its
-value fails although the store is correct.  ``minimise`` only removes what cannot make a
-linearizable history fail:
+``ddmin`` implements delta debugging (Zeller and Hildebrandt, "Simplifying and isolating
+failure-inducing input", 2002). Arbitrary operations cannot be removed, because removing a write
+would make a correct read of its value fail. ``minimise`` therefore only makes removals that
+preserve linearizability:
 
-* everything after a given time (operations that are open then have no answer);
-* whole instances of a service, from the answers too;
-* reads.
+* Everything after a point in time. Operations still open at that point lose their response.
+* Whole service instances, including their rows in responses.
+* Reads.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,7 +24,7 @@ TRIES_MAX: Final = 2_000
 
 
 def ddmin(items: Sequence[T], fails: Callable[[list[T]], bool], tries: int = TRIES_MAX) -> list[T]:
-    """Remove items that the failure does not need; with enough tries, all others matter."""
+    """Return a subset of ``items`` that still fails, minimal if the attempt limit allows."""
     kept = list(items)
     parts = 2
     while kept:
@@ -46,7 +46,7 @@ def ddmin(items: Sequence[T], fails: Callable[[list[T]], bool], tries: int = TRI
 
 
 def minimise(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
-    """Return the smallest history found for which ``fails`` is still true; it must be true now."""
+    """Return the smallest failing history found. ``operations`` must fail."""
     assert fails(operations), "nothing to minimise: the history does not fail"
     kept = _cut(operations, fails)
     names = sorted({name for operation in kept for name in _instances(operation)})
@@ -58,7 +58,7 @@ def minimise(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
 
 
 def until(operations: Sequence[Operation], moment: int) -> list[Operation]:
-    """Return what was called by a given time, without the answers that came later."""
+    """Return the operations called by ``moment``, without any later responses."""
     return [
         op
         if op.back is not None and op.back <= moment
@@ -69,7 +69,7 @@ def until(operations: Sequence[Operation], moment: int) -> list[Operation]:
 
 
 def _cut(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
-    """Cut the history after the first answer with which it fails: it still fails after that."""
+    """Truncate the history after the earliest response that makes it fail."""
     moments = sorted({op.back for op in operations if op.back is not None})
     low, high = 0, len(moments) - 1
     while low < high:
@@ -92,7 +92,7 @@ def _instances(operation: Operation) -> list[str]:
 
 
 def _only(operations: Sequence[Operation], names: Sequence[str]) -> list[Operation]:
-    """Return the history as if these were the only instances."""
+    """Return the history restricted to the instances in ``names``."""
     wanted = set(names)
     kept: list[Operation] = []
     for op in operations:

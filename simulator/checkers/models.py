@@ -1,8 +1,8 @@
-"""Sequential specifications: what a registry may answer when requests come one at a time.
+"""Sequential specifications, which define the valid responses to serial requests.
 
-The state of a model is immutable and hashable, so that a search can return to it.  ``step`` returns
-the state after an operation, or None if the operation cannot have had this answer in that state.
-An operation without an answer may have had any.
+Model states are immutable and hashable so that a search can backtrack. ``step`` returns the state
+after an operation, or None if the operation's response is impossible in that state. An operation
+that never returned matches any response.
 """
 
 from bisect import bisect_left
@@ -26,11 +26,11 @@ class Model(Protocol[S]):
         ...
 
     def is_read(self, operation: Operation) -> bool:
-        """Whether the operation never changes the state."""
+        """Return True if the operation never changes the state."""
         ...
 
     def step(self, state: S, operation: Operation) -> S | None:
-        """Return the state after the operation; None if its answer is impossible in ``state``."""
+        """Return the state after the operation, or None if its response is impossible."""
         ...
 
 
@@ -52,11 +52,11 @@ class ServicesModel:
     initial: Instances = ()
 
     def is_read(self, operation: Operation) -> bool:
-        """Whether it is a resolve."""
+        """Return True for a resolve operation."""
         return operation.kind == "resolve"
 
     def step(self, state: Instances, operation: Operation) -> Instances | None:
-        """Return the state after the operation, as the class describes it."""
+        """Return the state after the operation, or None if its response is impossible."""
         kind = operation.kind
         if kind == "resolve":
             seen = operation.result
@@ -83,19 +83,19 @@ class ServicesModel:
 
 
 class Counter:
-    """Counts how often something took effect: ``add(n)`` and ``read()`` return the sum.
+    """A counter whose ``add(n)`` and ``read()`` operations return the current sum.
 
-    With one key for each session, a retry that is counted twice shows in the next answer.
+    With one counter per session, a retry that is applied twice shows up in the next response.
     """
 
     initial: int = 0
 
     def is_read(self, operation: Operation) -> bool:
-        """Whether it is a read."""
+        """Return True for a read operation."""
         return operation.kind == "read"
 
     def step(self, state: int, operation: Operation) -> int | None:
-        """Return the state after the operation, as the class describes it."""
+        """Return the state after the operation, or None if its response is impossible."""
         if operation.kind == "read":
             return state if operation.result == state else None
         assert operation.kind == "add", f"a counter knows no {operation.kind!r}"
@@ -104,16 +104,16 @@ class Counter:
 
 
 class Cell:
-    """One value: ``write(v)`` returns ok, ``cas(a, b)`` ok or no, and ``read()`` the value."""
+    """A register with ``write(v)``, ``cas(a, b)`` and ``read()`` operations."""
 
     initial: str = ""
 
     def is_read(self, operation: Operation) -> bool:
-        """Whether it is a read."""
+        """Return True for a read operation."""
         return operation.kind == "read"
 
     def step(self, state: str, operation: Operation) -> str | None:
-        """Return the state after the operation, as the class describes it."""
+        """Return the state after the operation, or None if its response is impossible."""
         match operation.kind:
             case "read":
                 return state if operation.result == state else None
@@ -128,7 +128,7 @@ class Cell:
 
 
 class RegistryModel:
-    """Services and keys; the operations on a key are those of ``Cell``."""
+    """A model of services and keys, where each key behaves like a ``Cell``."""
 
     initial: Instances | str = ()
 
@@ -137,11 +137,11 @@ class RegistryModel:
         self._cell = Cell()
 
     def is_read(self, operation: Operation) -> bool:
-        """Whether it is a resolve, or the read of a key."""
+        """Return True for a resolve or a key read."""
         return operation.kind in ("resolve", "read")
 
     def step(self, state: Instances | str, operation: Operation) -> Instances | str | None:
-        """Return the state after the operation: see ``ServicesModel`` and ``Cell``."""
+        """Apply the operation with ``Cell`` for a key or ``ServicesModel`` for a service."""
         if operation.kind in ("write", "cas", "read"):
             return self._cell.step(state if isinstance(state, str) else "", operation)
         assert not isinstance(state, str), f"{operation.key} is a key, not a service"

@@ -1,12 +1,11 @@
-"""The history of a run, as a list of operations, and the verdict of a checker.
+"""The operations that make up a history, and the verdict that a checker returns.
 
-Times are nanoseconds of one clock that all clients share: that of the simulator, or the monotonic
-clock of one machine.  Operation A precedes B if A returned before B was called.  Otherwise they are
-concurrent (Herlihy and Wing, "Linearizability", 1990).
+Times are nanoseconds on a clock shared by all clients. Operation A precedes B if A returned before
+B was called. Otherwise they are concurrent (Herlihy and Wing, "Linearizability", 1990).
 
-A request that certainly had no effect, because it was refused before the log, is not an operation.
-If it had an effect after all, nothing in the history explains that, and the checkers report it.  A
-request with an unknown outcome is an operation that never returned.
+A request that was rejected before it reached the log is not recorded. If it took effect anyway, the
+checkers report the unexplained effect. A request with an unknown outcome is recorded as an
+operation that never returned.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -20,7 +19,7 @@ Index = int
 FOREVER: Final[Ns] = (1 << 63) - 1
 
 Instances = tuple[tuple[str, str, str], ...]
-"""A service's instances, by id: id, what its registration wrote, health."""
+"""A service's instances as (id, registered value, health) tuples, sorted by id."""
 Result = str | int | Instances | None
 
 
@@ -29,20 +28,20 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     client: str
     key: str
-    """What it is about; operations on different keys are independent."""
+    """The service or key that is accessed. Operations on different keys are independent."""
     kind: str
     args: tuple[str, ...]
     result: Result
-    """The answer; without meaning while ``back`` is None."""
+    """The response. It is meaningless if ``back`` is None."""
     call: Ns
     back: Ns | None
-    """When it returned.  None if it never did: it may have happened at any time, or not at all."""
+    """The return time, or None if the operation never returned and may or may not have happened."""
     index: Index | None = None
-    """For a write, its place in the log; for a read, what it observed; None if unknown."""
+    """The log index of a write or the index that a read observed, or None if unknown."""
     place: int = -1
-    """For a write: its position among those with the same index; -1 if it is unknown."""
+    """A write's position among the writes with the same index, or -1 if unknown."""
     stale: Ns | None = 0
-    """How old the answer of a read may be: 0 for a linearizable one, None for any age."""
+    """The staleness allowed for a read: 0 if it is linearizable, or None for no limit."""
 
 
 Outcome = Literal["ok", "violation", "unknown"]
@@ -54,15 +53,15 @@ class Verdict(msgspec.Struct, frozen=True):
     outcome: Outcome
     why: str = ""
     culprits: tuple[Operation, ...] = ()
-    """Operations that cannot all have happened like this."""
+    """The operations that contradict each other."""
     order: tuple[Operation, ...] = ()
     """The longest valid order that was found."""
     steps: int = 0
-    """How many steps the checker took."""
+    """The number of steps that the checker took."""
 
     @property
     def is_ok(self) -> bool:
-        """Whether the history is correct."""
+        """True if the history is correct."""
         return self.outcome == "ok"
 
 
@@ -83,10 +82,9 @@ def text(operation: Operation) -> str:
 def settled(
     operations: Iterable[Operation], find: Callable[[Operation], tuple[Index, int] | None]
 ) -> list[Operation]:
-    """Give each write that never returned the place that the log has for it.
+    """Fill in the log position of each write that never returned.
 
-    Writes that ``find`` does not find were never applied, and are removed from the history.  So are
-    reads that never returned.
+    Operations that never returned and that ``find`` cannot locate had no effect and are removed.
     """
     kept: list[Operation] = []
     for operation in operations:
@@ -108,7 +106,7 @@ def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:
 
 
 def encode_history(operations: Sequence[Operation]) -> bytes:
-    """Encode a history as JSON, one operation a line, so that it can be checked again."""
+    """Encode a history as JSON with one operation per line, so that it can be checked later."""
     return b"".join(msgspec.json.encode(operation) + b"\n" for operation in operations)
 
 

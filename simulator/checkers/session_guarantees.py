@@ -1,11 +1,11 @@
-"""Checks what is promised to a single client, and how old answers are, by the log indexes alone.
+"""Check per-client guarantees and staleness bounds, using only log indexes.
 
-* Monotonic: a client never sees anything undone that it has seen or written.  After an operation at
-  index i has returned, its later operations are at i or above (Terry et al., "Session guarantees
-  for weakly consistent replicated data", 1994: read your writes, monotonic reads).
-* Bounded staleness: a read at time t that may be s old observes at least the highest index that any
-  client had been told by t - s.
-* Once: no request takes effect at two places of the log.
+* Monotonicity: After a client's operation at index i has returned, its later operations are at i or
+  above (read your writes and monotonic reads in Terry et al., "Session guarantees for weakly
+  consistent replicated data", 1994).
+* Bounded staleness: A read at time t with staleness limit s observes at least the highest index
+  that any client had received by t - s.
+* At most once: No request takes effect at two log indexes.
 """
 
 from bisect import bisect_right
@@ -16,7 +16,7 @@ from simulator.checkers.operations import OK, Index, Ns, Operation, Verdict, tex
 
 
 def check_monotonic(operations: Iterable[Operation]) -> Verdict:
-    """Check that no client has gone back in time."""
+    """Check that the indexes that each client observes never decrease."""
     clients: dict[str, list[Operation]] = {}
     for operation in operations:
         if operation.index is not None and operation.back is not None:
@@ -34,9 +34,9 @@ def check_monotonic(operations: Iterable[Operation]) -> Verdict:
 def check_staleness(
     operations: Sequence[Operation], reads: Iterable[Operation], *, slack: Ns = 0
 ) -> Verdict:
-    """Check that none of ``reads`` is older than it may be.
+    """Check that none of ``reads`` exceeds its staleness limit.
 
-    ``slack`` allows for the inaccuracy of measured times.
+    ``slack`` is the tolerance for timing measurement errors.
     """
     returns = _Returns([op for op in operations if op.index is not None and op.back is not None])
     for read in reads:

@@ -1,8 +1,8 @@
-"""Draws a history as one self-contained HTML page with an SVG, like porcupine does.
+"""Render a history as a self-contained HTML page, in the style of porcupine.
 
-Each client has a lane, and each operation a bar from its call to its return.  Impossible operations
-are red, and the numbers are the longest order that a checker found.  Times are drawn in order and
-not to scale, so that bursts stay readable; a tooltip shows the real times.  Operations that never
+Each client has a lane, and each operation is a bar from its call to its return. Impossible
+operations are red, and numbers show the longest valid order that a checker found. Time is ordered
+but not to scale, so bursts stay readable, and tooltips show the real times. Operations that never
 returned fade out to the right.
 """
 
@@ -37,7 +37,7 @@ g:hover rect { stroke: #000; stroke-width: 2; }
 
 
 class Mark(msgspec.Struct, frozen=True, gc=False):
-    """An event beside the operations, such as a crash or a new leader."""
+    """A cluster event shown on the timeline, such as a crash or a leader change."""
 
     at: Ns
     what: str
@@ -49,7 +49,7 @@ def draw(
     verdict: Verdict | None = None,
     marks: Iterable[Mark] = (),
 ) -> str:
-    """Draw a history.  A few hundred operations are still readable."""
+    """Render a history as HTML. The result is readable for up to a few hundred operations."""
     marks = sorted(marks, key=lambda mark: mark.at)
     at = _columns(operations, marks)
     lanes, height = _lanes(operations)
@@ -82,12 +82,12 @@ def draw(
 
 
 def id_of(operation: Operation) -> tuple[str, int, str, tuple[str, ...]]:
-    """Return what identifies an operation within its history."""
+    """Return a key that identifies an operation within its history."""
     return operation.client, operation.call, operation.kind, operation.args
 
 
 def _columns(operations: Sequence[Operation], marks: Sequence[Mark]) -> dict[Ns, int]:
-    """Return the position of each moment: in order, and with room for the label of each bar."""
+    """Map each timestamp to an x position, leaving room for each bar's label."""
     moments = {op.call for op in operations} | {mark.at for mark in marks}
     ending: dict[Ns, list[Operation]] = {}
     for op in operations:
@@ -103,7 +103,7 @@ def _columns(operations: Sequence[Operation], marks: Sequence[Mark]) -> dict[Ns,
 
 
 def _places(operations: Sequence[Operation]) -> dict[object, tuple[str, int]]:
-    """Return the lane and the row of each operation.  Concurrent ones of a client get own rows."""
+    """Return each operation's lane and row. Overlapping operations get separate rows."""
     places: dict[object, tuple[str, int]] = {}
     free: dict[str, list[Ns | None]] = {}
     for op in sorted(operations, key=lambda op: op.call):

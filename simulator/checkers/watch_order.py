@@ -1,4 +1,4 @@
-"""Checks that a watch reports every change once and in order, without gaps."""
+"""Check that a watch reports every change exactly once and in order."""
 
 from collections.abc import Hashable, Sequence
 from typing import Generic, TypeVar
@@ -11,7 +11,7 @@ E = TypeVar("E", bound=Hashable)
 
 
 class WatchEvent(msgspec.Struct, Generic[E], frozen=True, array_like=True):
-    """One change, in the log or as a watch reported it."""
+    """One change, as recorded in the log or reported by a watch."""
 
     index: Index
     key: str
@@ -20,25 +20,25 @@ class WatchEvent(msgspec.Struct, Generic[E], frozen=True, array_like=True):
 
 
 class WatchHistory(msgspec.Struct, Generic[E], frozen=True):
-    """What a watch reported, starting from one snapshot or revision.
+    """The events that a watch reported after one snapshot or revision.
 
-    After a resync with a new snapshot, another history starts.
+    A resync with a new snapshot starts a new history.
     """
 
     client: str
     key: str
-    """The watched service; empty for all services."""
+    """The watched service, or an empty string for all services."""
     since: Index
-    """The revision of the snapshot that the watch started from; it reports what came after."""
+    """The revision of the watch's initial snapshot. The watch reports only later changes."""
     events: tuple[WatchEvent[E], ...]
     upto: Index
     """The highest index up to which the watch claimed to be complete."""
     is_coalesced: bool = False
-    """Whether the watch was catching up, and so gets only the last change of each instance."""
+    """True if the watch was catching up and received only the last change of each instance."""
 
 
 def check_watch(log: Sequence[WatchEvent[E]], watched: WatchHistory[E]) -> Verdict:
-    """Check one watch against all changes that were applied, in the order of the log."""
+    """Check one watch against the ordered log of all applied changes."""
     due = [
         event
         for event in log

@@ -1,18 +1,18 @@
-"""A linearizability checker that does not trust the log indexes: it searches for a valid order.
+"""A linearizability checker that searches for a valid order instead of trusting log indexes.
 
-This is the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the
-cache of Lowe ("Testing for linearizability", 2017), as in porcupine.  Take the first call whose
-answer fits the state, and remove it and its return from the list of events.  At the return of an
-operation that is not in the order yet, backtrack.  Never visit the same operations and state
-twice.  Each key is checked on its own, because linearizability is local.
+It uses the search of Wing and Gong ("Testing and verifying concurrent objects", 1993) with the
+cache of Lowe ("Testing for linearizability", 2017), as porcupine does. The search picks the first
+call whose response fits the state and removes that call and its return from the event list. It
+backtracks when it reaches the return of an operation that is not ordered yet, and it never visits
+the same operations and state twice. Keys are checked separately, because linearizability is local.
 
-Two things keep the search fast.  A read that fits the present state is accepted for good: it
-changes nothing, so any order that has it later could also have it here.  And the search ends when
-everything that returned is in order, because operations that never returned can be left out.
+There are two optimizations. A read that fits the current state is never reconsidered, because it
+changes nothing. The search also stops once all completed operations are ordered, because operations
+that never returned may be omitted.
 
-The problem is NP-complete (Gibbons and Korach, 1997).  The cost grows with the number of concurrent
-operations, and is highest when there is a violation.  Therefore the number of steps is limited.
-Beyond the limit the verdict is ``unknown``, never ``ok``.
+The problem is NP-complete (Gibbons and Korach, 1997), and the cost grows with concurrency,
+especially if there is a violation. The number of steps is therefore limited, and the verdict beyond
+the limit is ``unknown``.
 """
 
 from collections.abc import Hashable, Iterable
@@ -31,7 +31,7 @@ STEPS_MAX: Final = 2_000_000
 def check_linearizable(
     model: Model[S], operations: Iterable[Operation], *, steps_max: int = STEPS_MAX
 ) -> Verdict:
-    """Check each key; ``steps_max`` limits the steps of all keys together."""
+    """Check each key for linearizability, using at most ``steps_max`` steps in total."""
     steps = 0
     undecided: Verdict | None = None
     for key, some in by_key(operations).items():
@@ -61,7 +61,7 @@ class _Search(Generic[S]):
         self._ops = ops
         self._reads = [model.is_read(op) for op in ops]
         events = [(op.call, 0, 2 * n + 1) for n, op in enumerate(ops)]
-        # At equal times, calls come first: such operations are concurrent.
+        # Calls sort before returns at the same time, which makes those operations concurrent.
         events += [(op.back, 1, 2 * n + 2) for n, op in enumerate(ops) if op.back is not None]
         events.sort()
         self._next = [0] * (2 * len(ops) + 3)
@@ -78,7 +78,7 @@ class _Search(Generic[S]):
         model, ops, reads, following = self._model, self._ops, self._reads, self._next
         step = model.step
         seen: set[tuple[int, S]] = set()
-        stack: list[tuple[int, S]] = []  # operations in order, each with the state before it
+        stack: list[tuple[int, S]] = []  # Ordered operations and their prior states.
         state, done, due, steps = model.initial, 0, self._due, 0
         longest: list[int] = []
         event = following[0]
@@ -103,7 +103,7 @@ class _Search(Generic[S]):
                         continue
                 event = following[event]
                 continue
-            # Either a return that must not be passed, or the end of the list.
+            # The search has reached a return or the end of the list, so backtrack.
             if len(stack) > len(longest):
                 longest = [number for number, _ in stack]
             while True:
@@ -153,5 +153,5 @@ class _Search(Generic[S]):
 
 
 def _says_nothing(model: Model[S], operation: Operation) -> bool:
-    """Whether an operation is a read that never returned or may have been stale."""
+    """Return True if the operation is a read that never returned or may have been stale."""
     return model.is_read(operation) and (operation.back is None or operation.stale != 0)

@@ -1,16 +1,14 @@
-"""The witness checker: it takes the order of the operations from the log.
+"""A fast linearizability checker that orders operations by their log indexes.
 
-Every write comes with its log index, and every read with the index that it observed.  So the order
-is given, and checking it takes one sort and one pass:
+Every write has a log index, and every read has the index that it observed. Checking that order
+takes one sort and two checks:
 
-* real time: if an operation returned before another one was called, it comes first in the order;
-* meaning: a model that replays the operations in this order gives the same answers.
+* Real time: An operation that returned before another was called must come first.
+* Semantics: Replaying the operations on a model must produce the same responses.
 
-The result is reliable in both directions.  A history that passes is linearizable, and a failure is
-a bug in the store or in the index that it reported.  Reads that may be stale take part only in the
-second check, because what they saw was true at some time; ``session_guarantees`` checks their age.
-
-Writes of the same index with unknown places are tried in every order, up to a limit.
+A history that passes is linearizable, and a failure is a bug in the store or in the index that it
+reported. Reads that may be stale skip the real-time check, and ``session_guarantees`` checks their
+age. Writes with the same index and unknown positions are tried in every order, up to a limit.
 """
 
 from collections.abc import Hashable, Iterable, Sequence
@@ -22,13 +20,13 @@ from simulator.checkers.operations import FOREVER, Operation, Verdict, by_key, t
 S = TypeVar("S", bound=Hashable)
 
 UNPLACED_MAX: Final = 8
-"""At most this many writes of one key at one index are put in order by trying."""
+"""The maximum number of unordered writes per key and index. The search cost is exponential."""
 
 
 def check_witness(model: Model[S], operations: Iterable[Operation]) -> Verdict:
-    """Check a history by its indexes; see ``operations.settled`` for writes that never returned.
+    """Check a history by its log indexes. A completed operation without an index fails.
 
-    An operation that returned without an index is a violation, too.
+    Use ``operations.settled`` first to locate writes that never returned.
     """
     reads = model.is_read
     rows: list[tuple[int, int, int, int, Operation]] = []
@@ -36,7 +34,7 @@ def check_witness(model: Model[S], operations: Iterable[Operation]) -> Verdict:
         index = operation.index
         if index is None:
             if operation.back is None:
-                continue  # never observed
+                continue  # The operation was never observed.
             return Verdict("violation", "it came back without an index", (operation,))
         if reads(operation):
             if operation.back is not None:
@@ -50,9 +48,9 @@ def check_witness(model: Model[S], operations: Iterable[Operation]) -> Verdict:
 
 
 def _check_real_time(ordered: Sequence[Operation]) -> Verdict | None:
-    """Go backwards: nothing later in the order may have returned before this operation was called.
+    """Check that no operation returned before an earlier-ordered operation was called.
 
-    Writes of one index with unknown places are in the order of their calls, so they always pass.
+    Writes with the same index and unknown positions are sorted by call time, so they always pass.
     """
     earliest = FOREVER
     later: Operation | None = None
@@ -75,7 +73,7 @@ def _check_real_time(ordered: Sequence[Operation]) -> Verdict | None:
 
 def _replay(model: Model[S], ordered: Sequence[Operation]) -> Verdict:
     step, is_read = model.step, model.is_read
-    states: dict[str, tuple[S, ...]] = {}  # by key: the possible ones, nearly always one
+    states: dict[str, tuple[S, ...]] = {}  # The possible states of each key.
     last: dict[str, Operation] = {}
     initial = (model.initial,)
     at, count = 0, len(ordered)
@@ -115,7 +113,7 @@ def _stand_at_one_place(one: Operation, other: Operation) -> bool:
 
 
 def _end_of_index(model: Model[S], ordered: Sequence[Operation], at: int) -> int:
-    """Return where the writes with the index at ``at`` end."""
+    """Return the end of the run of writes that share the index of ``ordered[at]``."""
     index = ordered[at].index
     while at < len(ordered) and ordered[at].index == index and not model.is_read(ordered[at]):
         at += 1
