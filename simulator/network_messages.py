@@ -1,4 +1,4 @@
-"""What the simulated network carries: messages of nodes, snapshots, and requests of clients."""
+"""The peer messages, snapshots and client requests that the simulated network carries."""
 
 import msgspec
 
@@ -10,11 +10,11 @@ from waypost._consensus.epochs.peer_messages import PeerMessage
 
 
 class MemberMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message about the log between two nodes."""
+    """A log replication message between two nodes."""
 
     source: Nid
     target: Nid
-    """If its machine has become another node in the meantime, the message is dropped."""
+    """The recipient. The message is dropped if its machine now runs a different node."""
     message: PeerMessage
 
 
@@ -37,48 +37,48 @@ class SnapshotReceipt(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PeerFrame(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A frame on a connection between nodes: it arrives in order, once, and at one process only."""
+    """A frame on a peer connection. It arrives in order, at most once, and at one process."""
 
     source: Nid
     target: Nid
     life: int
-    """The number of the process that it was sent to."""
+    """The incarnation of the process that the frame was sent to."""
     number: int
-    """Its number among all frames of its sender."""
+    """The sender's sequence number for this frame."""
     kind: int
     body: bytes
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A client's request; repetitions differ only in ``attempt``."""
+    """A client request. Retries differ only in ``attempt``."""
 
     client: int
     seq: int
     attempt: int
     kind: TaskKind
     part: bytes
-    """For a write: its commands."""
+    """The encoded commands of a write."""
     subject: str
-    """The service or key that it is about."""
+    """The service or key that the request accesses."""
     seen: Index
-    """For a read: the state must include this index."""
+    """The minimum log index that a read must observe."""
     stale: Ns
-    """For a read: how old the state may be."""
+    """The maximum staleness that a read allows."""
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A node's answer to a client."""
+    """A node's response to a client."""
 
     client: int
     seq: int
     attempt: int
     what: str
-    """``done``; ``refused`` if it certainly had no effect; ``unknown``."""
+    """The outcome: ``done``, ``refused`` (definitely no effect) or ``unknown``."""
     index: Index = 0
     result: str = ""
-    """For a write, the outcomes of its commands; for the read of a key, its value."""
+    """The command outcomes of a write, or the value of a key read."""
     instances: Instances = ()
     revision: int = 0
-    """For the read of a key, its revision; 0 if it does not exist."""
+    """The revision of the key that was read, or 0 if the key does not exist."""
     leader: Nid = 0
-    """The node to ask instead."""
+    """The node on which to retry."""

@@ -1,7 +1,7 @@
-"""The operator of a simulated cluster, who changes its members and its engine.
+"""A simulated operator that changes the cluster's members and engine.
 
-A machine that has lost its disk comes back as a new node.  The operator then replaces the old node
-by the new one, as the leader of a real cluster does for the names on its command line.
+A machine that loses its disk comes back as a new node. The operator then replaces the old node with
+the new node, as a real leader does for the members named on its command line.
 """
 
 from random import Random
@@ -22,7 +22,7 @@ TRIES_MAX = 20
 
 
 class OperatorChange(msgspec.Struct):
-    """A change that the operator wants to make."""
+    """A pending membership or engine change."""
 
     kind: Literal["switch", "grow", "shrink", "swap"]
     machine: int
@@ -40,7 +40,7 @@ class Operator:
         self._changes: list[OperatorChange] = []
 
     def change(self, change: OperatorChange) -> None:
-        """Add a change.  It is tried until it succeeds or has failed too often."""
+        """Queue a change, which is retried until it succeeds or runs out of attempts."""
         self._changes.append(change)
 
     def drop_changes(self) -> None:
@@ -80,7 +80,7 @@ class Operator:
             leader.settle()
 
     def leader(self) -> Machine | None:
-        """Return the machine that leads in the highest ballot."""
+        """Return the machine of the leader with the highest ballot, if any."""
         best: Machine | None = None
         highest = None
         for machine in self._machines:
@@ -101,7 +101,7 @@ class Operator:
         return None
 
     def _with_replacements(self, epoch: Epoch) -> dict[Nid, Peer]:
-        """Return the members, with new nodes in the place of lost ones."""
+        """Return the members, with lost nodes replaced by their successors."""
         members: dict[Nid, Peer] = {}
         machines_by_name = {machine.name: machine for machine in self._machines}
         for nid, peer in epoch.members.items():
@@ -113,7 +113,7 @@ class Operator:
         return members
 
     def _apply_to(self, change: OperatorChange, members: dict[Nid, Peer]) -> bool:
-        """Apply a change to the members; returns False if that is not possible."""
+        """Apply a change to ``members``. Return False if that is not possible."""
         outside = [m for m in self._machines if m.is_up and m.nid not in members]
         if change.kind in ("shrink", "swap"):
             if len(members) == 1:

@@ -44,18 +44,18 @@ HIGHEST_ROUND = 1 << 62
 
 
 class NodeHistory(msgspec.Struct):
-    """What the oracle knows about one node, over all its processes."""
+    """The oracle's record of one node, across restarts."""
 
     durable: Image
     newest: Image
     promised: Ballot = NO_BALLOT
     """The highest ballot that was durably promised."""
     has_lost: bool = False
-    """Whether its disk has lost data.  Then nothing is known about its promises."""
+    """True if the node's disk has lost data, so that its promises cannot be checked."""
 
 
 class Oracle:
-    """Knows the state of every node and raises ``Violation`` if an invariant does not hold."""
+    """Tracks the state of every node and raises ``Violation`` if an invariant is broken."""
 
     def __init__(self, first_epoch: Epoch) -> None:
         self.nodes: dict[Nid, NodeHistory] = {}
@@ -82,7 +82,7 @@ class Oracle:
     # Disks
 
     def starts(self, nid: Nid, durable: Image, newest: Image, applied: Index) -> ProcessHistory:
-        """A process starts with this on its disk."""
+        """Record that a process starts with the given disk state."""
         known = self.nodes.get(nid)
         if known is None:
             known = self.nodes[nid] = NodeHistory(durable, newest)
@@ -98,12 +98,12 @@ class Oracle:
         return ProcessHistory(nid, applied, applied, applied, 0, {})
 
     def lost(self, nid: Nid) -> None:
-        """A disk has lost data that it should have kept."""
+        """Record that a node's disk has lost durable data."""
         if nid in self.nodes:
             self.nodes[nid].has_lost = True
 
     def synced(self, nid: Nid) -> None:
-        """A node's writes have become durable."""
+        """Record that a node's writes have become durable."""
         known = self.nodes[nid]
         durable = known.durable
         known.promised = max(known.promised, durable.hard.promised)
@@ -111,7 +111,7 @@ class Oracle:
             self._match(nid, durable.entries[-1])
 
     def writes(self, life: ProcessHistory, write: Write) -> None:
-        """A node gives a write to its disk.  Afterwards, ``newest`` includes it."""
+        """Check a write that a node submits to its disk, and add it to ``newest``."""
         nid = life.nid
         if write.seq != life.seq + 1:
             raise Violation("monotone", f"node {nid}: write {write.seq} follows {life.seq}")
@@ -169,7 +169,7 @@ class Oracle:
             )
 
     def is_epoch(self, nid: Nid, epoch: Epoch) -> None:
-        """A node knows an epoch.  It must be the only one with that number (I3)."""
+        """Check that a node's epoch is the only epoch with that number."""
         known = self.epochs.get(epoch.number)
         if known is not epoch and known != epoch:
             raise Violation("I3", f"node {nid} knows {epoch}, but that epoch is {known}")
@@ -177,7 +177,7 @@ class Oracle:
     # Messages
 
     def sends(self, nid: Nid, message: CoreMessage) -> None:
-        """Check that everything a message claims is durable at its sender (G1)."""
+        """Check that the state reported by a message is durable on the sender."""
         durable = self.nodes[nid].durable
         ballot = message.ballot
         if durable.epoch is None or durable.epoch.number < ballot.epoch:
@@ -225,7 +225,7 @@ class Oracle:
     # Roles
 
     def leads(self, nid: Nid, ballot: Ballot) -> None:
-        """A node says that it leads."""
+        """Check a node's claim to be the leader of ``ballot``."""
         first = self.leaders.get(ballot)
         if first == nid:
             return
@@ -254,9 +254,10 @@ class Oracle:
     # The log
 
     def hands_out(self, now: Ns, life: ProcessHistory, entry: Entry, ballot: Ballot) -> None:
-        """A member hands out a committed entry.
+        """Check a committed entry that a member delivers.
 
-        ``ballot`` is the present ballot of the node, which is at least that of the commit.
+        ``ballot`` is the node's current ballot, which is at least the ballot that committed the
+        entry.
         """
         index = entry.index
         if index != life.handed + 1:
@@ -274,7 +275,7 @@ class Oracle:
             )
 
     def applies(self, life: ProcessHistory, index: Index, payload: bytes | memoryview) -> None:
-        """A driver applies a batch, which must be the next one of the shadow log (D5)."""
+        """Check that the applied batch is the next batch in the shadow log."""
         following = life.applied + 1
         while following < index and not _is_batch(self.shadow[following - 1]):
             following += 1
@@ -329,7 +330,7 @@ class Oracle:
             )
 
     def moved(self, life: ProcessHistory, commit: Index) -> None:
-        """The commit index of a node has changed."""
+        """Check a change of a node's commit index."""
         if commit < life.commit:
             raise Violation(
                 "monotone", f"node {life.nid}: commit went from {life.commit} to {commit}"
@@ -339,7 +340,7 @@ class Oracle:
     # Answers about the past
 
     def is_fresh(self, nid: Nid, applied: Index, moment: Ns) -> None:
-        """A node says that its state includes everything committed at ``moment``."""
+        """Check a node's claim that its state includes everything committed at ``moment``."""
         committed = self.commit_at(moment)
         if applied < committed:
             raise Violation(
@@ -349,7 +350,7 @@ class Oracle:
             )
 
     def is_read(self, nid: Nid, applied: Index, committed: Index) -> None:
-        """A node answers a linearizable read, which must include what was committed before (I8)."""
+        """Check that a linearizable read includes everything committed before it started."""
         if applied < committed:
             raise Violation(
                 "I8",
@@ -360,7 +361,7 @@ class Oracle:
     # Snapshots
 
     def is_snapshot(self, nid: Nid, snap: Snap) -> None:
-        """A snapshot must agree with the shadow log."""
+        """Check that a snapshot agrees with the shadow log."""
         if 0 < snap.index <= self.commit:
             entry = self.shadow[snap.index - 1]
             if (entry.ballot, entry.kind, entry.chain) == (snap.ballot, snap.kind, snap.chain):
@@ -373,5 +374,5 @@ class Oracle:
 
 
 def _is_batch(entry: Entry) -> bool:
-    """Whether an entry is passed to the state machine."""
+    """Return True if the entry is passed to the state machine."""
     return entry.kind == KIND_BATCH and bool(entry.payload)

@@ -20,7 +20,7 @@ ENGINES: Final[tuple[Engine, ...]] = ("raft", "paxos")
 
 MS: Final[Ns] = 1_000_000
 LEADER: Final = -1
-"""In place of a machine's number: the machine that leads when the fault strikes."""
+"""A placeholder machine number for the node that is the leader when the fault occurs."""
 
 FaultKind = Literal[
     "crash",  # power loss: unsynced writes are kept or lost; restarts after `span`
@@ -97,7 +97,7 @@ _CHURN: Final[tuple[FaultKind, ...]] = (
 )
 """Faults that make leaders change."""
 Pace = Literal["calm", "normal", "churn", "storm"]
-"""Storm: messages take as long as elections, so several elections are always under way."""
+"""How often faults occur. In a storm, messages are so slow that elections overlap."""
 PACES: Final[tuple[Pace, ...]] = ("calm", "normal", "normal", "churn", "churn", "storm", "storm")
 _COUNTS: Final = {
     "calm": (0, 2, 4),
@@ -147,16 +147,16 @@ _TASK_WEIGHTS: Final[dict[TaskKind, int]] = {
 
 
 class PlannedFault(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A fault, or an action of the operator."""
+    """A scheduled fault or operator action."""
 
     at: Ns
     kind: FaultKind
     machine: int
-    """Its number, or ``LEADER``."""
+    """The number of the affected machine, or ``LEADER``."""
     other: int
     """A second machine, for kinds that need one; never the same as ``machine``."""
     span: Ns
-    """How long it lasts."""
+    """The duration of the fault."""
     amount: int
 
 
@@ -178,7 +178,7 @@ class Setting(msgspec.Struct, frozen=True, gc=False):
     engine: Engine
     members: int
     spares: int
-    """Machines that are not members at first."""
+    """The number of machines that start as non-members."""
     clients: int
     loss_ppm: int
     repeat_ppm: int
@@ -188,31 +188,31 @@ class Setting(msgspec.Struct, frozen=True, gc=False):
     """How many messages in a million take up to ``tail`` longer."""
     tail: Ns
     in_order: bool
-    """Whether messages on a link stay in order."""
+    """True if each link delivers messages in order."""
     sync_min: Ns
     sync_max: Ns
     drift_ppm: tuple[int, ...]
-    """How much too fast each machine's clock is."""
+    """The clock drift of each machine, in parts per million."""
     offset: tuple[Ns, ...]
     lag: tuple[Ns, ...]
-    """How often each machine looks into its inbox; 0 means that it takes each message at once."""
+    """Each machine's inbox polling delay, or 0 to handle messages immediately."""
     snapshot_every: int
     """The number of entries after which a node takes a snapshot."""
     keeps_tail: bool
-    """Whether a node keeps the log between its last two snapshots."""
+    """True if nodes keep the log between their last two snapshots."""
     heartbeat: Ns
     trailing: int
     """How many entries a core keeps from before a snapshot."""
     window_bytes: int
     append_bytes: int
     patience: Ns
-    """How long a client waits for an answer before it gives up."""
+    """How long a client waits for a response before it gives up."""
     real_wal: bool
-    """Whether logs use the shipped write-ahead log, on simulated disks."""
+    """True if nodes run the production write-ahead log on simulated disks."""
     encodes: bool
-    """Whether messages between nodes are encoded and decoded."""
+    """True if peer messages are encoded and decoded in transit."""
     heals: Literal["all", "core"]
-    """What is repaired when the faults stop: everything, or only a majority."""
+    """Whether all machines or only a quorum are repaired when the faults stop."""
 
 
 class Plan(msgspec.Struct, frozen=True, gc=False):
@@ -223,7 +223,7 @@ class Plan(msgspec.Struct, frozen=True, gc=False):
     faults: tuple[PlannedFault, ...]
     tasks: tuple[Task, ...]
     horizon: Ns
-    """When the faults stop."""
+    """The time at which the faults stop."""
 
 
 def stream(seed: int, name: str) -> Random:
@@ -232,7 +232,7 @@ def stream(seed: int, name: str) -> Random:
 
 
 def draw_plan(seed: int, engine: Engine) -> Plan:
-    """Draw the plan of a seed.  Both engines get the same faults and tasks."""
+    """Generate the plan for a seed. Both engines get the same faults and tasks."""
     rng = stream(seed, "plan")
     pace = rng.choice(PACES)
     setting = _draw_setting(rng, engine, pace)
@@ -304,7 +304,7 @@ def _draw_faults(
 
 
 def _draw_times(rng: Random, horizon: Ns, pace: Pace) -> list[tuple[Ns, Ns]]:
-    """Draw when faults start and how long they last: scattered, or one after the other."""
+    """Generate the start times and durations of faults, either scattered or back to back."""
     if pace not in _WILD:  # 10 ms to 1.3 s, most of them short
         return [
             (rng.randrange(50 * MS, horizon), int(10 * MS * 2 ** (rng.random() * 7)))

@@ -38,12 +38,12 @@ from waypost._server.registry.writes.replica import Replica
 DIGEST_EVERY = 16
 CUT_OFF: Ns = 1000 * MS
 CHANGES: Token = -(1 << 60)
-"""Tokens from here downwards are changes of epochs, which the oracle must not take for reads."""
+"""Request ids from this value downward are epoch changes, not reads."""
 _encoder = msgspec.msgpack.Encoder()
 
 
 class ProcessEnvironment(Protocol):
-    """What a process needs from the machine that it runs on."""
+    """The services that a machine provides to its process."""
 
     def send(self, target: Nid, message: PeerMessage) -> None:
         """Send a message to another node."""
@@ -54,7 +54,7 @@ class ProcessEnvironment(Protocol):
         ...
 
     def send_frame(self, target: Nid, kind: int, body: bytes) -> bool:
-        """Send a frame on a connection to another node; returns False if there is none."""
+        """Send a frame to another node. Return False if there is no connection."""
         ...
 
     def call_later(self, delay: Ns, what: Callable[[Ns], None]) -> None:
@@ -63,27 +63,27 @@ class ProcessEnvironment(Protocol):
 
     @property
     def is_writing(self) -> bool:
-        """Whether the disk has anything to write."""
+        """True if the disk has pending writes."""
         ...
 
     def submit(self, write: Write) -> None:
-        """Give a write to the disk."""
+        """Submit a write to the disk."""
         ...
 
     def reply(self, reply: Reply) -> None:
-        """Answer a client."""
+        """Send a response to a client."""
         ...
 
     def load(self, index: Index) -> None:
-        """Start to load a snapshot; ``loaded`` follows."""
+        """Start loading a snapshot, and call ``loaded`` when done."""
         ...
 
     def take_snapshot(self, snap: Snap, data: bytes) -> None:
-        """Start to write a snapshot; ``snapshot_kept`` follows when it is durable."""
+        """Start writing a snapshot, and call ``snapshot_kept`` once it is durable."""
         ...
 
     def world_now(self) -> Ns:
-        """The time of the world, which no node knows.  It is for the oracle."""
+        """Return the simulation time, which only the oracle may use."""
         ...
 
     def observe(self, status: MemberStatus) -> None:
@@ -92,7 +92,7 @@ class ProcessEnvironment(Protocol):
 
 
 class WatchedMember(Member):
-    """A member that shows each step to the oracle before the driver gets it."""
+    """A member that passes each step to the oracle before returning it to the driver."""
 
     watch: Callable[[Step], None]
 
@@ -134,7 +134,7 @@ class Process:
         self._replica = Replica(catalog)
         self.watches = Watches(catalog)
         self.is_publishing = False
-        """Whether watchers are being sent the changes of one entry, which are never coalesced."""
+        """True while one entry's changes are being sent to watchers, without coalescing."""
         self.name = name
         self.is_stopping = False  # a simulated process only crashes
         self.now = now
@@ -153,7 +153,7 @@ class Process:
         self._snapshot_every = snapshot_every
         self._is_snapshotting = False
         self.is_receiving_snapshot = False
-        """Whether a snapshot from another node is being written to this disk."""
+        """True while a snapshot from another node is being written to disk."""
         self._last_change = CHANGES
         self.rounds = LinearizableReads(self.barrier, self._timers)
         self._pending_reads: dict[Token, Index] = {}  # reads, with the commit index at their start
@@ -173,7 +173,7 @@ class Process:
 
     @property
     def catalog(self) -> Catalog:
-        """The state."""
+        """The replica's catalog."""
         return self._replica.catalog
 
     @property
@@ -183,7 +183,7 @@ class Process:
 
     @property
     def is_taking_snapshot(self) -> bool:
-        """Whether a snapshot is being written or loaded."""
+        """True while a snapshot is being written or loaded."""
         return self._is_snapshotting or self.is_receiving_snapshot or self.driver.is_loading
 
     # Input
@@ -199,30 +199,30 @@ class Process:
             self.at(now).tick(now)
 
     def do_regular_work(self, now: Ns) -> None:
-        """Do the regular work of a node."""
+        """Run the node's periodic work."""
         self.now = now
         self._connections.tick()
         self.writes.tick(now)
 
     def set_disk_space(self, ok: bool) -> None:
-        """Say whether the disk has room."""
+        """Report whether the disk has free space."""
         self._has_space = ok
         self.member.set_disk_space(ok)
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
-        """The process of another node has ended, so what was last sent to it may be lost."""
+        """Handle the exit of a peer, which may have lost the last messages sent to it."""
         self.now = now
         self.member.peer_ended(now, nid)
         if nid == self.leader_nid:
             self.writes.forwarding.leader_lost()
 
     def receive(self, now: Ns, src: Nid, name: str, message: PeerMessage) -> None:
-        """Handle a message about the log from another node."""
+        """Handle a log replication message from a peer."""
         self.now = self._heard[name] = now
         self.member.receive(now, src, message)
 
     def take(self, now: Ns, src: Nid, kind: int, body: bytes) -> None:
-        """Handle a frame about writes from another node."""
+        """Handle a write-forwarding frame from a peer."""
         self.now = now
         self.writes.take(src, kind, body)
 
@@ -232,7 +232,7 @@ class Process:
         self.requests.take(request)
 
     def change(self, now: Ns, engine: str, members: dict[Nid, Peer], first_leader: Nid) -> None:
-        """Propose another epoch for the operator.  Raises what ``Member.change`` raises."""
+        """Propose an epoch change for the operator. Errors of ``Member.change`` propagate."""
         self.now = now
         self._last_change -= 1
         token = self._last_change
@@ -240,13 +240,13 @@ class Process:
         self._oracle.tokens.asks(self.life, token)
 
     def snapshot_kept(self, now: Ns, compact_to: Snap) -> None:
-        """A snapshot is durable, and the log up to ``compact_to`` may be dropped."""
+        """Compact the log up to ``compact_to`` after a snapshot has become durable."""
         self.now = now
         self._is_snapshotting = False
         self.member.compact(compact_to)
 
     def run(self) -> None:
-        """Do everything that is due now."""
+        """Run all pending steps and callbacks."""
         self.driver.run(self.now)
         self._timers.run()
 
@@ -279,7 +279,7 @@ class Process:
             self._environment.send(target, message)
 
     def write(self, write: Write) -> None:
-        """Give a write to the disk."""
+        """Submit a write to the disk."""
         self._environment.submit(write)
 
     def send_snapshot(self, nid: Nid, index: Index) -> None:
@@ -291,7 +291,7 @@ class Process:
         self._environment.load(snap.index)
 
     def loaded(self, now: Ns, catalog: Catalog) -> None:
-        """Continue with a loaded state."""
+        """Switch to a catalog loaded from a snapshot."""
         self.now = now
         self._marks.hit("snapshot installed")
         self._replica.catalog = catalog
@@ -310,16 +310,16 @@ class Process:
         self._environment.observe(status)
 
     def changed(self, status: MemberStatus) -> None:  # noqa: ARG002
-        """Let waiting writes go to the new leader."""
+        """Forward the waiting writes to the new leader."""
         if self.writes.changed(self):
             self._connections.liveness.leads(self.now)
 
     def change_answered(self, done: Done) -> None:
-        """Count the answer.  The operator tries again if necessary."""
+        """Count the result of an epoch change. The operator retries if necessary."""
         self._marks.hit(f"change {done.what}")
 
     def not_committed(self, done: Done) -> None:
-        """Answer the writes of a batch that was not committed."""
+        """Fail the writes of a batch that was not committed."""
         self._marks.hit(f"proposal {done.what}")
         is_in_doubt = done.what == "unknown"
         error = refusal(None, is_writable=self._has_space, is_in_doubt=is_in_doubt)
@@ -330,15 +330,15 @@ class Process:
         self.rounds.refused(token, refusal(None, is_writable=self._has_space, is_in_doubt=False))
 
     def not_applied(self, error: Exception) -> None:
-        """End the run: an entry could not be applied."""
+        """Abort the run, because an entry could not be applied."""
         raise error
 
     def retired(self) -> None:
-        """Tell the machine to end this process."""
+        """Mark the process as retired, so that the machine stops it."""
         self.is_retired = True
 
     def settled(self) -> None:
-        """Do what follows after all steps."""
+        """Run the follow-up work after all pending steps."""
         self.writes.settled()
         self.requests.serve_parked()
         self._maybe_snapshot()
@@ -353,38 +353,38 @@ class Process:
     # What ``Liveness`` needs to know
 
     def now_ns(self) -> Ns:
-        """The present time."""
+        """Return the current local time."""
         return self.now
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node has not heard from a majority for a while."""
+        """True if this node has had no recent contact with a quorum."""
         self._fresh = max(self._fresh, self.member.status.fresh)
         return self.now - self._fresh > CUT_OFF
 
     def heard_ns(self, name: str) -> Ns:
-        """When another node was last heard from."""
+        """Return the time of the last message from node ``name``."""
         return self._heard.get(name, 0)
 
     def move_clients(self) -> None:
-        """Count it: simulated clients find another node by themselves."""
+        """Only count the event, because simulated clients fail over on their own."""
         self._marks.hit("clients told to move")
 
     # The log, as ``WriteQueue`` sees it
 
     @property
     def is_busy(self) -> bool:
-        """Whether the disk is writing."""
+        """True if the disk has pending writes."""
         return self._environment.is_writing
 
     @property
     def can_append(self) -> bool:
-        """Whether this node leads."""
+        """True if this node is the leader."""
         return self.driver.status.role == "leader"
 
     @property
     def leader_nid(self) -> Nid:
-        """The leader; 0 if none is known."""
+        """The leader's node id, or 0 if unknown."""
         return self.driver.status.leader
 
     def append(self, payload: bytes, token: Token) -> None:
@@ -394,7 +394,7 @@ class Process:
         self.driver.run(self.now)
 
     def barrier(self, token: Token) -> None:
-        """Ask for a read index."""
+        """Request a read index."""
         self._oracle.tokens.asks(self.life, token)
         self._pending_reads[token] = self._oracle.commit
         self.member.read(self.now, token)
@@ -417,13 +417,13 @@ class Process:
             oracle.effects.state(self.nid, index, b"".join(dump(replica.catalog)))
 
     def caught_up(self, token: Token) -> None:
-        """Answer the linearizable reads that share this token."""
+        """Complete the linearizable reads that share this request id."""
         self.rounds.caught_up(token)
 
     # Snapshots
 
     def snapshot(self) -> bool:
-        """Take a snapshot now, if there is anything new and it is durable."""
+        """Take a snapshot if there are new durable entries. Return True if one was started."""
         index = self.applied
         if self.is_taking_snapshot or index <= self._snapshot_at:
             return False
@@ -445,10 +445,10 @@ class Process:
 
 
 def _nothing_more() -> bool:
-    """Return False: nothing is left to do when no step is due."""
+    """Return False, because the simulator has no extra work between steps."""
     return False
 
 
 def _effect_of(applied: Applied) -> bytes:
-    """Encode everything about an entry that can be noticed from outside."""
+    """Encode all externally visible effects of an entry."""
     return _encoder.encode((applied.outcomes, applied.entry))
