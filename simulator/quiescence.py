@@ -1,6 +1,6 @@
-"""Decides whether a cluster has come to rest after the faults.
+"""Liveness checks that decide whether a cluster has converged after the faults stop.
 
-``oracle`` checks safety at every step.  This is liveness: what must become true in the end.
+Safety is checked at every step by ``oracle``.
 """
 
 from collections.abc import Iterable
@@ -22,7 +22,7 @@ def leaders(machines: Iterable[Machine], oracle: Oracle) -> int:
 
 
 def unanswered_requests(machines: Iterable[Machine]) -> str:
-    """Name a node that still owes answers to clients, even if those have given up."""
+    """Describe a node that still has pending client requests, or return "" if none has."""
     for machine in machines:
         if machine.process is not None and machine.process.requests.waiting:
             return f"{machine.name} owes {machine.process.requests.waiting} answers to clients"
@@ -32,7 +32,7 @@ def unanswered_requests(machines: Iterable[Machine]) -> str:
 def reason_for_unrest(
     machines: list[Machine], clients: Iterable[SimulatedClient], oracle: Oracle
 ) -> str:
-    """Return why the cluster is not at rest yet; "" if it is."""
+    """Return the reason that the cluster has not converged, or "" if it has."""
     commit, epoch = oracle.commit, oracle.epoch
     for client in clients:
         if not client.is_idle:

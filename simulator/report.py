@@ -1,4 +1,4 @@
-"""Describes a run: its story as text, or its history as a picture."""
+"""Render a run as a text event log or an HTML timeline."""
 
 from simulator.checkers.operations import text as operation_text
 from simulator.checkers.timeline import Mark, draw
@@ -10,7 +10,7 @@ LINES_MAX = 400
 
 
 def story(plan: Plan, outcome: Outcome) -> str:
-    """Return the story of a run as text."""
+    """Return the event log of a run as text."""
     setting, failure = plan.setting, outcome.failure
     head = (
         f"seed {plan.seed}, {setting.engine}: {setting.members} members, {setting.spares} spares, "
@@ -32,7 +32,7 @@ def story(plan: Plan, outcome: Outcome) -> str:
 
 
 def picture(plan: Plan, outcome: Outcome) -> str:
-    """Return the history of a run as an HTML page, with the events of the story."""
+    """Return a run's history and cluster events as an HTML page."""
     failure = outcome.failure
     what = "at rest" if failure is None else f"{failure.invariant}: {failure.what}"
     return draw(

@@ -1,4 +1,4 @@
-"""How a simulated node handles the requests of clients."""
+"""Handle client requests on a simulated node."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -25,9 +25,9 @@ class WaitingRead(msgspec.Struct, frozen=True, gc=False):
 
 
 class Requests:
-    """The requests that one process has taken.
+    """The client requests that one process is handling.
 
-    Writes and linearizable reads use the shipped code, which may forward them to another node.
+    Writes and linearizable reads use the production code, which may forward them to another node.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class Requests:
 
     @property
     def waiting(self) -> int:
-        """How many requests have no answer yet."""
+        """The number of requests that have no response yet."""
         return len(self._tickets) + self._reading + len(self._parked)
 
     def take(self, request: Request) -> None:
@@ -72,7 +72,7 @@ class Requests:
                 process.writes.offer(request.part, commands, self, self._ticket, origin)
 
     def serve_parked(self) -> None:
-        """Answer the reads whose index has been applied."""
+        """Respond to the reads whose index has been applied."""
         parked, self._parked = self._parked, []
         for reading in parked:
             if self._process.applied >= reading.index:
@@ -81,7 +81,7 @@ class Requests:
                 self._parked.append(reading)
 
     def read_confirmed(self, request: Request, committed: Index) -> None:
-        """Answer a read that was confirmed.  ``committed`` was committed when it was asked for."""
+        """Respond to a confirmed read. ``committed`` is the commit index when it started."""
         self._reading -= 1
         self._oracle.is_read(self._process.nid, self._process.applied, committed)
         self._serve(request)
@@ -92,13 +92,13 @@ class Requests:
         self._refuse(request, "refused")
 
     def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
-        """Answer a write that was committed."""
+        """Respond to a committed write."""
         request = self._tickets.pop(ticket)
         result = " ".join(outcome_text(request, outcome) for outcome in outcomes)
         self._reply(Reply(request.client, request.seq, request.attempt, "done", revision, result))
 
     def failed(self, ticket: int, error: WaypostError) -> None:
-        """Answer a write that was refused or whose outcome is unknown."""
+        """Respond to a write that was rejected or whose outcome is unknown."""
         request = self._tickets.pop(ticket)
         self._refuse(request, "unknown" if isinstance(error, TimedOut) else "refused")
 
@@ -120,16 +120,16 @@ class LinearRead:
         self._is_done = False
 
     def done(self) -> bool:
-        """Whether it has been answered."""
+        """Return True if the read has completed."""
         return self._is_done
 
     def set_result(self, _: None, /) -> None:
-        """The read is confirmed."""
+        """Complete the read after it has been confirmed."""
         self._is_done = True
         self._requests.read_confirmed(self._request, self._committed)
 
     def set_exception(self, _: WaypostError, /) -> None:
-        """The read could not be confirmed."""
+        """Fail the read, because it could not be confirmed."""
         self._is_done = True
         self._requests.read_refused(self._request)
 
@@ -142,7 +142,7 @@ def outcome_text(request: Request, outcome: Outcome) -> str:
 
 
 def read_at(catalog: Catalog, request: Request, applied: Index) -> Reply:
-    """Answer the read of a service or a key."""
+    """Build the response to a service or key read."""
     client, seq, attempt = request.client, request.seq, request.attempt
     if request.kind == "read_key":
         pair = catalog.keys.find(request.subject)

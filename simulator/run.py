@@ -1,4 +1,4 @@
-"""Runs one seed and checks what its clients saw."""
+"""Run one seed and check the history that its clients observed."""
 
 import logging
 import traceback
@@ -19,10 +19,10 @@ from simulator.world import World
 from waypost.errors import WaypostError
 
 REFEREE_EVERY: Final = 16
-"""One seed in this many is also checked by the checker that does not trust the indexes."""
+"""One seed in this many also runs the slow checker that does not trust log indexes."""
 REFEREE_STEPS: Final = 50_000
 DRIFT_SHARE: Final = 20
-"""The clock that measures the age of an answer may be wrong by one part in this many."""
+"""The clock that measures staleness may drift by one part in this number."""
 
 
 # The log messages of simulated nodes would only repeat the story of the run.
@@ -30,7 +30,7 @@ logging.getLogger("waypost.server").addHandler(logging.NullHandler())
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """The invariant that did not hold, and what happened."""
+    """A violated invariant and a description of the violation."""
 
     invariant: str
     what: str
@@ -47,18 +47,18 @@ class Outcome(msgspec.Struct, frozen=True):
     steps: int
     virtual_ns: int
     rest_ns: int
-    """How long the cluster took to come to rest; 0 if it did not."""
+    """How long the cluster took to converge, or 0 if it did not."""
     trace: str
     """A hash of everything that happened."""
     marks: dict[str, int]
     failure: Failure | None = None
     lines: tuple[Line, ...] = ()
-    """The story, if the run failed or details were asked for."""
+    """The event log, if the run failed or details were requested."""
     history: tuple[Operation, ...] = ()
 
 
 def run_seed(seed: int, engine: Engine) -> Outcome:
-    """Draw the plan of a seed and run it."""
+    """Generate the plan for a seed and run it."""
     return run_plan(draw_plan(seed, engine))
 
 
@@ -95,7 +95,7 @@ def run_plan(plan: Plan, *, details: bool = False) -> Outcome:
 
 
 def _check_history(plan: Plan, world: World, history: list[Operation]) -> Failure | None:
-    """Check the history of the clients; returns the first failure."""
+    """Check the client history and return the first failure, if any."""
     model = RegistryModel()
     has_clock_faults = any(fault.kind == "clock_stop" for fault in plan.faults)
     verdicts = [

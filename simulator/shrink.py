@@ -1,9 +1,8 @@
-"""Reduces a failing plan to what the failure needs.
+"""Shrink a failing plan to the parts that cause the failure.
 
-Faults and tasks are removed as long as the same invariant fails (delta debugging).  Before that,
-every setting that does not matter is simplified.  Random events follow from the seed and not from
-the plan, so a smaller plan may run differently.  It is kept if the same invariant fails, for
-whatever reason.
+Irrelevant settings are simplified first. Faults and tasks are then removed as long as the same
+invariant fails (delta debugging). Random events derive from the seed, so a smaller plan may run
+differently. It is kept whenever the same invariant fails.
 """
 
 from collections.abc import Callable
@@ -21,7 +20,7 @@ TRIES: Final = 120
 
 
 def shrink(plan: Plan, invariant: str, *, tries: int = TRIES) -> tuple[Plan, Outcome]:
-    """Return the smallest plan found that fails like this one, and its outcome."""
+    """Return the smallest plan found that violates ``invariant``, and its outcome."""
     best: list[tuple[Plan, Outcome]] = []
     left = [tries]
 
@@ -51,7 +50,7 @@ def _leave_out(plan: Plan, part: str, fails: Callable[[Plan], bool]) -> None:
 
 
 def _until(plan: Plan, end: Ns) -> Plan:
-    """Return the plan without what was still to come when it failed."""
+    """Return the plan without the events scheduled after ``end``."""
     faults = tuple(fault for fault in plan.faults if fault.at <= end)
     return _with(plan, faults=faults, tasks=tuple(task for task in plan.tasks if task.at <= end))
 

@@ -1,11 +1,11 @@
-"""A disk in memory that can lose power and fail, on purpose and repeatably.
+"""A deterministic in-memory disk that can simulate power loss and I/O errors.
 
-The model is that of ALICE (Pillai et al., OSDI 2014) with sectors of 512 bytes.  Until ``sync``, a
-power loss affects each written sector independently: it is kept, lost or torn (partly new and
-partly old, cut at a multiple of 8 bytes).  Until ``sync_names``, the same holds for each name.
-After a failed ``sync``, the unsynced sectors can still be read, but are never written (ATC 2020).
+It follows the ALICE model (Pillai et al., OSDI 2014) with 512-byte sectors. On power loss, each
+unsynced sector is independently kept, lost or torn at a multiple of 8 bytes. Each file name change
+since the last ``sync_names`` is independently kept or lost. After a failed ``sync``, the unsynced
+sectors remain readable but are never written (ATC 2020).
 
-The disk is deterministic: all random decisions come from the function that ``crash`` is given.
+All random decisions come from the function passed to ``crash``.
 """
 
 import errno as errnos
@@ -21,11 +21,11 @@ Choose = Callable[[int], int]
 
 
 class PowerLost(BaseException):
-    """The power was lost in the middle of a call.  Only the test may catch this."""
+    """Raised when power is lost during a call. Only the test may catch it."""
 
 
 class _Inode:
-    """One file: what reads return, what the medium has, and the sectors that differ."""
+    """A file's cached content, durable content and dirty sectors."""
 
     def __init__(self, size: int) -> None:
         self.data = bytearray()  # as far as written; zeros follow up to size
@@ -102,15 +102,15 @@ class SimDisk:
     # Controls for tests
 
     def fail(self, verb: str, *, nth: int = 1, errno: int = errnos.EIO) -> None:
-        """Let the ``nth`` call of an operation from now on raise ``OSError(errno)``."""
+        """Make the ``nth`` next call of an operation raise ``OSError(errno)``."""
         self._faults.append((verb, nth, errno))
 
     def cut_after(self, calls: int) -> None:
-        """Cut the power after a number of further calls; then every call raises ``PowerLost``."""
+        """Cut the power after ``calls`` more calls. Later calls raise ``PowerLost``."""
         self._calls_left = calls
 
     def crash(self, choose: Choose) -> None:
-        """Lose power.  ``choose`` decides what of the unsynced data is kept, lost or torn."""
+        """Simulate a power loss. ``choose`` decides which unsynced data survives."""
         names: dict[str, _Inode] = {}
         for name in sorted(self._inodes.keys() | self._durable.keys()):
             now, then = self._inodes.get(name), self._durable.get(name)
@@ -127,7 +127,7 @@ class SimDisk:
         self.kill()
 
     def kill(self) -> None:
-        """End the process without a loss of power: everything written can be read."""
+        """Simulate a process crash, after which all written data is still readable."""
         self._open.clear()
         self._faults.clear()
         self._calls_left = None
@@ -191,7 +191,7 @@ class SimDisk:
         inode.write(offset, data)
 
     def sync(self, file: File) -> None:
-        """Make a file durable.  If that fails, its sectors count as written, but are lost."""
+        """Make a file durable. On failure, its dirty sectors are marked clean but are lost."""
         name, inode = self._open[file]
         try:
             self._call("sync", name)

@@ -1,11 +1,11 @@
-"""Strangers: they forge peers, replay frames, and use ids and tokens that are not theirs.
+"""Simulated attackers that forge peers, replay frames and misuse ids and tokens.
 
-They meet the code that ships: ``require_secret`` and ``Trust.validate_peer`` for peers, ``Caller``
-and the catalog for clients.  TLS is not simulated.  A connection has what its handshake would have
-proved, and a stranger may even read what real nodes send.
+The attacks run against the production authentication code for peers and clients. TLS is not
+simulated. Instead, each connection carries the credentials that its handshake would have
+established, and attackers may read the traffic of real nodes.
 
-A forged message that gets through is left to the oracle.  The writes are checked at the end,
-against the committed log.
+The oracle detects forged messages that get through. Writes are checked against the committed log at
+the end.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -49,19 +49,19 @@ if TYPE_CHECKING:
     from simulator.world import World
 
 STRANGERS_EVERY: Final = 4
-"""One seed in this many has strangers."""
+"""One seed in this many includes attackers."""
 _PAUSE: Final[Ns] = 15 * MS
 _FINGERPRINT: Final = "ours"
 _PROOFS: Final = (NodeProof(), NodeProof(b"his", "another"), NodeProof(b"his", _FINGERPRINT))
-"""Without a secret, with that of another cluster, and with a stolen one."""
+"""Attacker credentials with no secret, another cluster's secret, and a stolen secret."""
 _OWNER, _THIEF, _REVOKED = _NAMES = ("owner", "thief", "revoked")
-"""Each of these is an identity, its token, and the one service that it may register."""
+"""Each name serves as an identity, its token and the only service that it may register."""
 _SESSION: Final = session_of(_OWNER, "known")
 _INVITE: Final = b"known"
 
 
 class Strangers:
-    """All strangers of one run, with the admin and the client whom they try to cheat."""
+    """The attackers of one run, and the admin and client that they target."""
 
     def __init__(self, world: "World") -> None:
         self.overheard: list[MemberMessage | PeerFrame] = []
@@ -71,7 +71,7 @@ class Strangers:
         self._acknowledged: set[int] = set()
 
     def act(self, now: Ns) -> None:
-        """Do one thing at some node, and come again until the faults stop."""
+        """Perform one action on a node, and reschedule until the faults stop."""
         if now >= self._world.plan.horizon:
             return
         self._world.call(now + _PAUSE, self.act)
@@ -144,10 +144,10 @@ class Strangers:
             self._acknowledged.add(ticket)
 
     def failed(self, ticket: int, error: WaypostError) -> None:
-        """Nobody waits for these writes."""
+        """Ignore the failure, because no client waits for these writes."""
 
     def check(self) -> None:
-        """Raise a ``Violation`` if the committed log shows that a stranger has succeeded."""
+        """Raise ``Violation`` if the committed log shows that an attack succeeded."""
         catalog, written = Catalog(), set[int]()
         for entry in self._world.oracle.shadow:
             if entry.kind != KIND_BATCH or not entry.payload:

@@ -1,6 +1,6 @@
-"""Checks that each token gets one answer, and that the answer is true (G4).
+"""Check that each proposal and read gets exactly one correct result.
 
-A payload may be in the log as often as it was proposed, minus the proposals that were answered with
+A payload may appear in the log as often as it was proposed, minus the proposals whose result was
 "refused" or "lost".
 """
 
@@ -11,34 +11,34 @@ from waypost._consensus.core.contract import Done, Entry, Index, Nid, Token
 
 
 class ProcessHistory(msgspec.Struct):
-    """What the oracle knows about one process."""
+    """The oracle's record of one process."""
 
     nid: Nid
     commit: Index
     handed: Index
-    """The last entry that its member has handed out."""
+    """The index of the last entry that the member has delivered."""
     applied: Index
     """The last batch that was applied, or the snapshot that the process started from."""
     seq: int = 0
     unanswered: dict[Token, bytes] = {}
-    """Proposals and reads without an answer; the payload of a read is empty."""
+    """The payloads of pending proposals by request id. Pending reads have an empty payload."""
 
 
 class TokenCheck:
-    """The proposals and reads of all processes, and the answers to them."""
+    """Tracks the proposals and reads of all processes, and their results."""
 
     def __init__(self, shadow: list[Entry]) -> None:
         self._shadow = shadow
         self._chances: dict[bytes, int] = {}  # how often each payload may still be committed
 
     def asks(self, life: ProcessHistory, token: Token, payload: bytes = b"") -> None:
-        """A process proposes a payload, or asks for a read."""
+        """Record that a process has submitted a proposal or a read."""
         life.unanswered[token] = payload
         if payload:
             self._chances[payload] = self._chances.get(payload, 0) + 1
 
     def answers(self, life: ProcessHistory, done: Done) -> None:
-        """A proposal is answered: once, and truthfully (G4)."""
+        """Check that a proposal's result is correct and is reported only once."""
         payload = _answered(life, done.token)
         if payload and done.what in ("refused", "lost"):
             self.spend(payload, 0)
@@ -48,7 +48,7 @@ class TokenCheck:
                 raise Violation("G4", f"node {life.nid} answers {done}, but another entry is there")
 
     def spend(self, payload: bytes, index: Index) -> None:
-        """A payload is at ``index`` in the log, or will never be, if that is 0."""
+        """Record that a payload is at ``index``, or will never be in the log if it is 0."""
         chances = self._chances.get(payload)
         if chances is None:
             return
@@ -62,7 +62,7 @@ class TokenCheck:
         self._chances[payload] = chances - 1
 
     def confirms(self, life: ProcessHistory, token: Token, index: Index, committed: Index) -> None:
-        """A read is confirmed.  ``committed`` was committed when it was asked for (I8)."""
+        """Check a read index against ``committed``, the commit index when the read started."""
         _answered(life, token)
         if index < committed:
             raise Violation(
@@ -72,7 +72,7 @@ class TokenCheck:
             )
 
     def fails_read(self, life: ProcessHistory, token: Token) -> None:
-        """A read has failed."""
+        """Record that a read has failed."""
         _answered(life, token)
 
 

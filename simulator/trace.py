@@ -1,7 +1,7 @@
-"""Records what happens in a run: a hash of everything, and the story in words.
+"""Record a run as a hash and as a readable event log.
 
-The hash covers every delivery, start, end and answer with its time.  Two runs with the same hash
-were the same run.
+The hash covers every delivery, start, stop and response with its time, so two runs with the same
+hash are identical.
 """
 
 from hashlib import blake2b
@@ -14,16 +14,16 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Line(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One event of the story."""
+    """One line of the event log."""
 
     at: Ns
     what: str
     is_detail: bool
-    """Whether this is a single message, which the short story leaves out."""
+    """True for individual messages, which the short event log omits."""
 
 
 class Trace:
-    """The hash and the story of one run."""
+    """The hash and event log of one run."""
 
     def __init__(self, *, details: bool) -> None:
         self.lines: list[Line] = []
@@ -39,7 +39,7 @@ class Trace:
             self.lines.append(Line(at, f"  {where} <- {what}", True))
 
     def tell(self, at: Ns, what: str) -> None:
-        """Add a line to the story."""
+        """Add a line to the event log."""
         self._hash.update(what.encode())
         self.lines.append(Line(at, what, False))
 

@@ -1,9 +1,9 @@
-"""Turns the tasks of simulated clients into commands, and into arguments for the checkers.
+"""Convert simulated client tasks into commands and checker arguments.
 
-Services and plain keys are checked against a model.  Therefore each write has its own value, and a
-compare-and-set names the value that its client saw last.  Health checks, lock sessions and
-transactions have no model.  They are there to be part of the state that must be equal on all nodes,
-through snapshots, restarts and repeated writes.
+Services and plain keys are checked against a model, so each write has a unique value and each
+compare-and-set expects the value that its client last saw. Health checks, lock sessions and
+transactions have no model. They add state that must stay identical on all nodes across snapshots,
+restarts and retries.
 """
 
 from typing import Literal
@@ -37,15 +37,15 @@ from waypost._server.catalog.lock_sessions import session_of
 from waypost.model import Health, Instance
 
 UNTOLD = ("attach", "detach", "batch", "check", "hold", "transact")
-"""Kinds of tasks that no checker looks at."""
+"""The task kinds that are not recorded for the checkers."""
 _HEALTHS: tuple[Health, ...] = ("passing", "warning", "critical", "draining")
 _ENDS: tuple[Literal["release", "delete"], ...] = ("release", "delete")
 BATCH = 12
-"""One such write creates more incarnations than a run has entries between two of them."""
+"""The size of a batch write. It makes incarnation numbers grow faster than log indexes."""
 _STATUSES: tuple[CheckStatus, ...] = ("passing", "warning", "critical")
 
 LEASES = ((10_000, 2_000), (500, 100), (1_000, 0))
-"""Sessions: how long one may be silent, and how long it may have no connection."""
+"""Session settings as (TTL, grace period) pairs in milliseconds."""
 
 Args = tuple[str, ...]
 
@@ -59,11 +59,11 @@ class Work:
         self._seen: dict[str, tuple[str, int]] = {}
 
     def saw(self, key: str, value: str, revision: int) -> None:
-        """Note the value and revision of a key; "" and 0 if it does not exist."""
+        """Record a key's value and revision, which are "" and 0 if the key does not exist."""
         self._seen[key] = (value, revision)
 
     def commands(self, task: Task, seq: int) -> tuple[list[Command], Args]:
-        """Return the commands of a task, none for a read, and the arguments for the checkers."""
+        """Return a task's commands (empty for a read) and its arguments for the checkers."""
         service = key = subject(task)
         name = f"i{task.instance}"
         match task.kind:
@@ -156,7 +156,7 @@ class Work:
 
 
 def subject(task: Task) -> str:
-    """Return the service or key of a task.  Each kind of task has its own."""
+    """Return the service or key that a task accesses."""
     match task.kind:
         case "put_key" | "set_key" | "cas_key" | "drop_key" | "read_key":
             return f"key-{task.service}"

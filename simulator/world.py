@@ -1,11 +1,11 @@
-"""The simulated world: virtual time, and all events in one order.
+"""The simulation's event loop, which runs on virtual time.
 
-A run has two phases.  In the first one, faults strike, and no invariant may be violated.  Then the
-faults stop, and everything is repaired, or only a majority.  Now the cluster must come to rest in
-time: it has one leader, every request is answered, and all logs and states are equal.
+A run has two phases. First, faults are injected while the invariants are checked. Then the faults
+stop, and all machines or only a quorum are repaired. The cluster must then converge in time, with
+one leader, no pending requests, and identical logs and states.
 
-Events happen in the order of their times, and at equal times in the order in which they were
-scheduled.  Nothing here depends on a real clock, on the order of a set, or on ``hash``.
+Events run in time order, and ties run in scheduling order. Nothing depends on a real clock, set
+order or ``hash``.
 """
 
 import heapq
@@ -51,11 +51,11 @@ ELECTION: Ns = 150 * MS
 LEADER_WITHIN: Ns = 4 * LONGEST * ELECTION
 REST_WITHIN: Ns = 6 * LONGEST * ELECTION
 PATIENT_EVERY = 8
-"""One run in this many continues until clients that have given up are answered, too."""
+"""One run in this many also waits for responses to abandoned requests."""
 ANSWER_WITHIN: Ns = HOLD_NS + 2 * ANSWER_NS
 LOOK_EVERY: Ns = 10 * MS
 STEPS_MAX = 200_000
-"""A run with more steps than this is going round in circles."""
+"""A run that exceeds this many steps is considered livelocked."""
 
 
 class World:
@@ -70,7 +70,7 @@ class World:
         self.trace = Trace(details=details)
         self.recorder = HistoryRecorder()
         self.rest: Ns = 0
-        """How long the cluster took to come to rest after the faults stopped."""
+        """How long the cluster took to converge after the faults stopped."""
         self._events: list[tuple[Ns, int, Call]] = []
         self._planned = 0
         self._endings: dict[int, Call] = {}
@@ -149,7 +149,7 @@ class World:
         self.call(at, end)
 
     def run(self) -> None:
-        """Run both phases.  Raises a ``Violation``, or whatever a node raised."""
+        """Run both phases. A ``Violation`` or any exception from a node propagates."""
         for machine in self.machines:
             self.start(machine)
         for machine in self.machines:
@@ -181,7 +181,7 @@ class World:
     # The network
 
     def post(self, source: int, target: Nid, parcel: object) -> None:
-        """Send something to the machine of a node."""
+        """Send a message to the machine of node ``target``."""
         if self._strangers is not None and isinstance(parcel, MemberMessage | PeerFrame):
             self._strangers.overheard.append(parcel)
         home = self._machine_of_node.get(target)
@@ -194,7 +194,7 @@ class World:
         return "" if home is None else self.machines[home].name
 
     def life_of(self, nid: Nid) -> int:
-        """Return the number of a node's present process; 0 if it has none."""
+        """Return the incarnation number of a node's process, or 0 if it is not running."""
         home = self._machine_of_node.get(nid)
         return 0 if home is None else self.machines[home].life
 
@@ -203,7 +203,7 @@ class World:
         self.network.send(self.now, len(self.machines) + client, machine, request)
 
     def answer(self, machine: int, reply: Reply) -> None:
-        """Send a node's answer to a client."""
+        """Send a node's response to a client."""
         client = len(self.machines) + reply.client % 100
         self.network.send(self.now, machine, client, reply)
 
@@ -279,7 +279,7 @@ class World:
             self.call(self.now + self._rng.randrange(1, 4 * MS), miss)
 
     def retired(self, machine: Machine) -> None:
-        """End a removed node.  Its machine comes back later as another node."""
+        """Stop a removed node. Its machine returns later as a new node."""
         self.story(f"{machine.name} was removed and stops")
         self.marks.hit("removed node ended")
         machine.end(power=False)
@@ -302,7 +302,7 @@ class World:
         )
 
     def story(self, what: str) -> None:
-        """Add a line to the story of the run."""
+        """Add a line to the run's event log."""
         self.trace.tell(self.now, what)
 
     def _watch(self, now: Ns) -> None:
@@ -359,7 +359,7 @@ class World:
         self.call(now + LOOK_EVERY, self._check_rest)
 
     def _is_sealing(self) -> bool:
-        """Whether a Seal may still be committed.  The next epoch may need every machine then."""
+        """Return True if a Seal may still commit, so the next epoch may need any machine."""
         commit = self.oracle.commit
         return any(
             entry.kind == KIND_SEAL and entry.index > commit
@@ -368,7 +368,7 @@ class World:
         )
 
     def _choose_survivors(self) -> list[Machine]:
-        """Choose the machines that must come to rest: all, or a majority of the newest epoch."""
+        """Choose the machines that must converge, either all or a quorum of the newest epoch."""
         oracle, epoch = self.oracle, self.oracle.epoch
         living = [m for m in self.machines if not m.is_gone]
         if self.plan.setting.heals == "all" or oracle.commit < epoch.first or self._is_sealing():
@@ -380,7 +380,7 @@ class World:
         return core if 2 * len(core) > len(epoch.members) else living
 
     def _disable_others(self) -> None:
-        """Leave every other machine down, stalled or half cut off until the end."""
+        """Keep the remaining machines down, stalled or partly partitioned until the end."""
         self.marks.hit("heals a core only")
         for machine in self.machines:
             if machine in self._survivors:
@@ -402,7 +402,7 @@ class World:
                 self.network.cut_links(self._rng.choice((links, links[:1], links[1:])))
 
     def _check_rest(self, now: Ns) -> None:
-        """Check whether the cluster has come to rest."""
+        """Check whether the cluster has converged."""
         since = now - self.plan.horizon
         why = reason_for_unrest(self._survivors, self.clients, self.oracle)
         if not why:
@@ -427,7 +427,7 @@ class World:
     # The end
 
     def _compare(self) -> None:
-        """Check that machines at rest with equal logs have equal states."""
+        """Check that converged machines with equal logs have equal states."""
         for machine in self._survivors:
             process = machine.process
             if process is not None and process.applied == self.oracle.commit:
@@ -438,7 +438,7 @@ class World:
         self.trace.tell(self.now, f"at rest: {self.oracle.commit} entries")
 
     def history(self) -> list[Operation]:
-        """Return what the clients saw, with the log's answer on writes of unknown outcome."""
+        """Return the client history, resolving writes of unknown outcome from the log."""
         places: dict[Origin, Index] = {}
         for entry in self.oracle.shadow:
             if entry.kind == KIND_BATCH and entry.payload:
