@@ -17,7 +17,7 @@ from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.config import ServerConfig
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
-from waypost._server.registry.node import Node
+from waypost._server.registry.views.unfiltered import LocalView
 from waypost.errors import Invalid, TooStale, Unavailable
 from waypost.model import Instance
 
@@ -233,6 +233,6 @@ async def test_a_transfer_to_a_member_that_is_gone_says_so(tmp_path: Path) -> No
 
 
 def test_a_node_that_never_heard_a_leader_says_that_the_age_of_its_data_is_unknown() -> None:
-    node = cast("Node", SimpleNamespace(age_ms=AGE_UNKNOWN_MS))
+    view = cast("LocalView", SimpleNamespace(age_ms=AGE_UNKNOWN_MS))
     with pytest.raises(TooStale, match="so the age of its data is unknown"):
-        Node.require_fresh(node, 100, 0)
+        LocalView.require_fresh(view, 100, 0)

@@ -135,6 +135,6 @@ async def test_blocking_code_speaks_tls_to_a_registry_whose_fingerprint_it_knows
         def use() -> int:
             address = f"{world.line['b']}#{world.up['b'].node.fingerprint}"
             with waypost.connect(address, cache_dir=None) as registry:
-                return len(registry.unfiltered.services().services)
+                return len(registry.services().services)
 
         assert await asyncio.to_thread(use) == 0

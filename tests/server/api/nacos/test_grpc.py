@@ -4,8 +4,10 @@ import asyncio
 import itertools
 import tracemalloc
 from hashlib import md5
+from types import SimpleNamespace
 from unittest.mock import patch
 
+import pytest
 from tests.server.api.nacos.peer import ports
 from tests.server.api.nacos.world import World, until
 
@@ -141,8 +143,11 @@ async def test_a_push_is_repeated_until_it_is_acknowledged_and_a_drain_waits(wor
     assert (await drain).unseen == 0
 
 
-async def test_each_list_has_a_later_time_since_gos_client_drops_an_equal_one(world: World):
-    world.server.standalone.node.wall_ms = lambda: 1_000
+async def test_each_list_has_a_later_time_since_gos_client_drops_an_equal_one(
+    world: World, monkeypatch: pytest.MonkeyPatch
+):
+    frozen = SimpleNamespace(time_ns=lambda: 1_000_000_000)
+    monkeypatch.setattr("waypost._server.registry.node.time", frozen)
     peer = await world.connect()
     pushes = [await peer.subscribe("web")]
     for port in (1, 2):

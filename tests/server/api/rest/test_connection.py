@@ -7,7 +7,7 @@ import pytest
 from tests.server.api.rest.world import INSTANCE, World, of
 
 from waypost._server.api.http_server.exchange import head_of
-from waypost._server.registry.node import Node
+from waypost._server.registry.freshness import Freshness
 from waypost.errors import Unavailable
 
 ALIVE = b'{"status":"alive"}'
@@ -66,12 +66,12 @@ async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_erro
     reader, writer = await asyncio.open_connection(world.host, world.port)
     barriers: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
 
-    def barrier(_: Node) -> asyncio.Future[None]:
+    def barrier(_: Freshness) -> asyncio.Future[None]:
         barriers.put_nowait(future := asyncio.Future())
         return future
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Node, "barrier", barrier)
+        patch.setattr(Freshness, "barrier", barrier)
         async with asyncio.timeout(10):
             for at_once in (1, 1, 3, 1):  # parsed, known by its bytes, pipelined
                 writer.write(ask * at_once)

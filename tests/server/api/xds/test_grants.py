@@ -22,7 +22,7 @@ def ask(registry: Registry, ask: AccessAsk) -> None:
 
     async def asking() -> None:
         there = registry.standalone.registry
-        if there.catalog.identities.by_name:
+        if there.unfiltered.catalog.identities.by_name:
             CALLER.set(caller_of(there._node, TOKENS["ann"]))
         await there.identities.ask(ask)
 
