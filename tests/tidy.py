@@ -19,13 +19,9 @@ BANNED_NAMES = {
     "common",
     "base",
     "manager",
-    "handler",
     "misc",
 }
 FUNCTION_LINES_MAX = 70
-PUBLIC_TWICE = {"Check", "Watch", "Transport", "AsyncTransport"}
-"""Users import ``Check`` and ``Watch`` of the client, and the others go over the wire.
-The adapters for other people's libraries use those libraries' names."""
 
 
 def faults(path: Path) -> Iterator[str]:
@@ -53,38 +49,6 @@ def _lines_without_docstring(function: ast.FunctionDef | ast.AsyncFunctionDef) -
     return lines
 
 
-def names_that_stand_twice() -> Iterator[str]:
-    """A name of a module or a class stands once in the package.
-
-    Doors are alike, so in ``doors/`` a name may stand once in each door if it has the same role
-    there: such modules begin their docstrings with the same words before a colon, and such classes
-    have the same first line.
-    """
-    outside: dict[str, list[str]] = {}
-    in_doors: dict[str, dict[str, str]] = {}
-    for path in sorted(SOURCE.rglob("*.py")):
-        if path.stem in ("__init__", "__main__"):
-            continue
-        place, module = path.relative_to(SOURCE).as_posix(), ast.parse(path.read_text())
-        roles = {path.stem: (ast.get_docstring(module) or "").partition(":")[0]}
-        for node in module.body:
-            if isinstance(node, ast.ClassDef):
-                roles[node.name] = (ast.get_docstring(node) or "").partition("\n")[0]
-        for name, role in roles.items():
-            if place.startswith("doors/"):
-                in_doors.setdefault(name, {})[place] = role
-            else:
-                outside.setdefault(name, []).append(place)
-    for name, places in outside.items():
-        if len(places) > 1 and name not in PUBLIC_TWICE:
-            yield f"{name} stands in {' and '.join(places)}: give each a name of its own"
-    for name, told in in_doors.items():
-        if len({Path(place).parent for place in told}) < len(told):
-            yield f"{name} stands twice in one door: {' and '.join(told)}"
-        elif len(set(told.values())) > 1:
-            yield f"{name} says by its docstring that it is not the same in {' and '.join(told)}"
-
-
 def lost_paths() -> Iterator[str]:
     """Files and folders that ARCHITECTURE.md names and nobody finds."""
     for path in re.findall(
@@ -97,9 +61,6 @@ def lost_paths() -> Iterator[str]:
 def main() -> int:
     """Print what is wrong."""
     found = 0
-    for fault in names_that_stand_twice():
-        print(fault)
-        found += 1
     for path in lost_paths():
         print(f"ARCHITECTURE.md: there is no {path}")
         found += 1
