@@ -13,8 +13,8 @@ WORKERS ?= 4
 # Importing it takes as long as importing most of the tests, and only the clients' lane uses it.
 LIGHT = -p no:schemathesis
 
-.PHONY: help demo demo-cluster demo-doors
-.PHONY: test test-processes test-clients test-doors test-deploy test-floors prove bench wheels format clean
+.PHONY: help demo demo-cluster demo-apis
+.PHONY: test test-processes test-clients test-apis test-deploy test-floors prove bench wheels format clean
 .PHONY: check check-with-pyright check-with-the-others
 
 help:  ## What can be made
@@ -46,8 +46,8 @@ demo-cluster: $(VENV)/.package  ## See three nodes survive; on a terminal, then 
 	$(BIN)/waypost demo cluster
 	@if [ -t 0 ] && [ -t 1 ]; then $(BIN)/waypost demo console; fi
 
-demo-doors: $(VENV)/.demo  ## See one service through every door, with real clients
-	$(BIN)/waypost demo doors
+demo-apis: $(VENV)/.demo  ## See one service through every door, with real clients
+	$(BIN)/waypost demo apis
 
 test: $(STAMP)  ## Run what needs nothing but Python, in a few minutes
 	$(PYTEST) $(LIGHT) -m "not processes and not clients and not prove"
@@ -59,7 +59,7 @@ test-processes: $(STAMP)  ## Test real processes, clusters and an etcd
 test-clients: $(STAMP)  ## Test with other people's clients and servers
 	$(PYTEST) -m "clients and not prove"
 
-test-doors: $(STAMP)  ## The same, with one real client for each door: what CI has time for
+test-apis: $(STAMP)  ## The same, with one real client for each door: what CI has time for
 	$(PYTEST) $(LIGHT) tests/system/real_clients -m "not prove" \
 		-k "takes_it_over or obeys_their_grants or (keeps_its_fields and Spring) or test_by_tls or manifest_checks or dig_and_kdig or (test_story and grpcio) or (test_clients and py-consul) \
 		or what_java_registers or (follows_a_service_and_survives and java)"

@@ -14,7 +14,7 @@ growth  what each operation of each door costs at 100, 10,000 and 1,000,000 inst
 consul  writes through the Consul door, beside a real Consul if there is one
 nacos   the Nacos door beside the native one: rates, a push to 1,000 clients, memory for 10,000
 checks  10,000 health checks on one node: what they cost, and how soon a failure is known
-doors   what others speak to us: answers a second, and what thousands who wait take
+apis    what others speak to us: answers a second, and what thousands who wait take
 micro   the policies, the catalog and the log, each alone
 calls   the CPU of a call by name, beside the plain client, for each library
 console the history among 100,000 changes; what a page costs on 5,000 services (needs Chromium)
@@ -37,7 +37,7 @@ NAMES = (
     "crowd",
     "tls",
     "dns",
-    "doors",
+    "apis",
     "scale",
     "growth",
     "consul",

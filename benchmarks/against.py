@@ -1,6 +1,6 @@
 """This build beside the one of another commit, and beside its peers: the same work on all, in turn.
 
-    python -m benchmarks etcd cluster consul dns doors scale micro --against COMMIT [--rounds 5]
+    python -m benchmarks etcd cluster consul dns apis scale micro --against COMMIT [--rounds 5]
 
 The other build is checked out into a temporary folder, with an environment of its own.  Each round
 measures all sides, and the median of the rounds' ratios counts, because the machine's speed drifts.
@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks import consul, dns, doors, load, tls
+from benchmarks import apis, consul, dns, load, tls
 from benchmarks.clusters import etcd_cluster, our_cluster
 from benchmarks.etcd import posted, put_bodies, register_ten, wrk
 from benchmarks.servers import Ours, etcd, etcd_version, ours, processor_s
@@ -174,10 +174,10 @@ def _dns(build: Build) -> Speeds:
     return {"DNS queries": figures["per second"]}
 
 
-def _doors(build: Build) -> Speeds:
+def _apis(build: Build) -> Speeds:
     with ours(python=build.python) as server:
-        doors.register(server.http)
-        return {"Consul: health of a service": doors.wrk_rate(f"http://{server.http}{doors.PATH}")}
+        apis.register(server.http)
+        return {"Consul: health of a service": apis.wrk_rate(f"http://{server.http}{apis.PATH}")}
 
 
 def _scale(build: Build) -> Speeds:
@@ -206,9 +206,9 @@ def _micro(build: Build) -> Speeds:
 MEASURES: dict[str, Callable[[Build], Speeds]] = {
     "etcd": _etcd,
     "cluster": _cluster,
-    "consul": lambda build: consul.speeds(partial(consul.door, build.python)),
+    "consul": lambda build: consul.speeds(partial(consul.waypost_server, build.python)),
     "dns": _dns,
-    "doors": _doors,
+    "apis": _apis,
     "scale": _scale,
     "micro": _micro,
     "tls": _tls,

@@ -35,7 +35,7 @@ REQUESTS = {
 
 
 def main() -> None:
-    mine, theirs = speeds(door), speeds(consul) if PROGRAM else {}
+    mine, theirs = speeds(waypost_server), speeds(consul) if PROGRAM else {}
     for name, rate in mine.items():
         beside = f"{rate / theirs[name]:.1f} x Consul" if theirs else "Consul is not installed"
         print(f"{name:36}{rate:10,.0f}/s   {beside}")
@@ -81,7 +81,7 @@ def _transact(connection: http.client.HTTPConnection, operations: object) -> Non
 
 
 @contextlib.contextmanager
-def door(python: str = PYTHON) -> Iterator[str]:
+def waypost_server(python: str = PYTHON) -> Iterator[str]:
     with ours(python=python) as registry:
         yield registry.http
 

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from pathlib import Path
 
-from benchmarks.operations import Doors, contents
+from benchmarks.operations import ApiClients, contents
 from benchmarks.servers import Ours, ours
 from waypost._protocol import wire
 
@@ -28,31 +28,31 @@ def main() -> None:
         registries = [stack.enter_context(ours("--xds-port", "0")) for _ in SIZES]
         for registry, size in zip(registries, SIZES, strict=True):
             print(f"registering {size:,} instances …", flush=True)
-            with _doors(registry) as doors:
+            with _api_clients(registry) as clients:
                 commands = contents(size)
                 while some := list(islice(commands, 2_000)):
-                    doors.native(wire.WRITE, some)
+                    clients.native(wire.WRITE, some)
         print(f"\n{f'the first time at {SIZES[-1]:,}, if it is slow':72}  takes   others wait")
-        with _doors(registries[-1]) as doors:
-            for name, operation in doors.short():
+        with _api_clients(registries[-1]) as clients:
+            for name, operation in clients.short():
                 _show_wait(registries[-1], name, operation, from_s=0.2)
         _show_growth(registries)
         print(f"\n{f'long answers at {SIZES[-1]:,}':72}  takes   others wait")
-        with _doors(registries[-1]) as doors:
-            for name, operation in doors.long():
+        with _api_clients(registries[-1]) as clients:
+            for name, operation in clients.long():
                 _show_wait(registries[-1], name, operation)
 
 
-def _doors(registry: Ours) -> Doors:
-    return Doors(registry.native, registry.http, registry.dns, registry.xds)
+def _api_clients(registry: Ours) -> ApiClients:
+    return ApiClients(registry.native, registry.http, registry.dns, registry.xds)
 
 
 def _show_growth(registries: list[Ours]) -> None:
     costs: dict[str, list[list[float]]] = {}
     for _ in range(ROUNDS):
         for column, registry in enumerate(registries):
-            with _doors(registry) as doors:
-                for name, operation in doors.short():
+            with _api_clients(registry) as clients:
+                for name, operation in clients.short():
                     before = _loop_us(registry)
                     operation()
                     row = costs.setdefault(name, [[] for _ in SIZES])
@@ -73,7 +73,7 @@ def _loop_us(registry: Ours) -> float:
 def _show_wait(
     registry: Ours, name: str, operation: Callable[[], object], from_s: float = 0.0
 ) -> None:
-    with _doors(registry) as other, ThreadPoolExecutor(1) as thread:
+    with _api_clients(registry) as other, ThreadPoolExecutor(1) as thread:
         began, longest_s = time.perf_counter(), 0.0
         running = thread.submit(operation)
         while not running.done():

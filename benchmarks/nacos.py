@@ -16,7 +16,7 @@ from pathlib import Path
 import uvloop
 from tests.server.api.nacos.peer import STREAM, UNARY, Peer, payload, read
 
-from benchmarks import doors, load
+from benchmarks import apis, load
 from benchmarks.servers import Ours, ours, processor_s
 from waypost._protocol import wire
 from waypost._protocol.frames import encode_frame
@@ -42,7 +42,10 @@ def main() -> None:
 
 def rates() -> None:
     for what in (registrations, queries):
-        rounds = [[_on_new_node(what, door) for door in ("native", "nacos")] for _ in range(ROUNDS)]
+        rounds = [
+            [_on_new_node(what, protocol) for protocol in ("native", "nacos")]
+            for _ in range(ROUNDS)
+        ]
         native, nacos = (statistics.median(pair[at].per_second for pair in rounds) for at in (0, 1))
         ratios = sorted(b.per_second / a.per_second for a, b in rounds)
         print(
@@ -51,13 +54,13 @@ def rates() -> None:
         )
 
 
-def _on_new_node(what, door: str) -> load.Loaded:
+def _on_new_node(what, protocol: str) -> load.Loaded:
     with ours() as node:
-        return what(node, door)
+        return what(node, protocol)
 
 
-def registrations(node: Ours, door: str) -> load.Loaded:
-    if door == "native":
+def registrations(node: Ours, protocol: str) -> load.Loaded:
+    if protocol == "native":
         return load.registrations(node.native, load.SINGLE, SECONDS)
 
     def request(_: int, instances: list[Instance]) -> bytes:
@@ -69,19 +72,19 @@ def registrations(node: Ours, door: str) -> load.Loaded:
         return load.grpc_call(UNARY, payload("InstanceRequest", _NAMING | body))
 
     requests = load.requests_of(load.SINGLE, lambda _: _SET_UP, request)
-    return load.run(door, node.nacos, load.SINGLE, SECONDS, requests)
+    return load.run(protocol, node.nacos, load.SINGLE, SECONDS, requests)
 
 
-def queries(node: Ours, door: str) -> load.Loaded:
-    doors.register(node.http)
-    if door == "native":
+def queries(node: Ours, protocol: str) -> load.Loaded:
+    apis.register(node.http)
+    if protocol == "native":
         request = encode_frame(wire.RESOLVE, 0, wire.encode(wire.Resolve("web")))
         greeting = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load"))) + request
     else:
         body = _NAMING | {"serviceName": "web", "cluster": "", "healthyOnly": False, "udpPort": 0}
         greeting, request = _SET_UP, load.grpc_call(UNARY, payload("ServiceQueryRequest", body))
     requests = load.requests_of(load.SINGLE, lambda _: greeting, lambda *_: request)
-    return load.run(door, getattr(node, door), load.SINGLE, SECONDS, requests)
+    return load.run(protocol, getattr(node, protocol), load.SINGLE, SECONDS, requests)
 
 
 async def push(node: Ours) -> None:

@@ -138,7 +138,7 @@ def contents(count: int) -> Iterator[Command]:
             yield PutCheck(service, f"i{n}", "", Check(f"c{n}", kind="manual"), "passing")
 
 
-class Doors:
+class ApiClients:
     """A client of each door of one registry.  An operation that fails raises an error."""
 
     def __init__(self, native: str, web: str, dns: str, xds: str = "") -> None:
@@ -147,7 +147,7 @@ class Doors:
         self._lock = ""
         self._last_id = 0
 
-    def __enter__(self) -> "Doors":
+    def __enter__(self) -> "ApiClients":
         self._socket = socket.create_connection(self._native_address)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._frames = self._socket.makefile("rb")

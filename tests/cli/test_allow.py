@@ -146,7 +146,7 @@ def test_the_first_admin_can_be_made_by_who_reads_the_data_directory_and_the_tra
         assert world.run("allow", "orders", server=ann).code == 0
 
         trail = map(json.loads, world.run("audit", server=ann).out.splitlines())
-        lines = [each for each in trail if each["door"] == "native"]
+        lines = [each for each in trail if each["protocol"] == "native"]
         assert [(each["by"], each["did"][0]["name"]) for each in lines] == [
             ("operator", "ann"),
             ("ann", "orders"),

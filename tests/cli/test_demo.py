@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import Running, Terminal, World, eventually, relatives
 
-from waypost._cli.demo.doors_story import Sightings, missing_clients
+from waypost._cli.demo.apis_story import Sightings, missing_clients
 from waypost._cli.demo.ledger import trouble_in
 from waypost._cli.demo.processes import DemoProcess
 from waypost._cli.demo.screen import DemoScreen
@@ -35,7 +35,7 @@ def wait_for_line(demo: Running, text: str) -> str:
     [
         (["demo"], "instances lost by its death"),
         pytest.param(["demo", "cluster"], "raft to paxos: the pause", marks=pytest.mark.prove),
-        pytest.param(["demo", "doors"], "a drain: seen first, last", marks=pytest.mark.prove),
+        pytest.param(["demo", "apis"], "a drain: seen first, last", marks=pytest.mark.prove),
     ],
 )
 def test_every_claim_of_the_demo_holds_and_it_leaves_nothing_behind(
@@ -76,8 +76,8 @@ def test_on_a_terminal_the_shares_move_and_an_interrupted_demo_leaves_nothing_be
     ("arguments", "line", "number"),
     [
         (["demo"], "hello-", signal.SIGTERM),
-        pytest.param(["demo", "doors"], "3. ", signal.SIGINT, marks=pytest.mark.prove),
-        pytest.param(["demo", "doors"], "3. ", signal.SIGTERM, marks=pytest.mark.prove),
+        pytest.param(["demo", "apis"], "3. ", signal.SIGINT, marks=pytest.mark.prove),
+        pytest.param(["demo", "apis"], "3. ", signal.SIGTERM, marks=pytest.mark.prove),
     ],
 )
 def test_a_demo_that_is_told_to_end_leaves_nothing_behind(
@@ -112,12 +112,12 @@ def test_a_demo_of_a_cluster_that_loses_its_majority_does_not_pass(world: World)
 
 
 @pytest.mark.prove
-def test_a_demo_of_the_doors_does_not_pass_when_one_of_them_does_not_see_a_change(
+def test_a_demo_of_the_apis_does_not_pass_when_one_of_them_does_not_see_a_change(
     world: World,
 ) -> None:
-    with world.running("demo", "doors") as demo:
+    with world.running("demo", "apis") as demo:
         wait_for_line(demo, "6. kill -9")
-        (client,) = [pid for pid, what in relatives(world).items() if "door_clients dns " in what]
+        (client,) = [pid for pid, what in relatives(world).items() if "api_clients dns " in what]
         wait_for_line(demo, "7. All come back")
         os.kill(client, signal.SIGKILL)
         ended = demo.finish(60)
@@ -128,8 +128,8 @@ def test_a_demo_of_the_doors_does_not_pass_when_one_of_them_does_not_see_a_chang
 
 
 @pytest.mark.prove
-def test_a_demo_of_the_doors_stops_when_its_registry_does(world: World) -> None:
-    with world.running("demo", "doors") as demo:
+def test_a_demo_of_the_apis_stops_when_its_registry_does(world: World) -> None:
+    with world.running("demo", "apis") as demo:
         wait_for_line(demo, "4. The check")
         (registry,) = [pid for pid, what in relatives(world).items() if " serve " in what]
         wait_for_line(demo, "5. by-eureka is drained")

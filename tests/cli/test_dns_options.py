@@ -7,16 +7,16 @@ import pytest
 from click.testing import CliRunner
 
 from waypost._cli.options import with_options
-from waypost._cli.serve.options import DOOR_OPTIONS, door_arguments
+from waypost._cli.serve.options import API_OPTIONS, api_arguments
 
 
 def told(*arguments: str) -> dict[str, Any]:
     heard: dict[str, Any] = {}
 
     @click.command()
-    @with_options(*DOOR_OPTIONS)
+    @with_options(*API_OPTIONS)
     def command(**options: Any) -> int:
-        heard.update(door_arguments(**options))
+        heard.update(api_arguments(**options))
         return 0
 
     CliRunner().invoke(command, arguments, catch_exceptions=False, standalone_mode=False)
@@ -24,13 +24,13 @@ def told(*arguments: str) -> dict[str, Any]:
 
 
 def test_without_a_word_it_listens_on_8600_keeps_nothing_and_forwards_nothing() -> None:
-    doors = told()
+    apis = told()
 
-    assert doors["dns_port"] == 8600
-    assert (doors["dns"].ttl_s, doors["dns"].ttls_s, doors["dns"].forward) == (0, {}, ())
+    assert apis["dns_port"] == 8600
+    assert (apis["dns"].ttl_s, apis["dns"].ttls_s, apis["dns"].forward) == (0, {}, ())
 
 
-def test_a_door_that_is_left_out_has_no_port() -> None:
+def test_a_api_that_is_left_out_has_no_port() -> None:
     assert told("--without", "dns", "--dns-port", "53")["dns_port"] is None
 
 

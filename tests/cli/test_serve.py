@@ -53,7 +53,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         yield registry
 
 
-def test_both_doors_are_open_once_it_is_ready(world: World, running: Running) -> None:
+def test_both_apis_are_open_once_it_is_ready(world: World, running: Running) -> None:
     assert world.run("status", server=running.native).json["node"] == "n1"
     status = json.loads(get(running.ready["http"], "/api/v1/status"))
 
@@ -180,7 +180,7 @@ def test_a_data_dir_has_one_owner(world: World, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "door"),
+    ("option", "api"),
     [
         ("--port", "native"),
         ("--http-port", "http"),
@@ -188,9 +188,9 @@ def test_a_data_dir_has_one_owner(world: World, tmp_path: Path) -> None:
     ],
 )
 def test_a_busy_port_names_its_holder_and_the_way_out(
-    world: World, running: Running, option: str, door: str
+    world: World, running: Running, option: str, api: str
 ) -> None:
-    port = running.ready[door].rpartition(":")[2]
+    port = running.ready[api].rpartition(":")[2]
     others = {"--port", "--http-port", "--dns-port"} - {option}
     free = [word for each in sorted(others) for word in (each, "0")]
     second = world.spawn("serve", option, port, *free)

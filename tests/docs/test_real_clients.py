@@ -4,7 +4,7 @@ import re
 
 from tests.docs.runner import ROOT
 
-PAGE = ROOT / "docs/doors/README.md"
+PAGE = ROOT / "docs/apis/README.md"
 
 
 def test_every_test_that_the_page_names_is_there() -> None:

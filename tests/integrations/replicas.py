@@ -102,7 +102,7 @@ def certified(name: str, folder: Path) -> tuple[Path, Path]:
     """The file of an authority, and one with the key and the certificate of a server."""
     authority, key = certificates.draw_key(), certificates.draw_key()
     now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(1)
-    signed = certificates.door_certificate([name], key, authority, now - day, now + day)
+    signed = certificates.server_certificate([name], key, authority, now - day, now + day)
     ca, server = folder / "ca.pem", folder / "server.pem"
     ca.write_bytes(certificates.registry_certificate(authority).public_bytes(Encoding.PEM))
     server.write_bytes(certificates.key_pem(key) + signed.public_bytes(Encoding.PEM))

@@ -14,6 +14,7 @@ from waypost._cli.terminal import visible_json
 from waypost._client.admin import ask_access, ask_cluster, read_audit
 from waypost._protocol import wire
 from waypost._protocol.connection_string import connection_text, parse_connection_string
+from waypost._protocol.json_views import audit_line_view
 
 _ASIDE = ("what", "refused")
 
@@ -49,12 +50,13 @@ def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) 
 async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
     rows: list[tuple[str, ...]] = []
     async for piece in read_audit(server, ago_ms, kind):
-        for text in piece.decode().splitlines():
+        for stored in piece.splitlines():
+            text = audit_line_view(stored).decode()
             line = json.loads(text)
             if by not in (None, line["by"]):
                 continue
             if output.is_for_people():
-                who = (line["time"], line["by"], line["address"], line["door"])
+                who = (line["time"], line["by"], line["address"], line["protocol"])
                 if kind == wire.SIGHTINGS:
                     rows.append((*who, line["what"], "; ".join(line["about"]), str(line["count"])))
                 else:
@@ -63,7 +65,7 @@ async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
                 click.echo(visible_json(text))
     if output.is_for_people():
         last = "TIMES" if kind == wire.SIGHTINGS else "REFUSED"
-        output.print_table(("TIME", "BY", "FROM", "DOOR", "WHAT", "ABOUT", last), rows)
+        output.print_table(("TIME", "BY", "FROM", "PROTOCOL", "WHAT", "ABOUT", last), rows)
     return exits.OK
 
 

@@ -14,8 +14,8 @@ from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import (
     LIMIT_MAX,
     PastChange,
-    PastChanges,
     PastService,
+    decode_history,
 )
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.json_views import InstanceView, instance_view
@@ -55,7 +55,7 @@ async def history(
     changes, before = list[PastChange](), 0
     while len(changes) < limit:
         ask = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
-        page = msgspec.json.decode(await core_of(registry).inspect(ask), type=PastChanges)
+        page = decode_history(await core_of(registry).inspect(ask))
         changes += page.changes
         if not page.is_complete:
             warn("older changes are no longer kept")
@@ -92,7 +92,7 @@ def rows_of(changes: list[PastChange], *, with_service: bool) -> "list[list[str 
             ]
         if not whys and before.health != now.health:
             whys.append(f"was {before.health}")
-        who = " ".join(filter(None, (change.by, change.address, change.door))) or "registry"
+        who = " ".join(filter(None, (change.by, change.address, change.protocol))) or "registry"
         of = f"{now.service} {now.id}" if with_service else now.id
         rows.append([output.time_text(change.time_ms), of, what, "; ".join(whys), who])
     return rows

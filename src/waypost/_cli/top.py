@@ -16,7 +16,7 @@ from waypost._cli.client_calls import asks
 from waypost._cli.history import HEADINGS, rows_of
 from waypost._cli.output import styled
 from waypost._client.registry import core_of
-from waypost._protocol.diagnostics import Overview, PastChange, PastChanges
+from waypost._protocol.diagnostics import Overview, PastChange, decode_history
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
 
@@ -39,7 +39,7 @@ async def top(registry: "waypost.Registry") -> None:
                 async with asyncio.timeout(2):
                     now = await core_of(registry).inspect(Inspect("overview", limit=rows))
                     past = await core_of(registry).inspect(Inspect("history", limit=rows))
-                changes = msgspec.json.decode(past, type=PastChanges).changes[:rows]
+                changes = decode_history(past).changes[:rows]
                 screen = _screen(msgspec.json.decode(now, type=Overview), changes)
             except (Unavailable, Overloaded, TimeoutError) as error:
                 screen = styled(f"The registry does not answer. {error}", "bold red")

@@ -121,7 +121,7 @@ def node_certificate(name: str, key: SigningKey, registry: SigningKey) -> x509.C
     return builder.sign(registry, hashes.SHA256())
 
 
-def door_certificate(
+def server_certificate(
     names: Iterable[str],
     key: SigningKey,
     registry: SigningKey,

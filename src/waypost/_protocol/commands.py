@@ -408,7 +408,7 @@ class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
 
     name: str
     generation: int
-    door: str = ""
+    protocol: str = ""
     """The protocol that the write came by."""
     address: str = ""
     """The host that it came from."""
@@ -483,7 +483,7 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Cluster time is not for them: it stands still while nobody leads.
     """
-    doors: Sequence[str] = ()
+    protocols: Sequence[str] = ()
     """The door that each part came by, or empty if none came by one."""
 
 
@@ -502,10 +502,10 @@ def encode_batch(
     parts: Sequence[bytes],
     origins: Sequence[Origin | None] = (),
     wall_ms: int = 0,
-    doors: Sequence[str] = (),
+    protocols: Sequence[str] = (),
 ) -> bytes:
     """Build the payload of an entry from parts that are already encoded, each as an array."""
-    rest: list[object] = [origins, wall_ms, doors]
+    rest: list[object] = [origins, wall_ms, protocols]
     while rest and not rest[-1]:
         rest.pop()
     head = _array_head(2 + len(rest)), _encoder.encode(stamp_ms), _array_head(len(parts))

@@ -3,6 +3,7 @@
 from typing import Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from waypost._protocol.json_views import InstanceView
 from waypost._protocol.wire import NodeStatus
@@ -19,7 +20,7 @@ class PastChange(msgspec.Struct, frozen=True):
     time_ms: int
     """Unix time."""
     kind: ChangeKind
-    door: str
+    protocol: str
     """Empty if the registry has made the change itself, as when a lease ends."""
     by: str
     """The identity.  Like ``address``, it is told only to those who may operate the service."""
@@ -36,6 +37,30 @@ class PastChanges(msgspec.Struct, frozen=True):
     """Ask with this for the older ones; 0 if there are none."""
     is_complete: bool = True
     """False if the history no longer reaches back as far as was asked."""
+
+
+class _WireChange(PastChange, frozen=True):
+    protocol: str = msgspec.field(name="door")
+    """Version 1 of the native protocol fixes this key."""
+
+
+class _WireChanges(msgspec.Struct, frozen=True):
+    changes: list[_WireChange]
+    before: Revision = 0
+    is_complete: bool = True
+
+
+def encode_history(page: PastChanges) -> bytes:
+    """Encode a page of the history for the native protocol."""
+    changes = [_WireChange(*astuple(change)) for change in page.changes]
+    return msgspec.json.encode(_WireChanges(changes, page.before, page.is_complete))
+
+
+def decode_history(data: bytes) -> PastChanges:
+    """Decode a page of the history that was received over the native protocol."""
+    page = msgspec.json.decode(data, type=_WireChanges)
+    changes = [PastChange(*astuple(change)) for change in page.changes]
+    return PastChanges(changes, page.before, page.is_complete)
 
 
 class PastService(msgspec.Struct, frozen=True):

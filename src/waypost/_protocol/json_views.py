@@ -58,3 +58,12 @@ def instance_view(record: Record) -> InstanceView:
         revision=record.revision,
         site=instance.meta.get(SITE_KEY, msgspec.UNSET),
     )
+
+
+def audit_line_view(line: bytes) -> bytes:
+    """Rename the stored key ``door`` of an audit line to its public name, ``protocol``.
+
+    Audit files and native frames keep the original key, so that nodes of different versions write
+    identical lines.
+    """
+    return line.replace(b',"door":', b',"protocol":', 1)

@@ -31,7 +31,7 @@ from waypost._server.listeners import (
     import_apis,
 )
 from waypost._server.pki.client_certificates import ClientCertificates
-from waypost._server.pki.server_certificate import DoorCertificate, SignedByRegistry, UsersFiles
+from waypost._server.pki.server_certificate import ServerCertificate, SignedByRegistry, UsersFiles
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.runner import CheckRunner
 from waypost._server.probes.script_probe import Scripts
@@ -93,7 +93,7 @@ class Standalone:
         self._listeners: list[Listener] = []
         self._links: SiteLinks | None = None
         self._checks: CheckRunner | None = None
-        self._certificate: DoorCertificate | None = None
+        self._certificate: ServerCertificate | None = None
         self._is_tls_started = False
         self._securing: asyncio.Task[None] | None = None
 
@@ -181,7 +181,7 @@ class Standalone:
         config = self.config
         keys = await open_keys(config.node)
         if config.tls_files is not None:
-            self._certificate = DoorCertificate(UsersFiles(*config.tls_files))
+            self._certificate = ServerCertificate(UsersFiles(*config.tls_files))
         client_certificates = ClientCertificates(keys, config.client_ca or "")
         wants_tls = {config.https_port, config.xds_tls_port, config.dns_tls_port} != {None}
         if wants_tls and self._certificate is None and not keys.trusted:
@@ -267,14 +267,14 @@ class Standalone:
             operators = OperatorListener(self._context, None if http is None else http.server)
             await self._start_listeners([operators])
         if self._certificate is None and node.fingerprint:
-            self._certificate = DoorCertificate(
+            self._certificate = ServerCertificate(
                 SignedByRegistry(node.keys, lambda: _certificate_names(config))
             )
         if self._certificate is not None and not self._is_tls_started:
             self._is_tls_started = True
             await self._start_tls(self._certificate)
 
-    async def _start_tls(self, certificate: DoorCertificate) -> None:
+    async def _start_tls(self, certificate: ServerCertificate) -> None:
         self.node.keys.on_change.append(certificate.renew)
         for listener in list(self._listeners):
             await listener.start_tls(certificate)

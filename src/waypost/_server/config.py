@@ -16,7 +16,7 @@ HTTP_PORT: Final = 8500
 HTTPS_PORT: Final = 8501
 XDS_TLS_PORT: Final = 8503
 """These four are Consul's ports for the same purposes, so its firewall rules keep working."""
-DOORS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "nacos", "prometheus")
+OPTIONAL_APIS: Final[tuple[str, ...]] = ("agents", "consul", "dns", "eureka", "nacos", "prometheus")
 """The APIs that ``ServerConfig.without`` can disable."""
 
 
@@ -33,7 +33,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     dns_port: int | None = None
     xds_port: int | None = None
     without: Collection[str] = ()
-    """The APIs to disable, from ``DOORS``."""
+    """The APIs to disable, from ``OPTIONAL_APIS``."""
 
     https_port: int | None = None
     """If None, see ``effective_https_port``."""

@@ -18,14 +18,14 @@ from waypost._protocol.identities import Mode
 from waypost._server.api.native.server import NativeServer
 from waypost._server.config import NATIVE_PORT, ServerConfig
 from waypost._server.pki.client_certificates import ClientCertificates
-from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.port import NativePort
 from waypost.errors import Rejected
 
 if TYPE_CHECKING:
-    from waypost._server.api.http_server.dispatcher import AnyDoor
+    from waypost._server.api.http_server.dispatcher import AnyApi
     from waypost._server.api.http_server.server import HttpServer
     from waypost._server.api.nacos.server import NacosServer
     from waypost._server.api.xds.server import XdsServer
@@ -77,7 +77,7 @@ class Listener(ABC):
     async def start(self) -> None:
         """Start listening. Raises ``OSError`` if the address is unavailable."""
 
-    async def start_tls(self, certificate: DoorCertificate) -> None:  # noqa: B027 - optional
+    async def start_tls(self, certificate: ServerCertificate) -> None:  # noqa: B027 - optional
         """Open the TLS port, if there is one. Called at most once, after ``start``."""
 
     @abstractmethod
@@ -107,30 +107,30 @@ class HttpListener(Listener):
     """The REST API, and the APIs that share its port."""
 
     def __init__(self, context: ListenerContext, port: int, nacos: "NacosServer | None") -> None:
-        from waypost._server.api.http_server.dispatcher import Doors
+        from waypost._server.api.http_server.dispatcher import ApiDispatcher
         from waypost._server.api.http_server.hosts import Hosts, names_of_this_machine
         from waypost._server.api.http_server.proxies import Proxies
         from waypost._server.api.http_server.server import HttpServer
-        from waypost._server.api.rest.app import JsonDoor
+        from waypost._server.api.rest.app import RestApi
 
         self._context = context
         config, registry = context.config, context.registry
         names = [*config.public_names, config.host, config.node.address, *names_of_this_machine()]
-        apis = Doors(
+        dispatcher = ApiDispatcher(
             registry,
-            JsonDoor(registry),
+            RestApi(registry),
             _mounted_apis(context, nacos),
             Hosts(names, config.dns.domains),
             Proxies(config.proxy_from or ()),
         )
-        context.follow_auth_mode(apis.obey)
+        context.follow_auth_mode(dispatcher.obey)
         suits = None if nacos is None else nacos.suits
-        self.server = HttpServer(apis, registry.files, config.host, port, suits)
+        self.server = HttpServer(dispatcher, registry.files, config.host, port, suits)
 
     async def start(self) -> None:
         self._publish("http", await self.server.start())
 
-    async def start_tls(self, certificate: DoorCertificate) -> None:
+    async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
         if (port := context.config.effective_https_port) is not None:
             address = self.server.start_tls(port, certificate, context.port.handshakes)
@@ -159,7 +159,7 @@ class NacosListener(Listener):
         if address := await self.server.start(node.ports["http"]):
             self._context.publish("nacos", address)
 
-    async def start_tls(self, certificate: DoorCertificate) -> None:
+    async def start_tls(self, certificate: ServerCertificate) -> None:
         if https_port := self._context.node.ports.get("https"):
             self.server.start_tls(https_port, certificate, self._context.port.handshakes)
 
@@ -183,7 +183,7 @@ class DnsListener(Listener):
     async def start(self) -> None:
         self._context.publish("dns", await self.server.start())
 
-    async def start_tls(self, certificate: DoorCertificate) -> None:
+    async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
         if (port := context.config.dns_tls_port) is not None:
             address = self.server.start_tls(port, certificate, context.port.handshakes)
@@ -205,7 +205,7 @@ class XdsListener(Listener):
         if (port := self._context.config.xds_port) is not None:
             self._context.publish("xds", await self.server.start(port))
 
-    async def start_tls(self, certificate: DoorCertificate) -> None:
+    async def start_tls(self, certificate: ServerCertificate) -> None:
         context = self._context
         if (port := context.config.effective_xds_tls_port) is not None:
             address = await self.server.start_tls(
@@ -286,30 +286,30 @@ def _has_xds(config: ServerConfig) -> bool:
     return config.xds_port is not None or config.xds_tls_port is not None
 
 
-def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dict[str, AnyDoor]":
+def _mounted_apis(context: ListenerContext, nacos: "NacosServer | None") -> "dict[str, AnyApi]":
     """Build the APIs that share the HTTP port, keyed by the first segment of their paths."""
     config, registry = context.config, context.registry
-    apis: dict[str, AnyDoor] = {}
+    apis: dict[str, AnyApi] = {}
     if _is_enabled(config, "agents"):
-        from waypost._server.api.agents.mount import agents_doors
+        from waypost._server.api.agents.mount import agents_apis
 
-        apis |= agents_doors(registry.unfiltered, config.agents_domain)
+        apis |= agents_apis(registry.unfiltered, config.agents_domain)
     if _is_enabled(config, "consul"):
-        from waypost._server.api.consul.app import ConsulDoor
+        from waypost._server.api.consul.app import ConsulApi
 
-        apis["v1"] = ConsulDoor(registry, context.addresses["native"], config.datacenter)
+        apis["v1"] = ConsulApi(registry, context.addresses["native"], config.datacenter)
     if _is_enabled(config, "eureka"):
-        from waypost._server.api.eureka.app import EurekaDoor
+        from waypost._server.api.eureka.app import EurekaApi
 
-        apis["eureka"] = EurekaDoor(registry)
+        apis["eureka"] = EurekaApi(registry)
     if nacos is not None:
-        from waypost._server.api.nacos.app import NacosDoor
+        from waypost._server.api.nacos.app import NacosApi
 
-        apis["nacos"] = NacosDoor(context.node, registry, nacos.view)
+        apis["nacos"] = NacosApi(context.node, registry, nacos.view)
     if _is_enabled(config, "prometheus"):
-        from waypost._server.api.prometheus.app import PrometheusDoor
+        from waypost._server.api.prometheus.app import PrometheusApi
 
-        apis["prometheus"] = PrometheusDoor(registry.unfiltered)
+        apis["prometheus"] = PrometheusApi(registry.unfiltered)
     return apis
 
 

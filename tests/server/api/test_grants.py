@@ -17,8 +17,8 @@ from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
 from waypost._server.api.consul.routes import ROUTES
-from waypost._server.api.eureka.app import EurekaDoor
-from waypost._server.api.prometheus.app import PrometheusDoor
+from waypost._server.api.eureka.app import EurekaApi
+from waypost._server.api.prometheus.app import PrometheusApi
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost._server.registry.auth.principals import CALLER, caller_of
 from waypost.model import Instance
@@ -244,31 +244,31 @@ PROMETHEUS: dict[str, Sequence[Attempt]] = {
         Attempt("see", "/prometheus/sd?service=orders"),
     ],
 }
-DOORS = {"http": HTTP, "consul": CONSUL, "eureka": EUREKA, "prometheus": PROMETHEUS}
+APIS = {"http": HTTP, "consul": CONSUL, "eureka": EUREKA, "prometheus": PROMETHEUS}
 BELOW = {"http": "", "consul": "/v1/", "eureka": "/eureka/", "prometheus": ""}
 
 
-def operations(door: str, server: Mounted) -> Iterator[str]:
+def operations(api: str, server: Mounted) -> Iterator[str]:
     """All that a door serves."""
-    if door == "http":
+    if api == "http":
         one = "/api/v1/services/{service}/instances/{id}"
         for each in OPERATIONS:
             yield f"{each.method} {each.path.replace(one, '{one}')}"
-    elif door == "consul":
+    elif api == "consul":
         for route in ROUTES:
             if route.handler.__module__ != "waypost._server.api.consul.unsupported":
                 yield f"{route.method} {route.path}"
     else:
-        router = (EurekaDoor if door == "eureka" else PrometheusDoor)(server.registry).router
+        router = (EurekaApi if api == "eureka" else PrometheusApi)(server.registry).router
         for path, routes in router.resources.items():
             yield from (f"{method} {path}" for method in routes.methods if method != "HEAD")
 
 
-@pytest.mark.parametrize("door", DOORS)
-async def test_every_operation_of_a_door_is_tried_with_the_token_of_another_service(
-    server: Mounted, door: str
+@pytest.mark.parametrize("api", APIS)
+async def test_every_operation_of_a_api_is_tried_with_the_token_of_another_service(
+    server: Mounted, api: str
 ) -> None:
-    assert sorted(operations(door, server)) == sorted(DOORS[door])
+    assert sorted(operations(api, server)) == sorted(APIS[api])
 
 
 TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in ("ann", "orders", "pay", "bob")}
@@ -363,19 +363,19 @@ def is_refused(status: int, text: str) -> bool:
     )
 
 
-@pytest.mark.parametrize("door", DOORS)
+@pytest.mark.parametrize("api", APIS)
 async def test_the_token_of_one_service_neither_changes_another_nor_shows_its_secrets(
-    server: Mounted, door: str
+    server: Mounted, api: str
 ) -> None:
     stage = Stage(server)
     await stage.enforce()
     await stage.set()
     wrong: list[str] = []
-    for operation, attempts in DOORS[door].items():
+    for operation, attempts in APIS[api].items():
         for attempt in attempts:
             wrong += [
                 f"{operation} {attempt.path} {attempt.body}: {each}"
-                for each in await faults(stage, operation.split()[0], BELOW[door], attempt)
+                for each in await faults(stage, operation.split()[0], BELOW[api], attempt)
             ]
     assert not wrong, "\n".join(wrong)
 

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from benchmarks.operations import LONG_OVER_HTTP, OVER_HTTP, Doors, Operations, contents
+from benchmarks.operations import LONG_OVER_HTTP, OVER_HTTP, ApiClients, Operations, contents
 from tests.server.api.mounted import Mounted, mounted
 
 from waypost._server.api.consul import unsupported
-from waypost._server.api.consul.app import ConsulDoor
-from waypost._server.api.eureka.app import EurekaDoor
-from waypost._server.api.rest.app import JsonDoor
+from waypost._server.api.consul.app import ConsulApi
+from waypost._server.api.eureka.app import EurekaApi
+from waypost._server.api.rest.app import RestApi
 from waypost._server.registry import chunking
 
 FEW, MANY = 100, 6_400
@@ -45,24 +45,24 @@ async def calls_of(operation: Callable[[], object]) -> tuple[int, int]:
 
 
 async def costs(
-    count: int, operations: Callable[[Doors], Operations], rounds: int
+    count: int, operations: Callable[[ApiClients], Operations], rounds: int
 ) -> dict[str, tuple[int, int]]:
     """The least that each request costs: the first builds indexes, and timers fall into some."""
     async with mounted(dns_port=0) as server:
         await server.registry.write(list(contents(count)))
         node = server.standalone
-        doors = Doors(node.native_address, node.http_address, node.addresses["dns"])
-        await asyncio.to_thread(doors.__enter__)
+        clients = ApiClients(node.native_address, node.http_address, node.addresses["dns"])
+        await asyncio.to_thread(clients.__enter__)
         found: dict[str, list[tuple[int, int]]] = {}
         for _ in range(rounds):
-            for name, operation in operations(doors):
+            for name, operation in operations(clients):
                 found.setdefault(name, []).append(await calls_of(operation))
-        doors.__exit__()
+        clients.__exit__()
         return {name: min(each) for name, each in found.items()}
 
 
 async def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
-    few, many = [await costs(count, Doors.short, 4) for count in (FEW, MANY)]
+    few, many = [await costs(count, ApiClients.short, 4) for count in (FEW, MANY)]
 
     assert {
         name: (few[name], many[name]) for name in few if many[name][0] > few[name][0] + 600
@@ -74,7 +74,7 @@ async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
 ) -> None:
     monkeypatch.setattr(chunking, "PIECE_S", 0.0005)
 
-    found = await costs(2_500, Doors.long, 1)
+    found = await costs(2_500, ApiClients.long, 1)
 
     assert {name: calls for name, calls in found.items() if calls[1] > calls[0] / 4 + 2_000} == {}
 
@@ -83,18 +83,18 @@ async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
     lines = [*OVER_HTTP, *(f"GET {path}" for path in LONG_OVER_HTTP)]
     asked = [line.partition("?")[0].split() for line in lines]
     registry = server.registry
-    doors = {
-        "": JsonDoor(registry),
-        "/v1/": ConsulDoor(registry, ""),
-        "/eureka/": EurekaDoor(registry),
+    apis = {
+        "": RestApi(registry),
+        "/v1/": ConsulApi(registry, ""),
+        "/eureka/": EurekaApi(registry),
     }
 
-    for prefix, door in doors.items():
-        found = [(method, door.router.find(path.removeprefix(prefix))) for method, path in asked]
+    for prefix, api in apis.items():
+        found = [(method, api.router.find(path.removeprefix(prefix))) for method, path in asked]
         measured = {(method, each[0].path) for method, each in found if each}
         assert measured >= {
             (method, path)
-            for path, resource in door.router.resources.items()
+            for path, resource in api.router.resources.items()
             for method, route in resource.methods.items()
             if method != "HEAD" and route.handler.__module__ != unsupported.__name__
         }

@@ -6,7 +6,7 @@ from tests.server.api.mounted import Mounted
 from waypost._server.catalog.rows import unpack
 
 
-async def test_the_doors_that_share_a_port_are_told_apart(server: Mounted) -> None:
+async def test_the_apis_that_share_a_port_are_told_apart(server: Mounted) -> None:
     await server.ask("/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 1})
     await server.ask("/eureka/apps/S0", 204, method="POST", json={"instance": INFO | INFO_REST})
     await server.ask("/api/v1/services/s0/instances/one", method="DELETE")
@@ -17,7 +17,7 @@ async def test_the_doors_that_share_a_port_are_told_apart(server: Mounted) -> No
         for each in entry.changes
     ]
 
-    assert [(name, kind, by.door, unpack(row).why) for name, kind, by, row in changes] == [
+    assert [(name, kind, by.protocol, unpack(row).why) for name, kind, by, row in changes] == [
         ("web", "up", "consul", ""),
         ("s0", "up", "eureka", ""),
         ("s0", "down", "http", "deregistered"),

@@ -36,7 +36,7 @@ async def native(server: Mounted) -> Peer:
     return peer
 
 
-async def put_by_the_native_door(server: Mounted, address: str) -> None:
+async def put_by_the_native_api(server: Mounted, address: str) -> None:
     peer = await native(server)
     await peer.register("web", "web")
     forged = Check("c", kind="tcp", target=address, interval_ms=1_000, registered_from=THIRD_PARTY)
@@ -44,7 +44,7 @@ async def put_by_the_native_door(server: Mounted, address: str) -> None:
     peer.close()
 
 
-async def registered_by_the_native_door(server: Mounted, address: str) -> None:
+async def registered_by_the_native_api(server: Mounted, address: str) -> None:
     peer = await native(server)
     forged = Check("c", kind="tcp", target=address, interval_ms=1_000, registered_from=THIRD_PARTY)
     await peer.write(RegisterChecked(Register(Instance("web", "web", "127.1.0.1", 80)), (forged,)))
@@ -83,8 +83,8 @@ async def put_as_with_consul(server: Mounted, address: str) -> None:
 
 
 ATTACKS = (
-    put_by_the_native_door,
-    registered_by_the_native_door,
+    put_by_the_native_api,
+    registered_by_the_native_api,
     put_over_http,
     registered_over_http,
     registered_in_a_batch,

@@ -23,7 +23,7 @@ NAMES = (
 )
 
 
-async def test_every_door_shows_a_name_as_it_was_registered(server: Mounted) -> None:
+async def test_every_api_shows_a_name_as_it_was_registered(server: Mounted) -> None:
     await server.ask("/api/v1/services/OrderService/instances/o1", 201, method="PUT", json=BODY)
 
     listed = (await server.ask("/api/v1/services")).json()["services"]

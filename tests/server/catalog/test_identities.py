@@ -39,7 +39,7 @@ def secured() -> Feed:
     return feed
 
 
-def test_a_write_of_an_earlier_generation_has_no_effect_whatever_a_door_believed() -> None:
+def test_a_write_of_an_earlier_generation_has_no_effect_whatever_a_api_believed() -> None:
     feed = secured()
     earlier = as_now(feed, "orders")
     feed.apply(as_now(feed, "ann"), AddProof("orders", b"n" * 32, 1))

@@ -216,7 +216,7 @@ def test_what_is_full_is_said_with_the_limit() -> None:
     assert feed.catalog.checks.count == 0
 
 
-def test_what_no_door_sends_is_an_outcome_too() -> None:
+def test_what_no_api_sends_is_an_outcome_too() -> None:
     feed = Feed()
 
     done = transact(

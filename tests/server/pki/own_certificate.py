@@ -6,7 +6,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from waypost._protocol.certificates import door_certificate, registry_certificate, registry_key
+from waypost._protocol.certificates import registry_certificate, registry_key, server_certificate
 
 AUTHORITY = registry_key(b"somebody else")
 AUTHORITY_PEM = registry_certificate(AUTHORITY).public_bytes(Encoding.PEM).decode()
@@ -16,7 +16,7 @@ def write_own(folder: Path, ends: datetime.datetime, name: str = "localhost") ->
     """Write one that is valid from now on; returns the names of its file and of its key's."""
     key = ec.generate_private_key(ec.SECP256R1())
     begins = datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=1)
-    made = door_certificate([name], key, AUTHORITY, begins, ends)
+    made = server_certificate([name], key, AUTHORITY, begins, ends)
     certificate, private = folder / "cert.pem", folder / "key.pem"
     private.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     certificate.write_bytes(made.public_bytes(Encoding.PEM))

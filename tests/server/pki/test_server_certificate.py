@@ -12,7 +12,7 @@ from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secre
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.server_certificate import (
     LIFE_S,
-    DoorCertificate,
+    ServerCertificate,
     SignedByRegistry,
     UsersFiles,
 )
@@ -47,55 +47,55 @@ def shown(server: ssl.SSLContext, name: str, authority: str = REGISTRY_PEM) -> b
 
 
 @pytest.mark.parametrize("name", ["registry.example.com", "10.0.0.1", "2001:db8::1"])
-def test_a_client_that_knows_the_registry_accepts_its_doors_by_any_of_their_names(
+def test_a_client_that_knows_the_registry_accepts_its_apis_by_any_of_their_names(
     name: str,
 ) -> None:
     names = ["registry.example.com", "10.0.0.1", "2001:db8::1"]
-    door = DoorCertificate(SignedByRegistry(REGISTRY, lambda: names))
+    certificate = ServerCertificate(SignedByRegistry(REGISTRY, lambda: names))
 
-    assert shown(door.context(), name)
+    assert shown(certificate.context(), name)
     with pytest.raises(ssl.SSLCertVerificationError):
-        shown(door.context(), "example.com")
+        shown(certificate.context(), "example.com")
     with pytest.raises(ssl.SSLCertVerificationError):
-        shown(door.context(), name, AUTHORITY_PEM)
+        shown(certificate.context(), name, AUTHORITY_PEM)
 
 
 def test_a_certificate_is_renewed_after_half_of_its_life_and_when_the_names_change() -> None:
     clock, names = Clock(), ["a"]
-    door = DoorCertificate(SignedByRegistry(REGISTRY, lambda: names), clock)
-    first = door.shown()
+    certificate = ServerCertificate(SignedByRegistry(REGISTRY, lambda: names), clock)
+    first = certificate.shown()
 
     clock.now_s += LIFE_S / 2 - 1
-    assert door.shown() is first
+    assert certificate.shown() is first
     clock.now_s += 2
-    second = door.shown()
+    second = certificate.shown()
     assert second is not first
     names.append("b")
     clock.now_s += 2
-    third = door.shown()
+    third = certificate.shown()
     assert third is not second
-    assert door.warnings() == []
+    assert certificate.warnings() == []
     clock.now_s -= 400 * DAY_S  # it was wrong, and is set right
-    assert door.shown() is not third
+    assert certificate.shown() is not third
 
 
 def test_a_users_own_certificate_is_read_again_once_both_files_fit(tmp_path: Path) -> None:
     clock = Clock()
     files = write_own(tmp_path, in_days(90))
-    door = DoorCertificate(UsersFiles(*files), clock)
-    before = shown(door.context(), "localhost", AUTHORITY_PEM)
+    certificate = ServerCertificate(UsersFiles(*files), clock)
+    before = shown(certificate.context(), "localhost", AUTHORITY_PEM)
     old_key = Path(files[1]).read_bytes()
 
     write_own(tmp_path, in_days(180))
     new_key = Path(files[1]).read_bytes()
     Path(files[1]).write_bytes(old_key)
     clock.now_s += 2
-    assert shown(door.context(), "localhost", AUTHORITY_PEM) == before
-    assert "does not fit" in door.warnings()[0]
+    assert shown(certificate.context(), "localhost", AUTHORITY_PEM) == before
+    assert "does not fit" in certificate.warnings()[0]
     Path(files[1]).write_bytes(new_key)
     clock.now_s += 2
-    assert shown(door.context(), "localhost", AUTHORITY_PEM) != before
-    assert door.warnings() == []
+    assert shown(certificate.context(), "localhost", AUTHORITY_PEM) != before
+    assert certificate.warnings() == []
 
 
 @pytest.mark.parametrize(
@@ -104,10 +104,10 @@ def test_a_users_own_certificate_is_read_again_once_both_files_fit(tmp_path: Pat
 def test_a_users_own_certificate_is_warned_of_14_days_before_it_ends(
     tmp_path: Path, days: float, warning: str
 ) -> None:
-    door = DoorCertificate(UsersFiles(*write_own(tmp_path, in_days(days))))
+    certificate = ServerCertificate(UsersFiles(*write_own(tmp_path, in_days(days))))
 
-    assert bool(door.warnings()) == bool(warning)
-    assert warning in "".join(door.warnings())
+    assert bool(certificate.warnings()) == bool(warning)
+    assert warning in "".join(certificate.warnings())
 
 
 @pytest.mark.parametrize("broken", ["cert.pem", "key.pem"])
@@ -121,7 +121,7 @@ def test_what_is_no_certificate_or_not_its_key_is_refused_at_the_start(
         (tmp_path / broken).write_text(content)
 
     with pytest.raises(Invalid, match=r"tls-(cert|key)"):
-        DoorCertificate(files)
+        ServerCertificate(files)
 
 
 def test_clients_may_trust_the_old_certificate_or_the_new_one_until_a_rotation_is_finished() -> (
@@ -129,13 +129,17 @@ def test_clients_may_trust_the_old_certificate_or_the_new_one_until_a_rotation_i
 ):
     keys, new = NodeKeys("", "a"), ClusterSecret(draw_cluster_secret())
     keys.use(SECRET)
-    door = DoorCertificate(SignedByRegistry(keys, lambda: ["a"]))
-    keys.on_change.append(door.renew)
+    certificate = ServerCertificate(SignedByRegistry(keys, lambda: ["a"]))
+    keys.on_change.append(certificate.renew)
 
     keys.use(new)
-    assert shown(door.context(), "a") == shown(door.context(), "a", new.certificate.decode()) != b""
+    assert (
+        shown(certificate.context(), "a")
+        == shown(certificate.context(), "a", new.certificate.decode())
+        != b""
+    )
 
     keys.retire_previous()
-    assert shown(door.context(), "a", new.certificate.decode())
+    assert shown(certificate.context(), "a", new.certificate.decode())
     with pytest.raises(ssl.SSLCertVerificationError):
-        shown(door.context(), "a")
+        shown(certificate.context(), "a")

@@ -140,7 +140,7 @@ def test_a_check_within_the_limits_passes(check: Check) -> None:
     validate_check(check)
 
 
-async def test_a_check_of_both_or_of_none_is_refused_at_the_door(world: World) -> None:
+async def test_a_check_of_both_or_of_none_is_refused_at_the_api(world: World) -> None:
     for owner, node in ((("orders", "o-1"), "m-1"), (("", ""), "")):
         with pytest.raises(Invalid):
             await world.registry.put_check(*owner, CHECK, node=node)

@@ -34,7 +34,7 @@ def test_a_client_is_refused_before_the_last_file_is_gone_and_the_log_says_so_on
     files.max = 8  # this process has that many open
 
     with caplog.at_level(logging.WARNING, "waypost"):
-        assert [files.admit(door) for door in ("native", "dns", "native")] == [False] * 3
+        assert [files.admit(protocol) for protocol in ("native", "dns", "native")] == [False] * 3
     assert files.refused == {"native": 2, "http": 0, "dns": 1}
     assert "ulimit -n" in caplog.text
     assert len(caplog.records) == 1

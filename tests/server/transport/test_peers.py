@@ -40,7 +40,7 @@ class Side:
 
     async def start(self, port: int = 0) -> "Side":
         loop = asyncio.get_running_loop()
-        self.server = await loop.create_server(lambda: Door(self), "127.0.0.1", port)
+        self.server = await loop.create_server(lambda: Listener(self), "127.0.0.1", port)
         address = f"127.0.0.1:{self.server.sockets[0].getsockname()[1]}"
         self._hello = msgspec.structs.replace(self._hello, address=address)
         draw = random.Random(self.nid).random
@@ -92,7 +92,7 @@ class Side:
         self._changed.set()
 
 
-class Door(asyncio.Protocol):
+class Listener(asyncio.Protocol):
     def __init__(self, side: Side) -> None:
         self._side = side
         self._reader = FrameReader(1 << 20)

@@ -22,7 +22,7 @@ AHEAD = 1_000
 
 
 @asynccontextmanager
-async def doors(cluster: Cluster, name: str) -> AsyncIterator[httpx2.AsyncClient]:
+async def http_client(cluster: Cluster, name: str) -> AsyncIterator[httpx2.AsyncClient]:
     """A client of all doors of a node that speak HTTP."""
     async with cluster.http(name) as api:
         api.base_url = httpx2.URL(f"http://{cluster.up[name].http_address}")
@@ -80,20 +80,24 @@ async def lives(cluster: Cluster, name: str, service: str) -> dict[str, tuple[in
 async def renewed(http: httpx2.AsyncClient, renewals: dict[str, str]) -> dict[str, int]:
     """What each door says to a renewal."""
 
-    async def one(door: str) -> tuple[str, int]:
-        method, path = renewals[door].split()
-        return door, (await http.request(method, path)).status_code
+    async def one(api: str) -> tuple[str, int]:
+        method, path = renewals[api].split()
+        return api, (await http.request(method, path)).status_code
 
     return dict(await asyncio.gather(*map(one, renewals)))
 
 
 @on(ASKING)
-async def test_who_hears_no_majority_confirms_no_renewal_at_any_door_and_ends_nothing(
+async def test_who_hears_no_majority_confirms_no_renewal_at_any_api_and_ends_nothing(
     rough: Cluster, service: str
 ) -> None:
     name = rough.names[0]
     here = rough.up[name]
-    async with doors(rough, name) as http, rough.peer(name) as peer, rough.client(name) as client:
+    async with (
+        http_client(rough, name) as http,
+        rough.peer(name) as peer,
+        rough.client(name) as client,
+    ):
         await client.register(f"{service}-native", port=80, id="n1", ttl=LEASE_S, grace=0)
         renewals = await registered_everywhere(http, service)
         before = await lives(rough, name, service)
@@ -126,7 +130,7 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
     await rough.cut_off(name)
     await until(lambda: node.is_cut_off)
 
-    async with doors(rough, name) as http:
+    async with http_client(rough, name) as http:
         status = (await http.get("/api/v1/status")).json()
         ready = await http.get("/readyz")
         metrics = (await http.get("/metrics")).text.splitlines()
@@ -159,7 +163,7 @@ async def test_a_query_with_an_index_from_elsewhere_is_never_answered_with_less(
     rough: Cluster, service: str
 ) -> None:
     name = rough.caretaker()
-    async with doors(rough, name) as http:
+    async with http_client(rough, name) as http:
         assert (await http.put(f"/v1/kv/{service}", content=b"old")).json() is True
         await rough.cut_off(name)
         ahead = rough.up[name].node.revision + AHEAD
@@ -181,7 +185,7 @@ async def test_an_index_of_a_registry_that_was_before_is_answered_with_that_of_n
     cluster: Cluster, service: str
 ) -> None:
     name = cluster.names[0]
-    async with doors(cluster, name) as http:
+    async with http_client(cluster, name) as http:
         await http.put(f"/v1/kv/{service}", content=b"now")
         ahead = cluster.up[name].node.revision + 1_000_000
         answer = await http.get(f"/v1/kv/{service}?index={ahead}&wait=100ms")

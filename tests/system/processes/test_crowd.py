@@ -17,12 +17,12 @@ LOG_FILE_BYTES = 16 << 20
 META = {str(key): "x" * 500 for key in range(50)}
 
 
-@pytest.mark.parametrize("door", ["native", "http", "dns"])
+@pytest.mark.parametrize("protocol", ["native", "http", "dns"])
 async def test_idle_connections_that_take_every_file_end_no_registry(
-    door: str, tmp_path: Path
+    protocol: str, tmp_path: Path
 ) -> None:
     registry = RegistryProcess(tmp_path, files_max=FILES).start()
-    host, port = registry.addresses[door].rsplit(":", 1)
+    host, port = registry.addresses[protocol].rsplit(":", 1)
 
     async def write_files_of_the_log() -> None:
         session = await Session.open(registry.native)

@@ -46,7 +46,7 @@ async def test_it_is_the_same_after_a_restart_and_on_one_that_joined_by_a_snapsh
         )
 
         assert others == [first] * 3
-        assert [(each["kind"], each["door"]) for each in first] == [
+        assert [(each["kind"], each["protocol"]) for each in first] == [
             (kind, "native") for kind in ("up", "changed", "down")
         ]
         assert (

@@ -30,7 +30,7 @@ async def put(server: Mounted, token: str, path: str, **body: object) -> httpx2.
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(instances=2)}])
-async def test_instances_stop_at_the_limit_at_every_door(node: Standalone, server: Mounted) -> None:
+async def test_instances_stop_at_the_limit_at_every_api(node: Standalone, server: Mounted) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     async with connected(node, pay) as peer:
         await peer.register("pay", "1")

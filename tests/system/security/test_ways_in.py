@@ -106,7 +106,7 @@ async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyon
         assert "connect again" in (await stranger.fault(0)).message
 
 
-async def test_instances_and_locks_go_with_their_identity_whatever_door_they_came_by(
+async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came_by(
     node: Standalone, server: Mounted
 ) -> None:
     pay = bearer(await allow(node, "pay", keys=("pay/",)))

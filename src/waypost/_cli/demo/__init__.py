@@ -2,8 +2,8 @@
 
 Nothing is simulated: real registries, real providers in processes of their own, real calls, real
 SIGKILLs; every claim is checked and every number measured while it runs.  Reading order: ``story``,
-``cluster_story`` and ``doors_story`` (what happens, and what is claimed of it), ``processes``,
-``provider``, ``traffic`` (the consumer), ``ledger`` (the writer), ``door_clients``, and ``screen``
+``cluster_story`` and ``apis_story`` (what happens, and what is claimed of it), ``processes``,
+``provider``, ``traffic`` (the consumer), ``ledger`` (the writer), ``api_clients``, and ``screen``
 (what is shown).
 """
 
@@ -60,8 +60,8 @@ def console() -> int:
     return _play(run_playground)
 
 
-@demo.command("doors")
-def doors() -> int:
+@demo.command("apis")
+def apis() -> int:
     """One service through every door: native, HTTP, DNS, Consul, Eureka, Nacos, Prometheus, gRPC.
 
     Real clients register it and look on while an instance gets ill, is drained and is killed.
@@ -71,14 +71,14 @@ def doors() -> int:
     Exit codes: 0 every claim was checked and held, 5 one did not,
     64 a client is not installed.
     """
-    from waypost._cli.demo.doors_story import missing_clients, tell_of_doors
+    from waypost._cli.demo.apis_story import missing_clients, run_apis_story
 
     if missing := missing_clients():
         raise click.UsageError(
             f"not all clients are installed here: pip install {missing} (or, in a clone, "
-            "make demo-doors)"
+            "make demo-apis)"
         )
-    return _play(tell_of_doors)
+    return _play(run_apis_story)
 
 
 def _play(tell: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -> int:

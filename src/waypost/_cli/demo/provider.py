@@ -1,6 +1,6 @@
 """A provider of the demo: it answers with its name, and registers itself through one of the doors.
 
-    python -m waypost._cli.demo.provider PROTOCOL DOOR ADDRESS SERVICE NAME TTL
+    python -m waypost._cli.demo.provider PROTOCOL API ADDRESS SERVICE NAME TTL
 
 It answers by HTTP, gRPC or MCP, prints one line when it is registered, and ends when its standard
 input does: so it never outlives the demo, however that ends.  One that has a check of Consul's
@@ -21,7 +21,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, Final
 
 import waypost
-from waypost._cli.demo.door_clients import EUREKA_S, WHO, own_stdout
+from waypost._cli.demo.api_clients import EUREKA_S, WHO, own_stdout
 from waypost._protocol.host_port import split_host_port
 
 HOST: Final = "127.0.0.1"
@@ -157,14 +157,14 @@ REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
 }
 
 
-def main(protocol: str, door: str, address: str, service: str, name: str, ttl_s: str) -> None:
+def main(protocol: str, api: str, address: str, service: str, name: str, ttl_s: str) -> None:
     """Serve until standard input ends."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the demo
     tell = own_stdout()
     port = SERVE[protocol](name.encode())
     began = time.monotonic()
     more = {"mcp": SERVER} if protocol == "mcp" else {}
-    with REGISTER[door](address, service, name, port, int(ttl_s), **more) as report:
+    with REGISTER[api](address, service, name, port, int(ttl_s), **more) as report:
         tell({"event": "registered", "id": name, "port": port, "began": began})
         for line in sys.stdin:
             report(line.strip())

@@ -108,7 +108,7 @@ async def _invites(node: Node) -> list[str]:
     drawn = [draw_invite(), draw_invite()]
     commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in drawn]
     try:
-        await write_for(node, OperatorCaller(node, door="terminal"), commands)
+        await write_for(node, OperatorCaller(node, protocol="terminal"), commands)
     except WaypostError:  # its disk may be full, which is no reason to serve nobody
         return []
     return [connection_text(each, [node.settings.address], node.fingerprint) for each in drawn]

@@ -31,10 +31,10 @@ from waypost._cli.serve.access import lines_for_others, must_be_secured, read_jo
 from waypost._cli.serve.config import configurable
 from waypost._cli.serve.log import log_to_stderr, write_now
 from waypost._cli.serve.options import (
-    DOOR_OPTIONS,
+    API_OPTIONS,
     ETCD_OPTIONS,
     PORT,
-    door_arguments,
+    api_arguments,
     etcd_settings,
     read_address,
 )
@@ -154,7 +154,7 @@ def _address_text(text: str) -> str:
     help="Save verified backups here, and thin out the older ones.",
 )
 @click.option("--backup-every", type=duration, default="1h", show_default=True, help="How often.")
-@with_options(*DOOR_OPTIONS, *ETCD_OPTIONS, *SYNC_OPTIONS)
+@with_options(*API_OPTIONS, *ETCD_OPTIONS, *SYNC_OPTIONS)
 @click.option(
     "--accept-data-loss",
     is_flag=True,
@@ -195,7 +195,7 @@ def serve(
     del others["backup_dir"], others["backup_every"]  # see _back_up
     click.get_current_context().meta["syncs"] = take_syncs(others)
     access = etcd_settings(is_member=bool(data_dir), **etcd)
-    doors = door_arguments(**others)
+    apis = api_arguments(**others)
     options = click.get_current_context().params
     _refuse_contradictions(options)
     if members:
@@ -226,7 +226,7 @@ def serve(
         etcd=access,
     )
     config = ServerConfig(
-        node=node, host=host, native_port=native_port, http_port=http_port, **doors
+        node=node, host=host, native_port=native_port, http_port=http_port, **apis
     )
     return _serve(config, is_insecure=insecure)
 

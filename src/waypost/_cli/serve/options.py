@@ -13,7 +13,7 @@ import click
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.host_port import parse_host_port
 from waypost._server.api.dns.settings import DOMAINS, TTL_S_MAX, DnsSettings
-from waypost._server.config import DOORS, NATIVE_PORT
+from waypost._server.config import NATIVE_PORT, OPTIONAL_APIS
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.transport.allowed_addresses import AllowedAddresses
@@ -37,12 +37,12 @@ def read_address(text: str) -> tuple[str, int]:
         ) from None
 
 
-def _doors(text: str) -> set[str]:
+def _apis(text: str) -> set[str]:
     closed = set(filter(None, text.split(",")))
-    if unknown := sorted(closed.difference(DOORS)):
+    if unknown := sorted(closed.difference(OPTIONAL_APIS)):
         raise click.BadParameter(
-            f"there is no door {unknown[0]!r}: choose from {', '.join(DOORS)}"
-            + did_you_mean(unknown[0], DOORS)
+            f"there is no door {unknown[0]!r}: choose from {', '.join(OPTIONAL_APIS)}"
+            + did_you_mean(unknown[0], OPTIONAL_APIS)
         )
     return closed
 
@@ -131,7 +131,7 @@ def _labels(text: str, most: int) -> str:
     return text.lower()
 
 
-DOOR_OPTIONS: Final = (
+API_OPTIONS: Final = (
     click.option(
         "--dns-port",
         type=PORT,
@@ -195,10 +195,10 @@ DOOR_OPTIONS: Final = (
     ),
     click.option(
         "--without",
-        type=_doors,
+        type=_apis,
         default="",
-        metavar="DOOR[,DOOR]",
-        help="Leave these doors closed; see docs/doors.",
+        metavar="API[,API]",
+        help="Leave these doors closed; see docs/apis.",
     ),
     click.option(
         "--public-name",
@@ -307,7 +307,7 @@ ETCD_OPTIONS: Final = (
 )
 
 
-def door_arguments(
+def api_arguments(
     *,
     dns_port: int,
     dns_ttl: dict[str, int],

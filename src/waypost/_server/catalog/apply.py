@@ -87,15 +87,15 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     return applied
 
 
-def _run_part(catalog: Catalog, part: Part, door: str) -> list[Outcome]:
-    catalog.services.author = Author(door)
+def _run_part(catalog: Catalog, part: Part, protocol: str) -> list[Outcome]:
+    catalog.services.author = Author(protocol)
     if catalog.is_compiled and type(part) is not list and not catalog.identities.is_enforced:
         outcomes = speedups.extension.apply_part(catalog, part, run_encoded)
         if outcomes is not None:
             return outcomes
     commands = part if type(part) is list else commands_of(part)
     if commands and type(commands[0]) is ActFor:
-        return _run_for(catalog, commands[0], commands[1:], door)
+        return _run_for(catalog, commands[0], commands[1:], protocol)
     if catalog.identities.revision or catalog.trust.is_secured:
         refused = catalog.identities.refusal(commands, is_mixed=catalog.trust.is_secured)
         if refused is not None:
@@ -107,11 +107,11 @@ def _run_part(catalog: Catalog, part: Part, door: str) -> list[Outcome]:
 
 
 def _run_for(
-    catalog: Catalog, acts_for: ActFor, commands: list[Command], door: str
+    catalog: Catalog, acts_for: ActFor, commands: list[Command], protocol: str
 ) -> list[Outcome]:
     """Run a write if the identity that it is for has not changed since."""
     refused, name = catalog.identities.change_of(acts_for), acts_for.name
-    catalog.services.author = Author(door or acts_for.door, name, acts_for.address)
+    catalog.services.author = Author(protocol or acts_for.protocol, name, acts_for.address)
     outcomes: list[Outcome] | None = None
     if catalog.is_compiled and not refused and changes_no_share(catalog.owners, name, commands):
         outcomes = speedups.extension.apply_part(catalog, encode_part(commands), run_encoded)

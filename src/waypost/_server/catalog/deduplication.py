@@ -88,21 +88,21 @@ class Origins:
         outcomes: list[list[Outcome]] = []
         repeated: dict[int, Revision] = {}
         origins = batch.origins or [None] * len(batch.parts)
-        doors = batch.doors or [""] * len(batch.parts)
-        for part, origin, door in zip(batch.parts, origins, doors, strict=True):
+        protocols = batch.protocols or [""] * len(batch.parts)
+        for part, origin, protocol in zip(batch.parts, origins, protocols, strict=True):
             if origin is None:
-                outcomes.append(run(part, door))
+                outcomes.append(run(part, protocol))
                 continue
             client, seq = origin.client, origin.seq
             window = windows.get(client)
             if window is None or is_read or seq <= window[-FIELDS]:  # type: ignore[operator]
-                revision, came = self._apply_carefully(index, part, origin, door, run)
+                revision, came = self._apply_carefully(index, part, origin, protocol, run)
                 if revision != index:
                     repeated[len(outcomes)] = revision
             else:
                 del windows[client]
                 windows[client] = window
-                came = run(part, door)
+                came = run(part, protocol)
                 window.extend((seq, index, came[0] if len(came) == 1 else None))
                 if len(came) != 1:
                     self._keep_bulk(client, seq, came)
@@ -122,7 +122,7 @@ class Origins:
         index: Revision,
         part: Part,
         origin: Origin,
-        door: str,
+        protocol: str,
         run: Run,
     ) -> tuple[Revision, list[Outcome]]:
         """Do the same for one write in every case: one that is repeated, or was overtaken."""
@@ -139,7 +139,7 @@ class Origins:
             return cast("Revision", revision), _decode_outcomes(kept[1])
         if len(fields) == _FULL and seq < seqs[0]:
             return index, _too_old(origin, part)
-        came = run(part, door)
+        came = run(part, protocol)
         at = FIELDS * sum(other < seq for other in seqs)
         fields[at:at] = seq, index, came[0] if len(came) == 1 else None
         self._windows.pop(client, None)

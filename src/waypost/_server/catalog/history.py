@@ -40,7 +40,7 @@ _pack_into: Final = msgspec.msgpack.Encoder().encode_into
 class Author(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Who made a change.  All of it is empty for the registry itself, as when a lease ends."""
 
-    door: str = ""
+    protocol: str = ""
     name: str = ""
     """The identity, if the write had one."""
     address: str = ""

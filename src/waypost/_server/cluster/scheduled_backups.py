@@ -45,7 +45,7 @@ class ScheduledBackups:
         node.on_status.append(lambda: [self._trouble] if self._trouble else [])
 
     async def run(self) -> None:
-        CALLER.set(OperatorCaller(self._node, door=SOCKET))
+        CALLER.set(OperatorCaller(self._node, protocol=SOCKET))
         while True:
             try:
                 known = await asyncio.to_thread(self._known)

@@ -39,7 +39,7 @@ class ClusterSecurity:
         self._engine = engine
         self._peers = peers
         self._calls = calls
-        self._itself = OperatorCaller(node, door="cluster")
+        self._itself = OperatorCaller(node, protocol="cluster")
         calls.serve(STAGE, self._stage_asked)
         calls.serve(UNSECURED, self._unsecured_asked)
         node.on_new_access.insert(0, self._obey_log)  # before the doors, which look at the keys
@@ -183,7 +183,7 @@ class ClusterSecurity:
         command = AdmitNode(key, invited.name, invite=invite)
         # The log decides, but a stranger with a made-up invite must not write to it.
         unwrap(node.catalog.trust.refusal_of(command, node.catalog.now_ms) or 0)
-        caller = OperatorCaller(node, door="invite")
+        caller = OperatorCaller(node, protocol="invite")
         caller.address = address
         await self._commit(caller, [command])
         present, previous = self._keys.present, self._keys.previous

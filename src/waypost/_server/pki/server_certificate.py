@@ -17,7 +17,12 @@ import msgspec
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from waypost._protocol.certificates import door_certificate, draw_key, key_pem, registry_certificate
+from waypost._protocol.certificates import (
+    draw_key,
+    key_pem,
+    registry_certificate,
+    server_certificate,
+)
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.private_files import load_chain
 from waypost.errors import Invalid
@@ -74,7 +79,7 @@ class SignedByRegistry:
         key, present, previous = draw_key(), self._keys.present, self._keys.previous
         assert present is not None, "no door speaks TLS before there is a secret"
         begins = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
-        certificate = door_certificate(
+        certificate = server_certificate(
             names,
             key,
             present.registry_key,
@@ -116,7 +121,7 @@ class UsersFiles:
         return Shown(key, chain, frozenset(), begins.timestamp(), ends.timestamp())
 
 
-class DoorCertificate:
+class ServerCertificate:
     """The certificate that new connections are shown."""
 
     def __init__(self, source: Source, now: Callable[[], float] = time.time) -> None:

@@ -58,11 +58,11 @@ class Files:
         """How many connections were refused for lack of descriptors, by door."""
         self._warned_s = -WARN_EVERY_S
 
-    def admit(self, door: str) -> bool:
+    def admit(self, protocol: str) -> bool:
         """Whether one more client may connect.  Refused ones are counted."""
         if self._next() < self.max - self.max // RESERVE_SHARE:
             return True
-        self.refused[door] += 1
+        self.refused[protocol] += 1
         now_s = time.monotonic()
         if now_s - self._warned_s >= WARN_EVERY_S:
             self._warned_s = now_s
@@ -70,7 +70,7 @@ class Files:
                 "no files are left for more clients, and newcomers are refused (%s; %d so far): "
                 "this process may open %d: raise its limit ('ulimit -n', LimitNOFILE= of systemd), "
                 "or add a node",
-                door,
+                protocol,
                 sum(self.refused.values()),
                 self.max,
             )

@@ -112,7 +112,7 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
     parts: list[bytes]
     origins: list[Origin | None]
     """Parallel to ``parts``; empty if no part has one."""
-    doors: list[str] = []
+    protocols: list[str] = []
     """The door that each part came by; empty if none came by one."""
 
 

@@ -1,6 +1,6 @@
 """Replicas that respond to protocol checks as a test specifies, and record all other requests.
 
-The SDKs' real servers are in ``tests/system/deploy/test_agents_door.py``.
+The SDKs' real servers are in ``tests/system/deploy/test_agents_api.py``.
 """
 
 import asyncio

@@ -252,7 +252,7 @@ async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenar
         assert await scenario.listed(search="own") == ["own 1"]
 
 
-async def test_the_door_can_be_closed() -> None:
+async def test_the_api_can_be_closed() -> None:
     async with mounted(without=["agents"]) as server:
         for path in ("/v0.1/servers", "/.well-known/ard.json", "/agents"):
             await server.ask(path, 404)

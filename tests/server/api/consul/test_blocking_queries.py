@@ -8,7 +8,7 @@ import httpx2
 from tests.server.api.mounted import Mounted, mounted
 
 from waypost._protocol.health_checks import Check
-from waypost._server.api.consul.app import ConsulDoor
+from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.consul.blocking_queries import Waits
 from waypost._server.listeners import HttpListener
 
@@ -16,9 +16,9 @@ WEB = "/v1/health/service/web"
 
 
 def waits_of(server: Mounted) -> Waits:
-    door = server.standalone.listener(HttpListener).server.doors._mounted["v1"]  # type: ignore[union-attr]
-    assert isinstance(door, ConsulDoor)
-    return door.state.waits
+    api = server.standalone.listener(HttpListener).server.dispatcher._mounted["v1"]  # type: ignore[union-attr]
+    assert isinstance(api, ConsulApi)
+    return api.state.waits
 
 
 async def index_of(server: Mounted, path: str) -> int:
@@ -311,7 +311,7 @@ async def test_a_client_that_hangs_up_frees_its_waiter_at_once(server: Mounted) 
     assert server.registry.status().watchers == 0
 
 
-async def test_a_door_that_closes_answers_all_who_wait() -> None:
+async def test_a_api_that_closes_answers_all_who_wait() -> None:
     async with mounted() as server:
         await server.register("web", "w-1")
         asked = [await begin(server, WEB) for _ in range(5)]

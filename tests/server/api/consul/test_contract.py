@@ -440,7 +440,7 @@ async def test_catalog_deregister_removes_a_check_a_service_or_the_node(server: 
     assert await read(server, "/v1/catalog/services") == {"consul": []}
 
 
-async def test_instances_of_other_doors_are_shown_as_services(server: Mounted) -> None:
+async def test_instances_of_other_apis_are_shown_as_services(server: Mounted) -> None:
     await server.register("orders", "o-1", host="10.0.0.1", tags=("v1",), meta={"k": "v"})
     await server.register("orders", "o-2", host="orders.example", health="warning")
     await server.register("team-a/orders", "o-3", host="10.0.0.3", health="starting")

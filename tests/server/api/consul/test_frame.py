@@ -54,7 +54,7 @@ async def test_pretty_is_indented(server: Mounted) -> None:
     assert (await server.ask("/v1/status/peers?pretty")).text.startswith("[\n    ")
 
 
-async def test_a_door_that_is_left_out_is_not_there() -> None:
+async def test_a_api_that_is_left_out_is_not_there() -> None:
     async with mounted(without={"consul"}) as server:
         answer = await server.ask("/v1/status/leader", 404)
         assert answer.headers["content-type"] == "application/problem+json"

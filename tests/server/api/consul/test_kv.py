@@ -197,14 +197,12 @@ async def test_one_session_holds_a_lock(server: Mounted) -> None:
 
 async def blocked(server: Mounted, path: str, index: int) -> "asyncio.Task[object]":
     """Begin a blocking query, and return when it waits."""
-    door_waits = server.standalone.node.observers.key_waits
-    before = len(door_waits._by_key) + len(door_waits._by_prefix) + len(door_waits._by_topic)
+    key_waits = server.standalone.node.observers.key_waits
+    before = len(key_waits._by_key) + len(key_waits._by_prefix) + len(key_waits._by_topic)
     task = asyncio.ensure_future(
         server.client.get(f"/v1/{path}{'&' if '?' in path else '?'}index={index}&wait=60s")
     )
-    while (
-        len(door_waits._by_key) + len(door_waits._by_prefix) + len(door_waits._by_topic) == before
-    ):
+    while len(key_waits._by_key) + len(key_waits._by_prefix) + len(key_waits._by_topic) == before:
         await asyncio.sleep(0.002)
         assert not task.done(), task.result()
     return task

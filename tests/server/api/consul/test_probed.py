@@ -144,7 +144,7 @@ async def test_no_probe_of_the_registry_itself_brings_it_a_script(server: Mounte
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_no_other_door_takes_a_script(server: Mounted) -> None:
+async def test_no_other_api_takes_a_script(server: Mounted) -> None:
     await server.register("job", "job")
     path, name = "/api/v1/services/job/instances/job/checks/c", server.registry.unfiltered.name
     answer = await server.ask(path, 400, method="PUT", json={"kind": "script"})

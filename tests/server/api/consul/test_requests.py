@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from waypost._server.api.consul.app import ConsulDoor
+from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.consul.routes import ROUTES
 from waypost._server.cluster.bootstrap import NodeConfig, open_node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -18,8 +18,8 @@ from waypost._server.registry.operations.services import NodeRegistry
 class Caller:
     """Asks a door as a server of ASGI does, from an address of its own choice."""
 
-    def __init__(self, door: ConsulDoor) -> None:
-        self.door = door
+    def __init__(self, api: ConsulApi) -> None:
+        self.api = api
 
     async def ask(
         self,
@@ -51,21 +51,21 @@ class Caller:
             "headers": [(k.encode(), v.encode()) for k, v in (headers or {}).items()],
             "client": (host, 50_000),
         }
-        await self.door(scope, receive, send)
+        await self.api(scope, receive, send)
         return told[0]["status"], told[1]["body"]
 
 
 @contextlib.asynccontextmanager
-async def door() -> AsyncIterator[Caller]:
+async def api() -> AsyncIterator[Caller]:
     node = await open_node(NodeConfig(), on_fatal=print)
     try:
-        yield Caller(ConsulDoor(NodeRegistry(node), "10.0.0.1:8300"))
+        yield Caller(ConsulApi(NodeRegistry(node), "10.0.0.1:8300"))
     finally:
         await node.stop()
 
 
 async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() -> None:
-    async with door() as caller:
+    async with api() as caller:
         body = json.dumps({"Name": "web", "Port": 80}).encode()
         path = "/v1/agent/service/register"
         for host in ("10.0.0.9", "127.0.0.1", "::1", "::ffff:10.0.0.7", "2001:db8::1"):
@@ -129,7 +129,7 @@ _requests = st.tuples(
 async def test_whatever_is_asked_is_answered_and_no_mistake_of_ours(
     requests: list[tuple[str, str, str, str, bytes]],
 ) -> None:
-    async with door() as caller, asyncio.timeout(60):
+    async with api() as caller, asyncio.timeout(60):
         for method, path, rest, query, body in requests:
             asked = "/v1/" + path.replace("{rest}", rest)
             status, told = await caller.ask(method, asked, query=query, body=body)
@@ -138,7 +138,7 @@ async def test_whatever_is_asked_is_answered_and_no_mistake_of_ours(
 
 
 async def test_a_body_nested_without_end_is_refused() -> None:
-    async with door() as caller:
+    async with api() as caller:
         for body in (b"[" * 100_000, b'{"Check":' * 100_000, b'{"Meta":{"a":1}}'):
             status, told = await caller.ask("PUT", "/v1/agent/service/register", body=body)
             assert status == 400, told

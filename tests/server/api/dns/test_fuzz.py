@@ -6,15 +6,15 @@ import struct
 from dnslib import DNSRecord
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
-from tests.server.api.dns.world import Door, instance
+from tests.server.api.dns.world import DnsApi, instance
 
 from waypost._server.api.dns.message import Bad, Question, read_query
 
-DOOR = Door()
-DOOR.known.put(instance("web", "a", "10.0.0.1"))
-DOOR.known.put(instance("web", "b", "::1"))
-DOOR.known.put(instance("ext", "a", "one.example"))
-DOOR.known.nodes["n"] = ["10.0.0.1"]
+API = DnsApi()
+API.known.put(instance("web", "a", "10.0.0.1"))
+API.known.put(instance("web", "b", "::1"))
+API.known.put(instance("ext", "a", "one.example"))
+API.known.nodes["n"] = ["10.0.0.1"]
 
 LABEL = st.sampled_from(
     [
@@ -63,7 +63,7 @@ def readable(reply: bytes) -> bytes:
 
 def check(data: bytes) -> None:
     for over_tcp in (False, True):
-        reply = DOOR.send(data, over_tcp=over_tcp)
+        reply = API.send(data, over_tcp=over_tcp)
         if reply is None:
             assert len(data) < 12 or data[2] & 0x80
             continue

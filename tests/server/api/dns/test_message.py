@@ -4,7 +4,7 @@ import struct
 
 import pytest
 from dnslib import EDNS0, QTYPE, DNSRecord
-from tests.server.api.dns.world import Door, code, instance
+from tests.server.api.dns.world import DnsApi, code, instance
 
 NAME = b"\x03web\x07service\x07waypost\x00"
 A_IN = b"\x00\x01\x00\x01"
@@ -13,10 +13,10 @@ OPT_V1 = b"\x00\x00\x29\x04\xd0\x00\x01\x00\x00\x00\x00"
 
 
 @pytest.fixture
-def door() -> Door:
-    door = Door()
-    door.known.put(instance("web", "a"))
-    return door
+def api() -> DnsApi:
+    api = DnsApi()
+    api.known.put(instance("web", "a"))
+    return api
 
 
 def query(
@@ -27,8 +27,8 @@ def query(
     return struct.pack("!HHHHHH", 7, flags, *counts) + body
 
 
-def replied(door: Door, data: bytes) -> DNSRecord:
-    reply = door.send(data)
+def replied(api: DnsApi, data: bytes) -> DNSRecord:
+    reply = api.send(data)
     assert reply is not None
     return DNSRecord.parse(reply)
 
@@ -63,25 +63,25 @@ def replied(door: Door, data: bytes) -> DNSRecord:
     ],
 )
 def test_a_query_is_answered_or_refused_by_the_rules(
-    door: Door, data: bytes, expected: str
+    api: DnsApi, data: bytes, expected: str
 ) -> None:
     for _ in range(2):  # what is kept is no different
-        reply = replied(door, data)
+        reply = replied(api, data)
         assert (code(reply), reply.header.id, reply.header.qr) == (expected, 7, 1)
         assert reply.header.opcode == data[2] >> 3 & 15
         assert reply.header.rd == data[2] & 1
 
 
 @pytest.mark.parametrize("data", [b"", b"\x00" * 11, query(0x8180), query(0x8000, body=b"")])
-def test_a_reply_and_what_is_too_short_are_never_answered(door: Door, data: bytes) -> None:
-    assert door.send(data) is None
+def test_a_reply_and_what_is_too_short_are_never_answered(api: DnsApi, data: bytes) -> None:
+    assert api.send(data) is None
 
 
-def test_edns_is_answered_if_it_was_spoken_and_only_in_a_version_that_we_know(door: Door) -> None:
-    with_opt = replied(door, query(counts=(1, 0, 0, 1), body=NAME + A_IN + OPT))
-    without = replied(door, query())
-    newer = replied(door, query(counts=(1, 0, 0, 1), body=NAME + A_IN + OPT_V1))
-    transfer = replied(door, query(counts=(1, 0, 0, 1), body=NAME + b"\x00\xfc\x00\x01" + OPT))
+def test_edns_is_answered_if_it_was_spoken_and_only_in_a_version_that_we_know(api: DnsApi) -> None:
+    with_opt = replied(api, query(counts=(1, 0, 0, 1), body=NAME + A_IN + OPT))
+    without = replied(api, query())
+    newer = replied(api, query(counts=(1, 0, 0, 1), body=NAME + A_IN + OPT_V1))
+    transfer = replied(api, query(counts=(1, 0, 0, 1), body=NAME + b"\x00\xfc\x00\x01" + OPT))
 
     assert [record.rtype for record in with_opt.ar] == [QTYPE.OPT]
     assert without.ar == []
@@ -90,19 +90,19 @@ def test_edns_is_answered_if_it_was_spoken_and_only_in_a_version_that_we_know(do
     assert [record.rtype for record in transfer.ar] == [QTYPE.OPT]
 
 
-def test_options_of_edns_are_ignored(door: Door) -> None:
+def test_options_of_edns_are_ignored(api: DnsApi) -> None:
     asked = DNSRecord.question("web.service.waypost")
     asked.add_ar(EDNS0(udp_len=1232, flags="do"))
     data = bytes(asked.pack())
     cookie = b"\x00\x0a\x00\x08" + b"12345678"
     data = data[:-2] + struct.pack("!H", len(cookie)) + cookie
 
-    reply = replied(door, data)
+    reply = replied(api, data)
 
     assert (code(reply), len(reply.rr), len(reply.ar)) == ("NOERROR", 1, 1)
 
 
-def test_it_says_that_it_is_an_authority_and_does_not_recurse(door: Door) -> None:
-    header = replied(door, query(0x0110)).header
+def test_it_says_that_it_is_an_authority_and_does_not_recurse(api: DnsApi) -> None:
+    header = replied(api, query(0x0110)).header
 
     assert (header.aa, header.ra, header.ad, header.cd, header.tc) == (1, 0, 0, 1, 0)

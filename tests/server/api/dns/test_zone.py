@@ -4,18 +4,18 @@ from collections import Counter
 
 import pytest
 from dnslib import QTYPE
-from tests.server.api.dns.world import Door, code, instance, told
+from tests.server.api.dns.world import DnsApi, code, instance, told
 
 from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Health
 
 
 @pytest.fixture
-def door() -> Door:
-    door = Door()
-    door.known.put(instance("web", "a", "10.0.0.1", port=8001, tags=("v1", "Blue")))
-    door.known.put(instance("web", "b", "10.0.0.2", port=8002, tags=("v2",)))
-    return door
+def api() -> DnsApi:
+    api = DnsApi()
+    api.known.put(instance("web", "a", "10.0.0.1", port=8001, tags=("v1", "Blue")))
+    api.known.put(instance("web", "b", "10.0.0.2", port=8002, tags=("v2",)))
+    return api
 
 
 @pytest.mark.parametrize(
@@ -31,34 +31,34 @@ def door() -> Door:
         "_web._tcp.dc1.consul",
     ],
 )
-def test_a_service_is_found_under_each_of_its_names(door: Door, name: str) -> None:
-    assert told(door.ask(name)) == ["10.0.0.1", "10.0.0.2"]
+def test_a_service_is_found_under_each_of_its_names(api: DnsApi, name: str) -> None:
+    assert told(api.ask(name)) == ["10.0.0.1", "10.0.0.2"]
 
 
 @pytest.mark.parametrize(
     "name", ["v1.web.service.waypost", "blue.web.service.waypost", "_web._v1.service.waypost"]
 )
-def test_a_tag_narrows_it_down_whatever_its_case(door: Door, name: str) -> None:
-    assert told(door.ask(name)) == ["10.0.0.1"]
+def test_a_tag_narrows_it_down_whatever_its_case(api: DnsApi, name: str) -> None:
+    assert told(api.ask(name)) == ["10.0.0.1"]
 
 
-def test_a_namespaced_service_is_meant_before_a_tag(door: Door) -> None:
-    door.known.put(instance("team-a", "t", "10.0.1.1", tags=("orders", "blue.orders")))
+def test_a_namespaced_service_is_meant_before_a_tag(api: DnsApi) -> None:
+    api.known.put(instance("team-a", "t", "10.0.1.1", tags=("orders", "blue.orders")))
 
-    assert told(door.ask("orders.team-a.service.waypost")) == ["10.0.1.1"]
+    assert told(api.ask("orders.team-a.service.waypost")) == ["10.0.1.1"]
 
-    door.known.put(instance("team-a/orders", "o", "10.0.1.2", tags=("blue",)))
+    api.known.put(instance("team-a/orders", "o", "10.0.1.2", tags=("blue",)))
 
-    assert told(door.ask("orders.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(door.ask("blue.orders.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(door.ask("_orders._tcp.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(door.ask("team-a.service.waypost")) == ["10.0.1.1"]
+    assert told(api.ask("orders.team-a.service.waypost")) == ["10.0.1.2"]
+    assert told(api.ask("blue.orders.team-a.service.waypost")) == ["10.0.1.2"]
+    assert told(api.ask("_orders._tcp.team-a.service.waypost")) == ["10.0.1.2"]
+    assert told(api.ask("team-a.service.waypost")) == ["10.0.1.1"]
 
 
-def test_srv_tells_ports_and_weights_and_its_targets_resolve(door: Door) -> None:
-    door.known.put(instance("web", "c", "::1", port=8003, weight=7))
+def test_srv_tells_ports_and_weights_and_its_targets_resolve(api: DnsApi) -> None:
+    api.known.put(instance("web", "c", "::1", port=8003, weight=7))
 
-    reply = door.ask("web.service.consul", "SRV", edns=1232)
+    reply = api.ask("web.service.consul", "SRV", edns=1232)
 
     assert told(reply) == [
         "1 1792 8003 00000000000000000000000000000001.addr.consul.",
@@ -69,14 +69,14 @@ def test_srv_tells_ports_and_weights_and_its_targets_resolve(door: Door) -> None
     for record in reply.rr:
         target = str(record.rdata.target)
         kind = "AAAA" if ":" in beside[target] else "A"
-        assert told(door.ask(target, kind)) == [beside[target]]
+        assert told(api.ask(target, kind)) == [beside[target]]
 
 
-def test_weights_with_fractions_keep_their_proportions(door: Door) -> None:
-    door.known.put(instance("half", "a", weight=0.5, port=1))
-    door.known.put(instance("half", "b", weight=2, port=2))
+def test_weights_with_fractions_keep_their_proportions(api: DnsApi) -> None:
+    api.known.put(instance("half", "a", weight=0.5, port=1))
+    api.known.put(instance("half", "b", weight=2, port=2))
 
-    weights = {r.rdata.port: r.rdata.weight for r in door.ask("half.service.waypost", "SRV").rr}
+    weights = {r.rdata.port: r.rdata.weight for r in api.ask("half.service.waypost", "SRV").rr}
 
     assert weights == {1: 16_320, 2: 65_280}
 
@@ -85,12 +85,12 @@ def test_weights_with_fractions_keep_their_proportions(door: Door) -> None:
     "declared", [(1, 2, 5), (1, 255), (10, 30), (100, 200, 300), (0.1, 0.2, 0.5), (1_000, 3_000)]
 )
 def test_haproxy_which_divides_weights_by_256_sees_their_ratio(
-    door: Door, declared: tuple[float, ...]
+    api: DnsApi, declared: tuple[float, ...]
 ) -> None:
     for port, weight in enumerate(declared, 1):
-        door.known.put(instance("mix", f"m{port}", weight=weight, port=port))
+        api.known.put(instance("mix", f"m{port}", weight=weight, port=port))
 
-    told = {r.rdata.port: r.rdata.weight for r in door.ask("mix.service.waypost", "SRV").rr}
+    told = {r.rdata.port: r.rdata.weight for r in api.ask("mix.service.waypost", "SRV").rr}
     read = [-(-told[port] // 256) for port in range(1, len(declared) + 1)]
 
     assert [each / read[0] for each in read] == pytest.approx(
@@ -98,41 +98,41 @@ def test_haproxy_which_divides_weights_by_256_sees_their_ratio(
     )
 
 
-def test_weights_that_are_all_the_same_are_told_as_they_are(door: Door) -> None:
+def test_weights_that_are_all_the_same_are_told_as_they_are(api: DnsApi) -> None:
     for port in (1, 2):
-        door.known.put(instance("even", f"e{port}", weight=7, port=port))
+        api.known.put(instance("even", f"e{port}", weight=7, port=port))
 
-    assert {r.rdata.weight for r in door.ask("even.service.waypost", "SRV").rr} == {7}
+    assert {r.rdata.weight for r in api.ask("even.service.waypost", "SRV").rr} == {7}
 
 
 @pytest.mark.parametrize("health", ["critical", "starting", "draining"])
-def test_what_nobody_should_use_is_left_out(door: Door, health: Health) -> None:
-    door.known.put(instance("web", "b", "10.0.0.2"), health)
+def test_what_nobody_should_use_is_left_out(api: DnsApi, health: Health) -> None:
+    api.known.put(instance("web", "b", "10.0.0.2"), health)
 
-    assert told(door.ask("web.service.waypost")) == ["10.0.0.1"]
+    assert told(api.ask("web.service.waypost")) == ["10.0.0.1"]
 
-    door.known.put(instance("web", "a", "10.0.0.1"), health)
+    api.known.put(instance("web", "a", "10.0.0.1"), health)
 
-    assert code(door.ask("web.service.waypost")) == "NXDOMAIN"
+    assert code(api.ask("web.service.waypost")) == "NXDOMAIN"
 
 
 def test_a_weight_of_nothing_and_a_suspect_are_left_out_and_a_suspect_is_the_last_resort(
-    door: Door,
+    api: DnsApi,
 ) -> None:
-    door.known.put(instance("web", "a", "10.0.0.1", weight=0))
-    door.known.put(instance("web", "c", "10.0.0.3"), suspect=True)
+    api.known.put(instance("web", "a", "10.0.0.1", weight=0))
+    api.known.put(instance("web", "c", "10.0.0.3"), suspect=True)
 
-    assert told(door.ask("web.service.waypost")) == ["10.0.0.2"]
+    assert told(api.ask("web.service.waypost")) == ["10.0.0.2"]
 
-    door.known.drop("web", "b")
+    api.known.drop("web", "b")
 
-    assert told(door.ask("web.service.waypost")) == ["10.0.0.3"]
+    assert told(api.ask("web.service.waypost")) == ["10.0.0.3"]
 
 
-def test_one_that_warns_stays_with_the_least_weight(door: Door) -> None:
-    door.known.put(instance("web", "a", "10.0.0.1", port=8001, weight=9), "warning")
+def test_one_that_warns_stays_with_the_least_weight(api: DnsApi) -> None:
+    api.known.put(instance("web", "a", "10.0.0.1", port=8001, weight=9), "warning")
 
-    weights = {r.rdata.port: r.rdata.weight for r in door.ask("web.service.waypost", "SRV").rr}
+    weights = {r.rdata.port: r.rdata.weight for r in api.ask("web.service.waypost", "SRV").rr}
 
     assert weights == {8001: 1, 8002: 1}
 
@@ -149,8 +149,8 @@ def test_one_that_warns_stays_with_the_least_weight(door: Door) -> None:
         ("ns.waypost", "MX"),
     ],
 )
-def test_a_name_without_the_type_is_no_data(door: Door, name: str, kind: str) -> None:
-    reply = door.ask(name, kind)
+def test_a_name_without_the_type_is_no_data(api: DnsApi, name: str, kind: str) -> None:
+    reply = api.ask(name, kind)
 
     assert (code(reply), reply.rr, len(reply.auth)) == ("NOERROR", [], 1)
     assert reply.auth[0].rtype == QTYPE.SOA
@@ -170,122 +170,122 @@ def test_a_name_without_the_type_is_no_data(door: Door, name: str, kind: str) ->
         "web.connect.consul",
     ],
 )
-def test_a_name_that_is_not_there_says_so_with_the_zone_s_soa(door: Door, name: str) -> None:
-    reply = door.ask(name)
+def test_a_name_that_is_not_there_says_so_with_the_zone_s_soa(api: DnsApi, name: str) -> None:
+    reply = api.ask(name)
 
     assert (code(reply), reply.header.aa) == ("NXDOMAIN", 1)
     assert str(reply.auth[0].rname) == name.rsplit(".", 1)[1] + "."
-    assert reply.auth[0].rdata.times[0] == door.known.revision
+    assert reply.auth[0].rdata.times[0] == api.known.revision
 
 
 @pytest.mark.parametrize("name", ["example.org", ".", "waypost.example", "1.0.0.10.in-addr.arpa"])
-def test_somebody_else_s_name_is_refused(door: Door, name: str) -> None:
-    reply = door.ask(name)
+def test_somebody_else_s_name_is_refused(api: DnsApi, name: str) -> None:
+    reply = api.ask(name)
 
     assert (code(reply), reply.header.aa, reply.auth) == ("REFUSED", 0, [])
 
 
-def test_a_host_name_is_an_alias_and_only_one_is_told(door: Door) -> None:
-    door.known.put(instance("ext", "a", "one.example"))
-    door.known.put(instance("ext", "b", "two.example", weight=3))
+def test_a_host_name_is_an_alias_and_only_one_is_told(api: DnsApi) -> None:
+    api.known.put(instance("ext", "a", "one.example"))
+    api.known.put(instance("ext", "b", "two.example", weight=3))
 
-    seen = Counter(told(door.ask("ext.service.waypost", kind))[0] for kind in ["A", "AAAA"] * 200)
+    seen = Counter(told(api.ask("ext.service.waypost", kind))[0] for kind in ["A", "AAAA"] * 200)
 
     assert set(seen) == {"one.example.", "two.example."}
     assert seen["two.example."] > seen["one.example."]
-    assert told(door.ask("ext.service.waypost", "SRV")) == [
+    assert told(api.ask("ext.service.waypost", "SRV")) == [
         "1 256 80 one.example.",
         "1 768 80 two.example.",
     ]
-    assert door.ask("ext.service.waypost", "TXT").rr == []
+    assert api.ask("ext.service.waypost", "TXT").rr == []
 
 
-def test_addresses_go_before_aliases_and_localhost_is_an_address(door: Door) -> None:
-    door.known.put(instance("mixed", "a", "one.example"))
-    door.known.put(instance("mixed", "b", "localhost"))
-    door.known.put(instance("mixed", "c", "fe80::1%eth0"))
+def test_addresses_go_before_aliases_and_localhost_is_an_address(api: DnsApi) -> None:
+    api.known.put(instance("mixed", "a", "one.example"))
+    api.known.put(instance("mixed", "b", "localhost"))
+    api.known.put(instance("mixed", "c", "fe80::1%eth0"))
 
-    assert told(door.ask("mixed.service.waypost")) == ["127.0.0.1"]
-    assert door.ask("mixed.service.waypost", "AAAA").rr == []
+    assert told(api.ask("mixed.service.waypost")) == ["127.0.0.1"]
+    assert api.ask("mixed.service.waypost", "AAAA").rr == []
 
 
-def test_an_address_of_several_instances_is_told_once(door: Door) -> None:
-    door.known.put(instance("web", "c", "10.0.0.2", port=9000))
+def test_an_address_of_several_instances_is_told_once(api: DnsApi) -> None:
+    api.known.put(instance("web", "c", "10.0.0.2", port=9000))
 
-    assert told(door.ask("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
-    srv = door.ask("web.service.waypost", "SRV", edns=1232)
+    assert told(api.ask("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
+    srv = api.ask("web.service.waypost", "SRV", edns=1232)
     assert len(srv.rr) == 3
     assert len([each for each in srv.ar if each.rtype == QTYPE.A]) == 2
 
 
-def test_any_is_answered_with_the_addresses(door: Door) -> None:
-    assert told(door.ask("web.service.waypost", "ANY")) == ["10.0.0.1", "10.0.0.2"]
+def test_any_is_answered_with_the_addresses(api: DnsApi) -> None:
+    assert told(api.ask("web.service.waypost", "ANY")) == ["10.0.0.1", "10.0.0.2"]
 
 
-def test_the_domain_has_a_name_server_that_resolves(door: Door) -> None:
-    reply = door.ask("waypost", "NS")
+def test_the_domain_has_a_name_server_that_resolves(api: DnsApi) -> None:
+    reply = api.ask("waypost", "NS")
 
     assert told(reply) == ["ns.waypost."]
     assert [str(each.rdata) for each in reply.ar] == ["127.0.0.1"]
-    assert told(door.ask("ns.waypost")) == ["127.0.0.1"]
-    assert door.ask("consul", "SOA").rr[0].rdata.times[0] == door.known.revision
+    assert told(api.ask("ns.waypost")) == ["127.0.0.1"]
+    assert api.ask("consul", "SOA").rr[0].rdata.times[0] == api.known.revision
 
 
-def test_a_node_and_an_address_are_found_backwards_and_forwards(door: Door) -> None:
-    door.known.nodes["db.east"] = ["10.9.0.1", "::9"]
-    door.known.meta["db.east"] = {"rack": "7", "note": "x" * 300}
-    door.known.addresses[b"\x0a\0\0\1"] = ["web", "team-a/orders"]
+def test_a_node_and_an_address_are_found_backwards_and_forwards(api: DnsApi) -> None:
+    api.known.nodes["db.east"] = ["10.9.0.1", "::9"]
+    api.known.meta["db.east"] = {"rack": "7", "note": "x" * 300}
+    api.known.addresses[b"\x0a\0\0\1"] = ["web", "team-a/orders"]
 
-    assert told(door.ask("db.east.node.waypost")) == ["10.9.0.1"]
-    assert told(door.ask("db.east.node.dc1.consul", "AAAA")) == ["::9"]
-    assert told(door.ask("db.east.node.waypost", "TXT")) == [
+    assert told(api.ask("db.east.node.waypost")) == ["10.9.0.1"]
+    assert told(api.ask("db.east.node.dc1.consul", "AAAA")) == ["::9"]
+    assert told(api.ask("db.east.node.waypost", "TXT")) == [
         f'"note={"x" * 250}","{"x" * 50}"',
         '"rack=7"',
     ]
-    assert told(door.ask("1.0.0.10.in-addr.arpa", "PTR")) == [
+    assert told(api.ask("1.0.0.10.in-addr.arpa", "PTR")) == [
         "orders.team-a.service.dc1.consul.",
         "web.service.dc1.consul.",
     ]
 
 
 def test_ttls_are_those_that_were_set() -> None:
-    door = Door(DnsSettings(ttl_s=5, ttls_s={"web": 30}))
-    door.known.put(instance("web", "a"))
-    door.known.put(instance("other", "a"))
+    api = DnsApi(DnsSettings(ttl_s=5, ttls_s={"web": 30}))
+    api.known.put(instance("web", "a"))
+    api.known.put(instance("other", "a"))
 
-    assert door.ask("web.service.waypost").rr[0].ttl == 30
-    assert door.ask("other.service.waypost").rr[0].ttl == 5
-    nobody = door.ask("nobody.service.waypost").auth[0]
+    assert api.ask("web.service.waypost").rr[0].ttl == 30
+    assert api.ask("other.service.waypost").rr[0].ttl == 5
+    nobody = api.ask("nobody.service.waypost").auth[0]
     assert (nobody.ttl, nobody.rdata.times[4]) == (5, 5)
 
 
 def test_a_node_that_heard_nothing_for_long_tells_what_it_knows_and_denies_nothing(
-    door: Door,
+    api: DnsApi,
 ) -> None:
-    assert code(door.ask("nobody.service.waypost")) == "NXDOMAIN"
+    assert code(api.ask("nobody.service.waypost")) == "NXDOMAIN"
 
-    door.known.age_ms = 60_000
+    api.known.age_ms = 60_000
 
-    assert told(door.ask("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
-    assert code(door.ask("nobody.service.waypost")) == "SERVFAIL"
+    assert told(api.ask("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
+    assert code(api.ask("nobody.service.waypost")) == "SERVFAIL"
 
-    door.known.age_ms = 0
+    api.known.age_ms = 0
 
-    assert code(door.ask("nobody.service.waypost")) == "NXDOMAIN"
+    assert code(api.ask("nobody.service.waypost")) == "NXDOMAIN"
 
 
 def test_domain_and_datacenter_have_the_names_that_they_were_given() -> None:
-    door = Door(DnsSettings(domains=("sd.example.org", "consul"), datacenter="eu1"))
-    door.known.put(instance("web", "a", "10.0.0.1", port=8001))
-    door.known.addresses[b"\x0a\0\0\1"] = ["web"]
+    api = DnsApi(DnsSettings(domains=("sd.example.org", "consul"), datacenter="eu1"))
+    api.known.put(instance("web", "a", "10.0.0.1", port=8001))
+    api.known.addresses[b"\x0a\0\0\1"] = ["web"]
 
     for name in ("web.service.sd.example.org", "web.service.eu1.sd.example.org"):
-        assert told(door.ask(name)) == ["10.0.0.1"]
-        (place,) = told(door.ask(name, "SRV"))
-        assert told(door.ask(place.split()[-1])) == ["10.0.0.1"]
-    assert told(door.ask("web.service.eu1.consul")) == ["10.0.0.1"]
-    assert told(door.ask("1.0.0.10.in-addr.arpa", "PTR")) == ["web.service.eu1.sd.example.org."]
-    assert code(door.ask("nobody.service.sd.example.org")) == "NXDOMAIN"
-    assert code(door.ask("web.service.dc1.consul")) == "NXDOMAIN"
-    assert door.ask("web.service.example.org").header.rcode
-    assert told(door.ask("sd.example.org", "NS")) == ["ns.sd.example.org."]
+        assert told(api.ask(name)) == ["10.0.0.1"]
+        (place,) = told(api.ask(name, "SRV"))
+        assert told(api.ask(place.split()[-1])) == ["10.0.0.1"]
+    assert told(api.ask("web.service.eu1.consul")) == ["10.0.0.1"]
+    assert told(api.ask("1.0.0.10.in-addr.arpa", "PTR")) == ["web.service.eu1.sd.example.org."]
+    assert code(api.ask("nobody.service.sd.example.org")) == "NXDOMAIN"
+    assert code(api.ask("web.service.dc1.consul")) == "NXDOMAIN"
+    assert api.ask("web.service.example.org").header.rcode
+    assert told(api.ask("sd.example.org", "NS")) == ["ns.sd.example.org."]

@@ -66,7 +66,7 @@ class Written:
         return self.addresses.get(address, [])
 
 
-class Door:
+class DnsApi:
     """The door without its sockets."""
 
     def __init__(self, settings: DnsSettings | None = None, seed: int = 1) -> None:

@@ -76,7 +76,7 @@ async def test_what_was_registered_is_shown_as_it_was_given(server: Mounted) -> 
     assert (lease["renewalIntervalInSecs"], lease["durationInSecs"]) == (5, 20)
 
 
-async def test_a_registration_is_an_instance_at_every_other_door(server: Mounted) -> None:
+async def test_a_registration_is_an_instance_at_every_other_api(server: Mounted) -> None:
     await register(server)
 
     (instance,) = (await server.ask("/api/v1/services/orders")).json()["instances"]
@@ -87,7 +87,7 @@ async def test_a_registration_is_an_instance_at_every_other_door(server: Mounted
     assert instance["meta"]["eureka.hostName"] == "orders.example"
 
 
-async def test_an_instance_of_another_door_looks_like_one_of_eureka(server: Mounted) -> None:
+async def test_an_instance_of_another_api_looks_like_one_of_eureka(server: Mounted) -> None:
     await server.register(
         "team-a/billing",
         "b-1",
@@ -385,7 +385,7 @@ async def test_an_override_may_be_removed_for_a_status(server: Mounted) -> None:
     await server.ask(ONE, method="PUT")
 
 
-async def test_a_drain_of_another_door_is_an_override_to_out_of_service(server: Mounted) -> None:
+async def test_a_drain_of_another_api_is_an_override_to_out_of_service(server: Mounted) -> None:
     await register(server)
 
     await server.registry.drain("orders", "10.0.0.1:orders:8080", 100)
@@ -614,7 +614,7 @@ async def test_ids_outside_of_our_alphabet_are_served(server: Mounted) -> None:
         await server.ask(f"/eureka/apps/ORDERS/{path}", method="DELETE")
 
 
-async def test_what_other_doors_write_into_its_meta_breaks_no_list(server: Mounted) -> None:
+async def test_what_other_apis_write_into_its_meta_breaks_no_list(server: Mounted) -> None:
     nonsense = {
         f"eureka.{key}": "nonsense"
         for key in (

@@ -144,7 +144,7 @@ def test_our_instance_says_all_of_it(info: InstanceInfo) -> None:
     st.sampled_from(("starting", "passing", "warning", "critical", "draining")),
     st.booleans(),
 )
-def test_an_instance_of_any_door_is_shown_in_both_forms(
+def test_an_instance_of_any_api_is_shown_in_both_forms(
     instance: Instance, health: Any, is_resolvable: bool
 ) -> None:
     record = Record(instance, health, 5, "override: ", False, "", 1)

@@ -85,7 +85,7 @@ async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
     await until(lambda: not world.records("web") and not world.server.registry.status().watchers)
 
 
-async def test_the_door_can_be_closed():
+async def test_the_api_can_be_closed():
     async with mounted(without={"nacos"}) as server:
         assert "nacos" not in server.standalone.addresses
         await server.ask("/nacos/v1/ns/operator/metrics", 404)

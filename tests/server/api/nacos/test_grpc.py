@@ -14,7 +14,7 @@ from tests.server.api.nacos.world import World, until
 from waypost._server.interop.nacos.names import read_name
 
 
-async def test_an_instance_of_another_door_has_its_weight_zone_health_and_meta(world: World):
+async def test_an_instance_of_another_api_has_its_weight_zone_health_and_meta(world: World):
     await world.server.register("dev/web", "a", weight=2.5, zone="east", meta={"k": "v"})
     await world.server.register("dev/web", "b", port=2, health="critical")
     await world.server.register("dev/web", "c", port=3, health="draining")

@@ -41,9 +41,9 @@ async def test_a_client_does_what_its_grants_allow_and_no_more(world: World):
         await peer.ask(f"{kind}Request", 403, **foreign)
     for kind in ("Query", "Publish", "Remove", "BatchListen"):
         await peer.ask(f"Config{kind}Request", 403, **foreign)
-    door = world.server.standalone.listener(HttpListener).server.doors._mounted["nacos"]
+    api = world.server.standalone.listener(HttpListener).server.dispatcher._mounted["nacos"]
     asked = SHOP | {"serviceName": "vault", "accessToken": peer.token}
-    for path, routes in door.router.resources.items():
+    for path, routes in api.router.resources.items():
         for method in routes.methods if "/instance" in path else ():
             await world.http(f"{method} {path}", 403, **asked)
 

@@ -27,7 +27,7 @@ def test_every_name_becomes_one_that_dns_can_express_and_comes_back_as_it_was(na
 
 
 @given(PARTS)
-def test_a_service_from_another_door_is_found_under_the_name_that_is_listed(written):
+def test_a_service_from_another_api_is_found_under_the_name_that_is_listed(written):
     instance = Instance(read_name("", "", written).services[0], "one", "::1", 80)
     assert name_of(instance).includes(instance)
 

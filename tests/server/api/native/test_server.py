@@ -209,7 +209,7 @@ async def test_a_stop_suspects_nobody_and_ends_no_session(world: World) -> None:
 @pytest.mark.parametrize(
     "loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )
-async def test_a_silent_client_is_noticed_by_the_door_itself() -> None:
+async def test_a_silent_client_is_noticed_by_the_api_itself() -> None:
     async with opened() as world:
         peer = await world.connect()
         world.now_ns += int(2.5e9)

@@ -134,7 +134,7 @@ async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted)
     assert turns > 5
 
 
-async def test_a_door_that_is_left_out_answers_nothing() -> None:
+async def test_a_api_that_is_left_out_answers_nothing() -> None:
     async with mounted(without=("prometheus",)) as world:
         answer = await world.ask("/prometheus/sd", 404)
         assert answer.headers["content-type"] == "application/problem+json"

@@ -92,7 +92,7 @@ def test_of_two_hosts_each_has_to_be_known() -> None:
         Hosts().check({"headers": [(b"host", b"localhost"), (b"host", b"evil.example")]})
 
 
-async def test_no_door_answers_a_page_whose_name_was_made_to_point_here(server: Mounted) -> None:
+async def test_no_api_answers_a_page_whose_name_was_made_to_point_here(server: Mounted) -> None:
     await server.register("web", "web-1")
     port = server.standalone.http_address.rpartition(":")[2]
     own = {"host": f"evil.example:{port}", "origin": f"http://evil.example:{port}"}
@@ -130,7 +130,7 @@ async def test_the_machine_answers_to_its_own_name() -> None:
     ],
     ids=str,
 )
-async def test_no_door_lets_a_page_of_another_site_write(
+async def test_no_api_lets_a_page_of_another_site_write(
     server: Mounted, headers: dict[str, str]
 ) -> None:
     for method, path in PATHS:

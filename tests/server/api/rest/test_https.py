@@ -47,7 +47,7 @@ def client_of(
     )
 
 
-async def test_every_door_on_the_http_port_is_served_by_tls(tmp_path: Path) -> None:
+async def test_every_api_on_the_http_port_is_served_by_tls(tmp_path: Path) -> None:
     async with secured(tmp_path) as there, client_of(there) as client:
         await there.register("orders", "o-1")
         paths = ["/api/v1/services/orders", "/v1/catalog/services", "/eureka/apps/orders"]

@@ -100,7 +100,7 @@ async def test_latencies_are_a_cumulative_histogram() -> None:
     assert family.samples["waypost_http_request_seconds_sum", route] == pytest.approx(102.0206)
 
 
-async def test_the_node_and_the_door_are_counted(world: World) -> None:
+async def test_the_node_and_the_api_are_counted(world: World) -> None:
     await world.register("web", "a")
     await world.get(of("web"))
     await world.get(of("web") + "?zone=a")

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.api.rest.world import INSTANCE, World, of
 
-from waypost._server.api.rest.app import JsonDoor
+from waypost._server.api.rest.app import RestApi
 from waypost._server.api.rest.bodies import ID_SCHEMA, SERVICE_SCHEMA
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost.errors import Invalid
@@ -19,7 +19,7 @@ from waypost.model import validate_instance_id, validate_service
 async def test_every_route_is_described_and_nothing_else(world: World) -> None:
     document = await world.get("/openapi.json")
 
-    assert document["paths"].keys() == JsonDoor(world.registry).router.resources.keys()
+    assert document["paths"].keys() == RestApi(world.registry).router.resources.keys()
 
 
 async def test_every_method_is_described_and_nothing_else(world: World) -> None:

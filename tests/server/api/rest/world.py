@@ -7,10 +7,10 @@ from typing import Any
 
 import httpx2
 
-from waypost._server.api.http_server.dispatcher import Doors
+from waypost._server.api.http_server.dispatcher import ApiDispatcher
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.server import HttpServer
-from waypost._server.api.rest.app import JsonDoor
+from waypost._server.api.rest.app import RestApi
 from waypost._server.cluster.bootstrap import NodeConfig, open_node
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -94,7 +94,9 @@ def reading_through(view: type[LocalView]) -> Callable[[Node], NodeRegistry]:
 
 
 def server_of(registry: NodeRegistry, host: str = "127.0.0.1", port: int = 0) -> HttpServer:
-    return HttpServer(Doors(registry, JsonDoor(registry), {}, Hosts()), registry.files, host, port)
+    return HttpServer(
+        ApiDispatcher(registry, RestApi(registry), {}, Hosts()), registry.files, host, port
+    )
 
 
 @asynccontextmanager

@@ -326,7 +326,7 @@ def test_a_port_that_is_taken_is_named_with_the_option() -> None:
     assert "choose another with --xds-port" in done.stderr
 
 
-def test_a_door_that_is_closed_is_not_even_imported() -> None:
+def test_a_api_that_is_closed_is_not_even_imported() -> None:
     code = (
         "import asyncio, sys\n"
         "from waypost._server.config import ServerConfig\n"

@@ -85,7 +85,7 @@ def close_calls(seed: int, count: int) -> Iterator[LogBatch]:
         part = draw.choices(choices, (6, 2, 1, 1), k=draw.randint(1, 3))
         if seed % 2 and draw.random() < 0.3:
             part.insert(0, ActFor("ann", 1, "native", "::1", Quota(3, 3, 1 << 20)))
-        yield LogBatch(int(1.1**number), [part], doors=["native"])
+        yield LogBatch(int(1.1**number), [part], protocols=["native"])
 
 
 def compare(log: Iterator[LogBatch]) -> None:

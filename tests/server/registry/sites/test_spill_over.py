@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from tests.server.api.mounted import mounted
-from tests.server.registry.sites.test_doors import dig
+from tests.server.registry.sites.test_apis import dig
 from tests.server.registry.sites.world import World, ids, until
 from tests.system.security.secured import administer, allow, bearer, line_of
 

@@ -29,7 +29,7 @@ def kill_the_leader(cluster: ClusterProcesses, follower: NodeProcess) -> None:
     asyncio.run(cluster.leader_but(follower.http)).kill()
 
 
-def change_it_by_other_doors(api: Api, until: Any, one: Any, other: Any) -> None:
+def change_it_by_other_apis(api: Api, until: Any, one: Any, other: Any) -> None:
     """An instance comes, is ill, well again, drained, goes and comes back."""
     api.register("web", "n-1", host="127.1.0.7", port=8007)
     until(one, other)
@@ -122,7 +122,7 @@ def story(
     until()
     words.rest(False)
     until("p-1")
-    change_it_by_other_doors(api, until, "p-1", "n-1")
+    change_it_by_other_apis(api, until, "p-1", "n-1")
     assert words.leader() in cluster.addresses
 
     kill_the_leader(cluster, follower)
@@ -146,7 +146,7 @@ def test_traefik(
             traefik.until("web", *servers)
 
         until(one)
-        change_it_by_other_doors(api, until, one, other)
+        change_it_by_other_apis(api, until, one, other)
         kill_the_leader(cluster, follower)
         api.register("web", "n-2", host="127.1.0.8", port=8008)
         until(one, other, third)

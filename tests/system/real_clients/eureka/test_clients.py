@@ -152,7 +152,7 @@ def test_the_java_client_says_how_it_is_and_keeps_to_deltas(
         assert client.log().count("Getting all instance registry info") == whole
 
 
-def test_a_call_by_the_python_client_reaches_a_provider_of_another_door(
+def test_a_call_by_the_python_client_reaches_a_provider_of_another_api(
     cluster: ClusterProcesses, api: Api, tmp_path: Path
 ) -> None:
     with Scraped() as provider:

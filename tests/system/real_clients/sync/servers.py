@@ -258,7 +258,7 @@ class Nacos(Server):
         assert self.ask(method, "/nacos/v3/client/ns/instance", params=where | more)["code"] == 0
 
 
-class NacosDoor(Nacos):
+class NacosApi(Nacos):
     """Waypost's own, so that the scheme is tested where there is no Nacos."""
 
     def command(self) -> list[str]:

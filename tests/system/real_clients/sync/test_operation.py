@@ -16,7 +16,7 @@ from tests.system.real_clients.sync.servers import (
     WAYPOST,
     Consul,
     Etcd,
-    NacosDoor,
+    NacosApi,
     Provider,
     Waypost,
     run_sync,
@@ -135,25 +135,28 @@ def test_a_sync_uses_the_credentials_of_each_side_and_obeys_their_grants(tmp_pat
             server.http.headers["Authorization"] = f"Bearer {line.partition('@')[0]}"
         old.register(Provider("orders", 81))
         old.register(Provider("pay", 82))
-        door = SimpleNamespace(
+        source = SimpleNamespace(
             url=f"consul://127.0.0.1:{old.ports[1]}?tls=true", port=0, directory=old.directory
         )
         ca = f"--from-ca={tmp_path}/ca"
         tokens = [f"--{side}-token-file={tmp_path}/{side}" for side in ("from", "to")]
-        assert "CERTIFICATE_VERIFY_FAILED" in run_sync(door, new, "diff", *tokens).stderr
-        assert run_sync(door, new, "diff", ca, tokens[1]).returncode == 4
-        with sync_of(door, new, ca, *tokens) as sync:
+        assert "CERTIFICATE_VERIFY_FAILED" in run_sync(source, new, "diff", *tokens).stderr
+        assert run_sync(source, new, "diff", ca, tokens[1]).returncode == 4
+        with sync_of(source, new, ca, *tokens) as sync:
             eventually(lambda: "of pay" in sync.log(), sync.log)
             assert (new.resolve("orders"), new.resolve("pay")) == ([81], [])
             assert token not in sync.whole_log()
         new.kill()
-        new.arguments += ("--sync-from", f"{door.url}&ca={tmp_path}/ca&token-file={tmp_path}/from")
+        new.arguments += (
+            "--sync-from",
+            f"{source.url}&ca={tmp_path}/ca&token-file={tmp_path}/from",
+        )
         new.start()
         eventually(lambda: new.resolve("pay") == [82], new.program.log)
 
 
 def test_a_provider_that_returns_to_nacos_at_its_address_is_not_removed(tmp_path: Path) -> None:
-    with NacosDoor(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
+    with NacosApi(tmp_path / "old") as old, Waypost(tmp_path / "new") as new:
         new.register(provider := Provider("orders", 81))
         with sync_of(old, new, "--both-ways"):
             eventually(lambda: old.resolve("orders") == [81])

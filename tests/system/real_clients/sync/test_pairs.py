@@ -11,7 +11,7 @@ from tests.system.real_clients.sync import servers as real
 from tests.system.real_clients.sync.servers import Provider, Server, Waypost, run_sync, sync_of
 
 CHANGES = 1_000
-ALONE = "Consul Dubbo Dynamo Etcd Eureka GoZero Kubernetes Nacos NacosDoor Waypost Zookeeper"
+ALONE = "Consul Dubbo Dynamo Etcd Eureka GoZero Kubernetes Nacos NacosApi Waypost Zookeeper"
 PAIRS = [f"{name}-Waypost" for name in ALONE.split()]
 PAIRS += ["Consul-Eureka", "Etcd-Spring", "Kubernetes-Consul", "Nacos-Zookeeper"]
 
@@ -109,7 +109,7 @@ def test_both_ends_are_equal_after_random_changes_and_crashes(pair: str, tmp_pat
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
-    "kind", ["Consul", "Etcd", "Eureka", "Kubernetes", "Nacos", "NacosDoor", "Spring", "Dubbo"]
+    "kind", ["Consul", "Etcd", "Eureka", "Kubernetes", "Nacos", "NacosApi", "Spring", "Dubbo"]
 )
 def test_an_instance_keeps_its_fields_on_its_way_through_another_registry(
     kind: str, tmp_path: Path

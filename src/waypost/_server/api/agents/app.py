@@ -12,7 +12,7 @@ import msgspec
 from starlette.requests import Request
 
 from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.http_server.app import Answer, Handler, HttpDoor, WholeAnswer
+from waypost._server.api.http_server.app import Answer, Handler, HttpApi, WholeAnswer
 from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.registry.views.interface import ReadView
@@ -30,7 +30,7 @@ _HOST: Final = re.compile(r"[\w.:\[\]-]{1,260}", re.ASCII)
 _T = TypeVar("_T")
 
 
-class DirectoryDoor(HttpDoor[Route[Handler]]):
+class DirectoryApi(HttpApi[Route[Handler]]):
     """A door whose handlers are its own methods, not yet bound, so that a copy can use them."""
 
     preflight = WholeAnswer(204, _CORS, b"")

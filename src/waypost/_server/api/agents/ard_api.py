@@ -13,7 +13,7 @@ from msgspec import Meta
 from starlette.requests import Request
 
 from waypost._server.api.agents.app import (
-    DirectoryDoor,
+    DirectoryApi,
     cursor_at,
     document,
     json_answer,
@@ -67,17 +67,17 @@ class _Exploration(msgspec.Struct, rename="camel"):
     query: ArdQuery | None = None
 
 
-class ArdDoor(DirectoryDoor):
+class ArdApi(DirectoryApi):
     """What is mounted under ``/.well-known``, ``/search``, ``/explore`` and ``/agents``."""
 
     def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
         routes: list[Route[Handler]] = [
-            Route("GET", "/.well-known/ard.json", ArdDoor._manifest),
-            Route("GET", "/.well-known/ai-catalog.json", ArdDoor._catalog),
-            Route("POST", "/search", ArdDoor._search),
-            Route("POST", "/explore", ArdDoor._explore),
-            Route("GET", "/agents", ArdDoor._list),
-            Route("GET", "/agents/{identifier}", ArdDoor._one),
+            Route("GET", "/.well-known/ard.json", ArdApi._manifest),
+            Route("GET", "/.well-known/ai-catalog.json", ArdApi._catalog),
+            Route("POST", "/search", ArdApi._search),
+            Route("POST", "/explore", ArdApi._explore),
+            Route("GET", "/agents", ArdApi._list),
+            Route("GET", "/agents/{identifier}", ArdApi._one),
         ]
         super().__init__(Router(with_heads(routes)), reads, directory)
 
@@ -164,7 +164,7 @@ async def _read(request: Request, kind: type[_T]) -> _T:
     try:
         return msgspec.json.decode(await read_body(request, _BODY_BYTES_MAX), type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise Invalid(f"body: {error}: see docs/doors/agents.md", field="body") from None
+        raise Invalid(f"body: {error}: see docs/apis/agents.md", field="body") from None
 
 
 def _paged(

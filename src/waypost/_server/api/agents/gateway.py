@@ -4,7 +4,7 @@ from starlette.requests import Request
 
 from waypost._protocol.agents.descriptions import AgentProtocol
 from waypost._protocol.agents.mcp_messages import JsonRpc
-from waypost._server.api.agents.app import DirectoryDoor, document
+from waypost._server.api.agents.app import DirectoryApi, document
 from waypost._server.api.agents.cards import SERVER_CARD, agent_card, server_card
 from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.listings import Listing
@@ -15,14 +15,14 @@ from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.registry.views.interface import ReadView
 
 
-class CardsDoor(DirectoryDoor):
+class CardsApi(DirectoryApi):
     """The routes under ``/mcp`` and ``/a2a``."""
 
     def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
         routes: list[Route[Handler]] = [
-            Route("GET", "/mcp/{name}/server-card", CardsDoor._server_card),
-            Route("GET", "/mcp/{name}/versions/{version}/server-card", CardsDoor._server_card),
-            Route("GET", "/a2a/{agent}/.well-known/agent-card.json", CardsDoor._agent_card),
+            Route("GET", "/mcp/{name}/server-card", CardsApi._server_card),
+            Route("GET", "/mcp/{name}/versions/{version}/server-card", CardsApi._server_card),
+            Route("GET", "/a2a/{agent}/.well-known/agent-card.json", CardsApi._agent_card),
         ]
         super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), reads, directory)
 

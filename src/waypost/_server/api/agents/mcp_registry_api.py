@@ -10,7 +10,7 @@ import msgspec
 from starlette.requests import Request
 
 from waypost._server.api.agents.app import (
-    DirectoryDoor,
+    DirectoryApi,
     cursor_at,
     document,
     json_answer,
@@ -73,19 +73,19 @@ def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_Server
     return list(found.values())
 
 
-class McpRegistryDoor(DirectoryDoor):
+class McpRegistryApi(DirectoryApi):
     """What is mounted under ``/v0.1`` and ``/v0``."""
 
     def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
-        door, one = McpRegistryDoor, "/servers/{name}/versions/{version}"
+        api, one = McpRegistryApi, "/servers/{name}/versions/{version}"
         paths: list[tuple[str, str, Handler]] = [
-            ("GET", "/servers", door._list),
-            ("GET", "/servers/{name}", door._one),  # removed from the API, and still asked for
-            ("GET", "/servers/{name}/versions", door._versions),
-            ("GET", one, door._one),
-            ("PUT", one, door._refuse),
-            ("DELETE", one, door._refuse),
-            ("POST", "/publish", door._refuse),
+            ("GET", "/servers", api._list),
+            ("GET", "/servers/{name}", api._one),  # removed from the API, and still asked for
+            ("GET", "/servers/{name}/versions", api._versions),
+            ("GET", one, api._one),
+            ("PUT", one, api._refuse),
+            ("DELETE", one, api._refuse),
+            ("POST", "/publish", api._refuse),
         ]
         routes = [Route(verb, v + path, do) for v in ("/v0.1", "/v0") for verb, path, do in paths]
         super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), reads, directory)

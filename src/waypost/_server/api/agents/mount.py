@@ -1,19 +1,19 @@
 """The three APIs for agents, which share one directory."""
 
-from waypost._server.api.agents.app import DirectoryDoor
-from waypost._server.api.agents.ard_api import ArdDoor
+from waypost._server.api.agents.app import DirectoryApi
+from waypost._server.api.agents.ard_api import ArdApi
 from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.agents.gateway import CardsDoor
-from waypost._server.api.agents.mcp_registry_api import McpRegistryDoor
+from waypost._server.api.agents.gateway import CardsApi
+from waypost._server.api.agents.mcp_registry_api import McpRegistryApi
 from waypost._server.registry.views.interface import ReadView
 
 
-def agents_doors(reads: ReadView, domain: str) -> dict[str, DirectoryDoor]:
+def agents_apis(reads: ReadView, domain: str) -> dict[str, DirectoryApi]:
     """The doors by the first segment of their paths."""
     directory = AgentDirectory(reads, domain or "waypost.internal")
-    doors = (
-        McpRegistryDoor(reads, directory),
-        ArdDoor(reads, directory),
-        CardsDoor(reads, directory),
+    apis = (
+        McpRegistryApi(reads, directory),
+        ArdApi(reads, directory),
+        CardsApi(reads, directory),
     )
-    return {path.split("/")[1]: door for door in doors for path in door.router.resources}
+    return {path.split("/")[1]: api for api in apis for path in api.router.resources}

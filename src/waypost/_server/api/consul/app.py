@@ -19,7 +19,7 @@ from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.routes import ROUTES, redirected
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.consul.unsupported import why_absent
-from waypost._server.api.http_server.app import Answer, HttpDoor, WholeAnswer
+from waypost._server.api.http_server.app import Answer, HttpApi, WholeAnswer
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
@@ -36,7 +36,7 @@ _PLAIN: Final = {
 }
 
 
-class ConsulDoor(HttpDoor[Route[Handler]]):
+class ConsulApi(HttpApi[Route[Handler]]):
     """The application of one node."""
 
     name = "consul"
@@ -47,7 +47,7 @@ class ConsulDoor(HttpDoor[Route[Handler]]):
         self._registry = registry
         self.state = ConsulState(self.reads, address, datacenter)
 
-    def seen_by(self, reads: ReadView) -> "ConsulDoor":
+    def seen_by(self, reads: ReadView) -> "ConsulApi":
         """Return a copy that reads through a filtered view."""
         seen = copy.copy(self)
         seen.reads = reads

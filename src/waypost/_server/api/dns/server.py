@@ -33,7 +33,7 @@ from waypost._server.api.dns.replies import Alias, Replies
 from waypost._server.api.dns.reply_rate import ReplyRate
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.zone import Zone
-from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 
@@ -89,7 +89,7 @@ class DnsServer:
         return address
 
     def start_tls(
-        self, port: int, certificate: DoorCertificate, handshakes: HandshakeQueue
+        self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> tuple[str, int]:
         """Listen for DNS over TLS (RFC 7858), too; otherwise like ``start``."""
         context = partial(certificate.context, "dot")

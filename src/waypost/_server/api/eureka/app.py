@@ -33,7 +33,7 @@ from waypost._server.api.eureka.catalog_view import (
     pack,
 )
 from waypost._server.api.eureka.xml import parse
-from waypost._server.api.http_server.app import Answer, Handler, HttpDoor, LongAnswer
+from waypost._server.api.http_server.app import Answer, Handler, HttpApi, LongAnswer
 from waypost._server.api.http_server.errors import BodyTooLarge, UnknownRoute
 from waypost._server.api.http_server.requests import BODY_BYTES_MAX, query_pairs, read_body
 from waypost._server.api.http_server.router import Route, Router, with_heads
@@ -72,7 +72,7 @@ class _Posted(msgspec.Struct, frozen=True, gc=False):
     instance: dict[str, Any]
 
 
-class EurekaDoor(HttpDoor[Route[Handler]]):
+class EurekaApi(HttpApi[Route[Handler]]):
     """What is mounted under ``/eureka``."""
 
     name = "eureka"
@@ -100,10 +100,10 @@ class EurekaDoor(HttpDoor[Route[Handler]]):
         self.registry = registry
         self._view = CatalogView(self.reads) if view is None else view
 
-    def seen_by(self, reads: ReadView) -> "EurekaDoor":
+    def seen_by(self, reads: ReadView) -> "EurekaApi":
         """Who sees all services is told what is kept for everybody: it tells nothing of checks."""
         view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
-        return EurekaDoor(self.registry, reads, view)
+        return EurekaApi(self.registry, reads, view)
 
     def path_of(self, scope: Scope) -> str:
         """The path below ``/eureka`` or ``/eureka/v2``, without a slash at its end.

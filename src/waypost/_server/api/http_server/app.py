@@ -96,7 +96,7 @@ _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _Route = TypeVar("_Route", bound=AnyRoute)
 
 
-class HttpDoor(ABC, Generic[_Route]):
+class HttpApi(ABC, Generic[_Route]):
     """Takes a request to its handler, and answers with its result or an error."""
 
     name = "http"

@@ -46,7 +46,7 @@ class HttpConnection(asyncio.Protocol):
         """All requests are the ``operator``'s, if the connection has proved one."""
         self._server = server
         self._scheme = "https" if is_tls else "http"
-        self._doors = server.doors
+        self._dispatcher = server.dispatcher
         self._loop = asyncio.get_running_loop()
         self._parser = httptools.HttpRequestParser(self)
         self._transport: asyncio.Transport | None = None
@@ -77,7 +77,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        visitor = self._doors.visitors.enter_by("http", transport)
+        visitor = self._dispatcher.visitors.enter_by("http", transport)
         self._common |= {
             "client": (visitor.address, 0),
             "visitor": visitor,
@@ -166,9 +166,9 @@ class HttpConnection(asyncio.Protocol):
         scope = self._server.repeated.get(data)
         if scope is None:
             return False
-        if self._doors.mode != "open":
+        if self._dispatcher.mode != "open":
             scope = {**scope, **self._common}
-        answer = self._doors.at_once(scope)
+        answer = self._dispatcher.at_once(scope)
         if isinstance(answer, WholeAnswer):
             self.write([head_of_repeated(answer), answer.body])
             self._idle_since_s = self._loop.time()
@@ -254,7 +254,7 @@ class HttpConnection(asyncio.Protocol):
             exchange = self._exchanges[0]
             if exchange.task is not None:
                 break
-            answer = None if exchange.has_body else self._doors.at_once(exchange.scope)
+            answer = None if exchange.has_body else self._dispatcher.at_once(exchange.scope)
             if answer is None:
                 exchange.task = self._loop.create_task(self._answer(exchange))
                 break
@@ -281,7 +281,7 @@ class HttpConnection(asyncio.Protocol):
 
     async def _answer(self, exchange: Exchange) -> None:
         try:
-            await self._doors(exchange.scope, exchange.receive, exchange.send)
+            await self._dispatcher(exchange.scope, exchange.receive, exchange.send)
         except Exception as error:
             log.error("a request failed by our own mistake", exc_info=error)
         finally:

@@ -9,7 +9,7 @@ from starlette.responses import PlainTextResponse
 from starlette.types import Message, Receive, Scope, Send
 
 from waypost._protocol.identities import Grants, Mode
-from waypost._server.api.http_server.app import AtOnce, HttpDoor
+from waypost._server.api.http_server.app import AtOnce, HttpApi
 from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
@@ -17,24 +17,24 @@ from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token, token_of
 from waypost._server.registry.auth.connections import Visitor
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
-from waypost._server.registry.auth.principals import CALLER, DOOR, Caller
+from waypost._server.registry.auth.principals import CALLER, PROTOCOL, Caller
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unauthenticated, WaypostError
 
-AnyDoor = HttpDoor[Any]
+AnyApi = HttpApi[Any]
 _FOR_EVERYBODY: Final = ("/healthz", "/readyz")
 SEEN_MAX: Final = 2_048
 """How many doors are kept as somebody may see them; beyond that, all are dropped."""
 
 
-class Doors:
+class ApiDispatcher:
     """All doors on the HTTP port of one node."""
 
     def __init__(
         self,
         registry: NodeRegistry,
-        main: AnyDoor,
-        mounted: Mapping[str, AnyDoor],
+        main: AnyApi,
+        mounted: Mapping[str, AnyApi],
         hosts: Hosts,
         proxies: Proxies | None = None,
     ) -> None:
@@ -50,7 +50,7 @@ class Doors:
         self.visitors = registry.visitors
         self._requests: dict[asyncio.Task[object], tuple[Caller | None, Grants | None]] = {}
         """Those that are not over yet, whose they are, and what he could do when they began."""
-        self._seen: dict[tuple[str, AnyDoor], AnyDoor] = {}
+        self._seen: dict[tuple[str, AnyApi], AnyApi] = {}
         """Doors as somebody may see them, by the name of his identity."""
         self.mode: Mode = "open"
 
@@ -59,47 +59,47 @@ class Doors:
         try:
             if self.mode == "open":
                 self._hosts.check(scope)
-                return self._door(scope).at_once(scope)
+                return self._api_for(scope).at_once(scope)
             if scope["method"] != "GET" or scope["path"] in _FOR_EVERYBODY:
                 return None
-            if self._door(scope).has_login:
+            if self._api_for(scope).has_login:
                 return None
             caller = self._caller_of(self._proxies.as_sent(scope))
-            return self._seen_by(caller, self._door(scope)).at_once(scope)
+            return self._seen_by(caller, self._api_for(scope)).at_once(scope)
         except WaypostError:
             return None
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer one request."""
-        door = self._door(scope)
-        if door.preflight is not None and scope["method"] == "OPTIONS":
-            await door.preflight(scope, receive, send)
+        api = self._api_for(scope)
+        if api.preflight is not None and scope["method"] == "OPTIONS":
+            await api.preflight(scope, receive, send)
             return
         if self._proxies.networks:
             scope = self._proxies.as_sent(scope)
         try:
-            has_login = door.has_login and self.mode != "open"
-            proofs = await door.proofs_of(Request(scope, receive)) if has_login else []
+            has_login = api.has_login and self.mode != "open"
+            proofs = await api.proofs_of(Request(scope, receive)) if has_login else []
             caller = self._caller_of(scope, proofs)
         except ClientGone:
             return
         except WaypostError as error:
             if self.mode != "open":
                 scope["visitor"].note_refusal(error)
-            await door.error_answer(error)(scope, receive, send)
+            await api.error_answer(error)(scope, receive, send)
             return
         task = asyncio.current_task()
         assert task is not None
         self._requests[task] = caller, None if caller is None else caller.identity.grants
         CALLER.set(caller)  # also to None: a task begins with the context of the request before it
-        DOOR.set(door.name)
+        PROTOCOL.set(api.name)
         try:
             if caller is not None:
                 await self._answer_caller(caller, scope, receive, send)
             elif self.mode == "enforced":
                 await self._one_word(scope["path"])(scope, receive, send)
             else:
-                await door(scope, receive, send)
+                await api(scope, receive, send)
         finally:
             del self._requests[task]
 
@@ -138,7 +138,7 @@ class Doors:
             await send(message)
 
         try:
-            await self._seen_by(caller, self._door(scope))(scope, receive_counted, send_noted)
+            await self._seen_by(caller, self._api_for(scope))(scope, receive_counted, send_noted)
         finally:
             if usage is not None:
                 usage.give_back(UNFINISHED, taken)
@@ -150,16 +150,16 @@ class Doors:
         is_ready, _ = self._registry.is_ready()
         return PlainTextResponse("ready\n") if is_ready else PlainTextResponse("busy\n", 503)
 
-    def _seen_by(self, caller: Caller | None, door: AnyDoor) -> AnyDoor:
+    def _seen_by(self, caller: Caller | None, api: AnyApi) -> AnyApi:
         """The door as a caller may see it: the same for all of his requests."""
         if caller is None or caller.identity.grants.admin:
-            return door
-        key = caller.identity.name, door
+            return api
+        key = caller.identity.name, api
         seen = self._seen.get(key)
         if seen is None:
             if len(self._seen) >= SEEN_MAX:
                 self._seen.clear()
-            seen = self._seen[key] = door.seen_by(self._registry.view(caller))
+            seen = self._seen[key] = api.seen_by(self._registry.view(caller))
         return seen
 
     def obey(self, mode: Mode) -> None:
@@ -178,14 +178,14 @@ class Doors:
 
     def close(self) -> None:
         """Let every door answer what waits there, and end its streams."""
-        for door in (self._main, *self._mounted.values()):
-            door.close()
+        for api in (self._main, *self._mounted.values()):
+            api.close()
 
     def abandon(self) -> None:
         """Drop the requests that are not over yet."""
         for task in self._requests:
             task.cancel()
 
-    def _door(self, scope: Scope) -> AnyDoor:
+    def _api_for(self, scope: Scope) -> AnyApi:
         path: str = scope["path"]
         return self._mounted.get(path.lstrip("/").partition("/")[0], self._main)

@@ -73,7 +73,7 @@ class _FirstBytes(asyncio.Protocol):
             transport.write(server.line(uid).encode())
             transport.close()
         elif uid is not None and server.http is not None:
-            operator = OperatorCaller(server.node, door=SOCKET, uid=uid)
+            operator = OperatorCaller(server.node, protocol=SOCKET, uid=uid)
             connection = HttpConnection(server.http, operator=operator)
             transport.set_protocol(connection)
             connection.connection_made(transport)

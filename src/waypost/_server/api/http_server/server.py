@@ -8,10 +8,10 @@ from functools import partial
 from typing import Final
 
 from waypost._server.api.http_server.connection import HttpConnection
-from waypost._server.api.http_server.dispatcher import Doors
+from waypost._server.api.http_server.dispatcher import ApiDispatcher
 from waypost._server.api.http_server.repeated import RepeatedRequests
 from waypost._server.api.http_server.requests import HEAD_BYTES_MAX, URL_BYTES_MAX
-from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.transport.fd_limits import Files
 from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, TlsListener, listen
 
@@ -37,7 +37,7 @@ class HttpServer:
 
     def __init__(
         self,
-        doors: Doors,
+        dispatcher: ApiDispatcher,
         files: Files,
         host: str,
         port: int,
@@ -45,7 +45,7 @@ class HttpServer:
     ) -> None:
         """Where any free port is asked for, it looks for one that ``suits``."""
         self._suits = suits
-        self.doors = doors
+        self.dispatcher = dispatcher
         self._files = files
         self.connections: set[HttpConnection] = set()
         self.repeated = RepeatedRequests()
@@ -75,13 +75,13 @@ class HttpServer:
         return address
 
     def start_tls(
-        self, port: int, certificate: DoorCertificate, handshakes: HandshakeQueue
+        self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> tuple[str, int]:
         """Listen for TLS, too, on a port of its own; otherwise like ``start``."""
         make = partial(HttpConnection, self, is_tls=True)
         self._tls_listener = TlsListener(self._listen(port), handshakes, certificate.context, make)
         address = self._tls_listener.address
-        self.doors.visitors.ways_to_tls["http"] = (
+        self.dispatcher.visitors.ways_to_tls["http"] = (
             f"use https and port {address[1]}, and let the client trust the certificate that "
             "'waypost ca' prints"
         )
@@ -104,7 +104,7 @@ class HttpServer:
         if self._server is None:
             return
         self.is_closing = True
-        self.doors.close()
+        self.dispatcher.close()
         self._server.close()
         if self._tls_listener is not None:
             self._tls_listener.close()
@@ -113,7 +113,7 @@ class HttpServer:
             for connection in list(self.connections):
                 connection.close()
             await asyncio.sleep(_STEP_S)
-        self.doors.abandon()
+        self.dispatcher.abandon()
         if self.connections:
             log.info("%d clients do not read their last answers", len(self.connections))
         for connection in list(self.connections):

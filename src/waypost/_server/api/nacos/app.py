@@ -16,7 +16,7 @@ from starlette.types import Scope
 
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
-from waypost._server.api.http_server.app import Answer, HttpDoor, WholeAnswer
+from waypost._server.api.http_server.app import Answer, HttpApi, WholeAnswer
 from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import sent_token
@@ -61,7 +61,7 @@ class _Envelope(msgspec.Struct, frozen=True, gc=False):
     data: object = None
 
 
-class NacosDoor(HttpDoor[_Route]):
+class NacosApi(HttpApi[_Route]):
     """What is mounted under ``/nacos``."""
 
     name = "nacos"

@@ -31,7 +31,7 @@ from waypost._server.catalog.permissions import session_of
 from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ephemeral
 from waypost._server.interop.nacos.names import NacosName
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
-from waypost._server.registry.auth.principals import CALLER, DOOR, Caller
+from waypost._server.registry.auth.principals import CALLER, PROTOCOL, Caller
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.operations.services import write_for
 from waypost._server.registry.writes.errors import unwrap
@@ -239,7 +239,7 @@ class ConnectedClient(GrpcConnection):
 
     async def _answer_later(self, call: int, request: Message, caller: Caller | None) -> None:
         CALLER.set(caller)
-        DOOR.set(NACOS)
+        PROTOCOL.set(NACOS)
         try:
             self.respond(call, success(type(request), **await self._perform(request, caller)))
         except WaypostError as error:
@@ -344,7 +344,7 @@ class ConnectedClient(GrpcConnection):
 
     async def _register_again(self) -> None:
         assert self._standby is not None
-        DOOR.set(NACOS)
+        PROTOCOL.set(NACOS)
         await self._writes.wait_for_offers()
         due = self._standby.take_due()
         try:
@@ -406,7 +406,7 @@ class ConnectedClient(GrpcConnection):
         return self._sessions[caller]
 
     async def _end_sessions(self) -> None:
-        DOOR.set(NACOS)
+        PROTOCOL.set(NACOS)
         for caller, session in list(self._sessions.items()):
             with contextlib.suppress(WaypostError):  # then its lease ends it
                 await write_for(self._node, caller, [Detach(session)])

@@ -220,7 +220,7 @@ def _read_metadata(metadata: bytes) -> Header:
     fields = FieldValues(metadata, _FIELDS_MAX)
     name = fields.octets(_TYPE).decode("latin-1")
     if name not in _TYPES:
-        raise NotServed(f"{name[:80]!r} is not served: docs/doors/nacos.md lists what Waypost has")
+        raise NotServed(f"{name[:80]!r} is not served: docs/apis/nacos.md lists what Waypost has")
     pairs = [FieldValues(each, 2) for each in fields.repeated(_HEADERS)]
     headers = {pair.octets(_KEY).lower(): pair.octets(_VALUE) for pair in pairs}
     return Header(_TYPES[name], headers.get(b"accesstoken", b"").decode("latin-1"))

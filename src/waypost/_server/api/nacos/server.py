@@ -12,7 +12,7 @@ from waypost._server.api.nacos.connected_client import NACOS, ConnectedClient
 from waypost._server.api.nacos.grpc_connection import Stages
 from waypost._server.api.nacos.registrations import Registrations
 from waypost._server.api.nacos.subscriptions import Pusher
-from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
@@ -64,7 +64,7 @@ class NacosServer:
         return address
 
     def start_tls(
-        self, https_port: int, certificate: DoorCertificate, handshakes: HandshakeQueue
+        self, https_port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> None:
         self.node.visitors.ways_to_tls[NACOS] = (
             f"turn on TLS, give the client port {https_port}, and let it trust the certificate "

@@ -51,7 +51,6 @@ class NativeConnection(asyncio.Protocol):
 
     __slots__ = (
         "_conversation",
-        "_door",
         "_held_back",
         "_is_leaving",
         "_is_open",
@@ -62,6 +61,7 @@ class NativeConnection(asyncio.Protocol):
         "_opened_ns",
         "_outbox",
         "_reader",
+        "_server",
         "_under_way",
         "_unfinished_bytes",
         "_unsent",
@@ -74,9 +74,9 @@ class NativeConnection(asyncio.Protocol):
         "visitor",
     )
 
-    def __init__(self, node: Node, registry: NodeRegistry, door: "NativeServer") -> None:
+    def __init__(self, node: Node, registry: NodeRegistry, server: "NativeServer") -> None:
         self._node = node
-        self._door = door
+        self._server = server
         self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
         self._conversation = Conversation(self, node, registry)
         self._held_back: list[Frame] = []
@@ -111,7 +111,7 @@ class NativeConnection(asyncio.Protocol):
         self._is_open = True
         self.is_tls = transport.get_extra_info("ssl_object") is not None
         self.visitor = self._node.visitors.enter_by(NATIVE, transport)
-        self._door.entered(self)
+        self._server.entered(self)
         self._node.clients.connected()
 
     def data_received(self, data: bytes) -> None:
@@ -163,7 +163,7 @@ class NativeConnection(asyncio.Protocol):
         self._reader = FrameReader(0)
         self._count_unfinished(0)
         self.visitor.leave()
-        self._door.left(self)
+        self._server.left(self)
         self._node.clients.disconnected()
 
     # Taking what came
@@ -331,7 +331,7 @@ class NativeConnection(asyncio.Protocol):
             return
         # A call of the transport costs more than most answers do, above all by TLS.
         if not self._outbox:
-            self._door.flush_soon(self)
+            self._server.flush_soon(self)
         self._outbox += encode_frame(kind, frame_id, body)
         if len(self._outbox) >= _RECORD_BYTES:
             self.flush()

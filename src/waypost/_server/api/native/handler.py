@@ -38,13 +38,14 @@ from waypost._protocol.commands import (
     SetHealth,
     encode_part,
 )
+from waypost._protocol.diagnostics import encode_history
 from waypost._protocol.health_checks import SEVERITIES, validate_checks
 from waypost._server.api.native.backup import Backup
 from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog import speedups
 from waypost._server.catalog.permissions import session_of
 from waypost._server.registry.auth.connections import NATIVE
-from waypost._server.registry.auth.principals import CALLER, DOOR, Caller, caller_of
+from waypost._server.registry.auth.principals import CALLER, PROTOCOL, Caller, caller_of
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
@@ -369,7 +370,7 @@ class Conversation:
         insight = self._registry.insight
         match ask.what:
             case "history":
-                return msgspec.json.encode(await insight.history(ask))
+                return encode_history(await insight.history(ask))
             case "at":
                 return msgspec.json.encode(
                     await insight.service_at(validate_service(ask.service), ask.time_ms)
@@ -628,7 +629,7 @@ class Conversation:
 
         async def run() -> None:
             CALLER.set(self._caller)
-            DOOR.set(NATIVE)
+            PROTOCOL.set(NATIVE)
             try:
                 self._connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:

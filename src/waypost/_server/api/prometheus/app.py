@@ -13,7 +13,7 @@ from starlette.requests import Request
 
 from waypost._protocol.queries import select
 from waypost._protocol.wire import Resolve
-from waypost._server.api.http_server.app import Handler, HttpDoor, LongAnswer
+from waypost._server.api.http_server.app import Handler, HttpApi, LongAnswer
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import Parameters
 from waypost._server.api.http_server.router import Route, Router, with_heads
@@ -29,15 +29,15 @@ HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("any", "resolvable", *HEALTHS
 _encode = msgspec.json.Encoder().encode
 
 
-class PrometheusDoor(HttpDoor[Route[Handler]]):
+class PrometheusApi(HttpApi[Route[Handler]]):
     """What is mounted under ``/prometheus``."""
 
     def __init__(self, reads: ReadView) -> None:
         super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), reads)
 
-    def seen_by(self, reads: ReadView) -> "PrometheusDoor":
+    def seen_by(self, reads: ReadView) -> "PrometheusApi":
         """Nothing is kept."""
-        return PrometheusDoor(reads)
+        return PrometheusApi(reads)
 
     def unknown_route(self, path: str) -> UnknownRoute:
         """Say what is served."""

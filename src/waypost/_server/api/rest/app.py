@@ -15,7 +15,7 @@ from starlette.types import Scope
 
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.queries import select
-from waypost._server.api.http_server.app import Answer, AtOnce, Headers, HttpDoor, WholeAnswer
+from waypost._server.api.http_server.app import Answer, AtOnce, Headers, HttpApi, WholeAnswer
 from waypost._server.api.http_server.cache import Cache
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import Parameters, read_body
@@ -51,7 +51,7 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
     headers: Headers
 
 
-class JsonDoor(HttpDoor[Operation]):
+class RestApi(HttpApi[Operation]):
     """The JSON API of one node."""
 
     def __init__(self, registry: NodeRegistry) -> None:
@@ -67,7 +67,7 @@ class JsonDoor(HttpDoor[Operation]):
         self.openapi = document(OPERATIONS)
         """The document of this very door."""
 
-    def seen_by(self, reads: ReadView) -> "JsonDoor":
+    def seen_by(self, reads: ReadView) -> "RestApi":
         """Share all that is kept: it is kept by service, and tells nothing of checks."""
         seen = copy.copy(self)
         seen.reads = reads

@@ -356,7 +356,7 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     ] = None
     mcp: Annotated[
         dict[str, Any] | None,
-        _told("An MCP server's server.json; see docs/doors/agents.md."),
+        _told("An MCP server's server.json; see docs/apis/agents.md."),
     ] = None
     a2a: Annotated[dict[str, Any] | None, _told("An agent's card.")] = None
 

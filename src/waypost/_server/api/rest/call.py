@@ -13,7 +13,7 @@ from waypost._server.api.rest.bodies import Registration
 from waypost.model import Instance, validate_instance_id, validate_service
 
 if TYPE_CHECKING:
-    from waypost._server.api.rest.app import JsonDoor
+    from waypost._server.api.rest.app import RestApi
 
 
 class Call:
@@ -23,8 +23,8 @@ class Call:
     """
 
     __slots__ = (
+        "api",
         "check",
-        "door",
         "file",
         "id",
         "name",
@@ -36,11 +36,11 @@ class Call:
     )
 
     def __init__(
-        self, door: "JsonDoor", request: Request, parameters: Mapping[str, str], query: Parameters
+        self, api: "RestApi", request: Request, parameters: Mapping[str, str], query: Parameters
     ) -> None:
-        self.door = door
-        self.registry = door.registry
-        self.reads = door.reads
+        self.api = api
+        self.registry = api.registry
+        self.reads = api.reads
         self.request = request
         self.query = query
         self.name = parameters.get("service", "")

@@ -13,7 +13,7 @@ from starlette.responses import Response
 
 from waypost._protocol.commands import DropKey, PutKey
 from waypost._protocol.identities import grants_text
-from waypost._protocol.json_views import InstanceView, instance_view
+from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
 from waypost._protocol.queries import select
 from waypost._protocol.timestamps import read_moment
 from waypost._protocol.wire import AUDIT, AccessAsk, Inspect
@@ -222,4 +222,6 @@ async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
         line for piece in call.registry.identities.audit(86_400_000) for line in piece.splitlines()
     )
     last = await asyncio.to_thread(deque[bytes], lines, LISTED_MAX)
-    return json_answer(AuditAnswer([msgspec.json.decode(line) for line in reversed(last)]))
+    return json_answer(
+        AuditAnswer([msgspec.json.decode(audit_line_view(line)) for line in reversed(last)])
+    )

@@ -266,7 +266,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
     services = frozenset(map(validate_service, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
     since = call.query.number("since") if resumed is None else read_number("Last-Event-ID", resumed)
-    streams = call.door.streams
+    streams = call.api.streams
     streams.admit()
     # Of several services: one watch of all, filtered.  A watch for each would have revisions of its
     # own, and no single id from which all of them could resume.
@@ -308,9 +308,9 @@ async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
 async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
     """What the node counts, for Prometheus."""
     streams = family(
-        "waypost_http_streams", "gauge", "Event streams open.", [({}, call.door.streams.open)]
+        "waypost_http_streams", "gauge", "Event streams open.", [({}, call.api.streams.open)]
     )
-    own = (*call.door.metrics.lines(), *streams)
+    own = (*call.api.metrics.lines(), *streams)
     of_services = await call.registry.service_metrics()
     return Response(
         await exposition([*call.registry.metrics(), *of_services], own),
@@ -320,7 +320,7 @@ async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
 
 async def openapi(call: Call, body: None) -> Response:  # noqa: ARG001
     """The description of this API."""
-    return Response(call.door.openapi, media_type="application/json")
+    return Response(call.api.openapi, media_type="application/json")
 
 
 def conditions_of(call: Call, health: HealthFilter) -> Query:

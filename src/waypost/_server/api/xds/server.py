@@ -28,7 +28,7 @@ from waypost._server.api.xds.stream import Source
 from waypost._server.api.xds.streams import STREAMS_MAX, XdsStreams
 from waypost._server.api.xds.tls_front import INNER_HOST, TlsFront
 from waypost._server.pki.client_certificates import ClientCertificates
-from waypost._server.pki.server_certificate import DoorCertificate
+from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.limits import share_of
 from waypost._server.registry.auth.principals import Caller
 from waypost._server.registry.node import Node
@@ -78,7 +78,7 @@ class XdsServer:
     async def start_tls(
         self,
         port: int,
-        certificate: DoorCertificate,
+        certificate: ServerCertificate,
         clients: ClientCertificates,
         handshakes: HandshakeQueue,
     ) -> tuple[str, int]:

@@ -58,7 +58,7 @@ class _Sighting(msgspec.Struct, gc=False):
 
     time: str
     by: str
-    door: str
+    protocol: str = msgspec.field(name="door")
     address: str
     what: str
     count: int = 0
@@ -69,7 +69,7 @@ class _Line(msgspec.Struct, gc=False):
     time: str
     revision: Revision
     by: str
-    door: str
+    protocol: str = msgspec.field(name="door")
     address: str
     did: list[dict[str, Any]]
 
@@ -93,17 +93,19 @@ class AuditTrail:
         if revision > self._last:
             time = time_text(applied.entry.wall_ms)
             lines = [
-                _Line(time, revision, by.name, by.door, by.address, [*map(_told, commands, came)])
+                _Line(
+                    time, revision, by.name, by.protocol, by.address, [*map(_told, commands, came)]
+                )
                 for by, commands, came in applied.attributed
             ]
             self._unwritten.append(_encode_lines(lines))
 
-    def saw(self, by: str, what: str, door: str, address: str, about: str) -> None:
+    def saw(self, by: str, what: str, protocol: str, address: str, about: str) -> None:
         """Count a sighting."""
         seen = self._seen.get((by, what))
         if seen is None:
             time = time_text(self._wall_ms())
-            seen = self._seen[by, what] = _Sighting(time, by, door, address, what)
+            seen = self._seen[by, what] = _Sighting(time, by, protocol, address, what)
         seen.count += 1
         about = about[:_ABOUT_CHARS_MAX]
         if about and len(seen.about) < _ABOUT_MAX and about not in seen.about:

@@ -58,17 +58,19 @@ class Visitor:
         "_usage",
         "address",
         "caller",
-        "door",
         "flaw",
         "is_exposed",
         "is_relayed",
+        "protocol",
         "transport",
     )
 
-    def __init__(self, visitors: "Visitors", door: str, address: str, *, is_exposed: bool) -> None:
+    def __init__(
+        self, visitors: "Visitors", protocol: str, address: str, *, is_exposed: bool
+    ) -> None:
         self._all = visitors
         self._usage: Usage | None = None
-        self.door = door
+        self.protocol = protocol
         self.address = address
         self.is_exposed = is_exposed
         """Whether others on the network can read what it sends."""
@@ -87,14 +89,14 @@ class Visitor:
         """
         caller = self._find_caller(token, proofs)
         if caller is not None:
-            caller.door, caller.address = self.door, caller.address or self.address
+            caller.protocol, caller.address = self.protocol, caller.address or self.address
             caller.usage = self._all.usage_of(caller, self.address)
             self._count_for(caller.usage)
         before, self.caller = self.caller, caller
         if caller is not None and (before is None or before.identity is not caller.identity):
             self.note("log-in")
         self.flaw = "without a token" if caller is None else "without TLS" * self.is_exposed
-        if self.flaw and self.door != NATIVE:
+        if self.flaw and self.protocol != NATIVE:
             self._all.remember(self)
         return caller
 
@@ -109,7 +111,7 @@ class Visitor:
                 caller = caller_of(node, token, is_local=is_local)
         except Unauthenticated:
             self.require_tls(None)
-            if self.door == NATIVE or node.catalog.identities.is_enforced:
+            if self.protocol == NATIVE or node.catalog.identities.is_enforced:
                 raise
             return None  # other people's clients often still have a token of their former registry
         self.require_tls(caller)
@@ -120,7 +122,7 @@ class Visitor:
         node = self._all.node
         if not self.is_exposed or (mode := node.catalog.mode) == "open":
             return
-        remedy = self._all.ways_to_tls.get(self.door)
+        remedy = self._all.ways_to_tls.get(self.protocol)
         if remedy is None and not node.keys.fingerprint:
             return  # a node in memory that was started with --insecure has no other way
         if caller is not None and caller.has_token:
@@ -152,7 +154,7 @@ class Visitor:
         trail = self._all.node.audit_trail
         if trail is not None:
             by = by or (ANYONE if self.caller is None else self.caller.identity.name)
-            trail.saw(by, what, self.door, self.address, about)
+            trail.saw(by, what, self.protocol, self.address, about)
 
     def note_refusal(self, error: WaypostError) -> None:
         """Tell the audit trail that it was not let in."""
@@ -178,18 +180,18 @@ class Visitors:
         self._recent: dict[tuple[str, str, str], int] = {}
         self._exposed: dict[str, tuple[Caller, str]] = {}
 
-    def enter(self, door: str, address: str, *, is_exposed: bool = False) -> Visitor:
+    def enter(self, protocol: str, address: str, *, is_exposed: bool = False) -> Visitor:
         """Count a new connection, until it says ``leave``."""
-        visitor = Visitor(self, door, address, is_exposed=is_exposed)
+        visitor = Visitor(self, protocol, address, is_exposed=is_exposed)
         self.present.add(visitor)
         return visitor
 
-    def enter_by(self, door: str, transport: asyncio.BaseTransport) -> Visitor:
+    def enter_by(self, protocol: str, transport: asyncio.BaseTransport) -> Visitor:
         """The same for a connection of this event loop."""
         theirs, ours = (_host(transport.get_extra_info(end)) for end in ("peername", "sockname"))
         is_near = theirs == ours or is_loopback(theirs)
         is_plain = transport.get_extra_info("ssl_object") is None
-        visitor = self.enter(door, theirs, is_exposed=is_plain and not is_near)
+        visitor = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
         visitor.transport = transport
         return visitor
 
@@ -208,7 +210,7 @@ class Visitors:
 
     def remember(self, visitor: Visitor) -> None:
         """Keep a visitor with a flaw in mind for a while: it will probably come again."""
-        key = visitor.address, visitor.door, visitor.flaw
+        key = visitor.address, visitor.protocol, visitor.flaw
         self._recent.pop(key, None)
         self._recent[key] = self.node.clock()
         if len(self._recent) > _RECENT_MAX:
@@ -223,7 +225,7 @@ class Visitors:
 
     def unsecured(self, flaw: str = "") -> list[str]:
         """Who still comes without a token or without TLS, or only with the given flaw."""
-        counts = Counter((v.address, v.door, v.flaw) for v in self.present if v.flaw)
+        counts = Counter((v.address, v.protocol, v.flaw) for v in self.present if v.flaw)
         since_ns = self.node.clock() - RECENT_S * 1_000_000_000
         recent = {key for key, at_ns in self._recent.items() if at_ns > since_ns}
         return _first(

@@ -71,7 +71,7 @@ class WritingNode(Protocol):
         owner: Owner,
         ticket: int,
         origin: Origin | None = None,
-        door: str = "",
+        protocol: str = "",
     ) -> None:
         """Queue a write."""
         ...
@@ -86,9 +86,9 @@ class Caller:
         "_name",
         "_node",
         "address",
-        "door",
         "identity",
         "is_limited",
+        "protocol",
         "sha256",
         "usage",
     )
@@ -99,7 +99,7 @@ class Caller:
         self.sha256 = sha256
         self._name = name
         self.identity: Identity
-        self.door = self.address = ""
+        self.protocol = self.address = ""
         """The protocol and the host that he comes by, for the audit trail."""
         self.is_limited = False
         """Whether his grants count.  They do in a mixed registry, so a missing one shows early."""
@@ -157,14 +157,16 @@ class Caller:
         owner: Owner,
         ticket: int,
         origin: Origin | None = None,
-        door: str = "",
+        protocol: str = "",
         is_second: bool = False,
     ) -> None:
         """Queue a write for him, which he may give.  ``owner`` is told if it is one too many."""
         name, usage = self.identity.name, self.usage
         if self._acts_for is None:
             quota = None if usage is None else usage.quota
-            self._acts_for = ActFor(name, self.identity.generation, self.door, self.address, quota)
+            self._acts_for = ActFor(
+                name, self.identity.generation, self.protocol, self.address, quota
+            )
         whole = [self._acts_for, *commands]
         part = encode_part(whole)
         if usage is not None:
@@ -173,11 +175,11 @@ class Caller:
             except Overloaded as error:
                 owner.failed(ticket, error)
                 return
-        write = _CallersWrite(self, commands, len(part), owner, origin, door, is_second)
+        write = _CallersWrite(self, commands, len(part), owner, origin, protocol, is_second)
         if origin is not None:
             # The log remembers that it refused a first attempt, so the second one needs a name.
             origin = Origin(f"{name}/{origin.client}{'!' * is_second}", origin.seq)
-        self._node.offer(part, whole, write, ticket, origin, door)
+        self._node.offer(part, whole, write, ticket, origin, protocol)
 
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
@@ -189,14 +191,14 @@ class OperatorCaller(Caller):
     __slots__ = ("_token", "changes_of_secret")
 
     def __init__(
-        self, node: WritingNode, token: str = "", *, door: str = "", uid: int = NO_USER
+        self, node: WritingNode, token: str = "", *, protocol: str = "", uid: int = NO_USER
     ) -> None:
         self.changes_of_secret = 0
         """How many he waits for.  Each ends his token, but he should still hear the answer."""
         self._token = token
         """It ends with the secret that it was made from.  Empty if he needs none."""
         super().__init__(node, sha256_of(token))
-        self.door, self.address = door, "" if uid == NO_USER else f"uid {uid}"
+        self.protocol, self.address = protocol, "" if uid == NO_USER else f"uid {uid}"
 
     def refresh(self) -> None:
         needs_token = self._token and not self.changes_of_secret
@@ -213,7 +215,7 @@ class _CallersWrite(msgspec.Struct):  # not gc=False: it refers to the node that
     size: int
     owner: Owner
     origin: Origin | None
-    door: str
+    protocol: str
     is_second: bool
 
     def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
@@ -236,7 +238,7 @@ class _CallersWrite(msgspec.Struct):  # not gc=False: it refers to the node that
             self.owner.failed(ticket, error)
         else:
             self.caller.offer(
-                self.commands, self.owner, ticket, self.origin, self.door, is_second=True
+                self.commands, self.owner, ticket, self.origin, self.protocol, is_second=True
             )
 
     def failed(self, ticket: int, error: WaypostError) -> None:
@@ -263,7 +265,7 @@ def caller_of(node: WritingNode, token: str, *, is_local: bool = False) -> Calle
 
 CALLER: Final[ContextVar[Caller | None]] = ContextVar("caller", default=None)
 """For whom the present task is.  ``NodeRegistry.write`` asks it for permission."""
-DOOR: Final[ContextVar[str]] = ContextVar("door", default="")
+PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
 """The door that the present task's request came by, for the history."""
 
 

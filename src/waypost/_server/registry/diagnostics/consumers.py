@@ -67,10 +67,14 @@ class Consumers:
 
     def note_emptied(self, applied: Applied, catalog: Catalog) -> None:
         if emptied := list(filterfalse(catalog.services.by_name.__contains__, applied.changed)):
-            doors = {service: author.door for service, _, author, _ in applied.entry.changes}
+            protocols = {
+                service: author.protocol for service, _, author, _ in applied.entry.changes
+            }
             for service in emptied:  # one that was deregistered may simply be retired
                 self._emptied.pop(service, None)
-                self._emptied[service] = 0 if doors[service] else applied.entry.wall_ms + MISSED_MS
+                self._emptied[service] = (
+                    0 if protocols[service] else applied.entry.wall_ms + MISSED_MS
+                )
             while len(self._emptied) > EMPTIED_MAX:
                 del self._emptied[next(iter(self._emptied))]
 

@@ -46,7 +46,9 @@ async def changes_of(
                 who = (author.name, author.address) if shows_author(service) else ("", "")
                 if ask.id in ("", view.id):
                     found.append(
-                        PastChange(entry.revision, _time_ms(entry), kind, author.door, *who, view)
+                        PastChange(
+                            entry.revision, _time_ms(entry), kind, author.protocol, *who, view
+                        )
                     )
         if len(found) >= ask.limit:
             return PastChanges(found, entry.revision)

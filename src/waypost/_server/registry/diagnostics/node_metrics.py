@@ -73,7 +73,7 @@ def metrics_of(node: Node) -> list[Metric]:
             "waypost_connections_refused_total",
             "counter",
             "Connections refused because no files were left for clients.",
-            [({"door": door}, float(n)) for door, n in node.files.refused.items()],
+            [({"protocol": protocol}, float(n)) for protocol, n in node.files.refused.items()],
         ),
     ]
 

@@ -40,7 +40,7 @@ from waypost._protocol.wire import (
 )
 from waypost._server.registry.auth.principals import (
     CALLER,
-    DOOR,
+    PROTOCOL,
     SOCKET,
     Caller,
     require,
@@ -339,7 +339,7 @@ class NodeRegistry:
         """Tell the audit trail that a caller, or that of this task, reads a key."""
         caller, trail = caller or CALLER.get(), self._node.audit_trail
         if caller is not None and trail is not None:
-            trail.saw(caller.identity.name, "read-key", caller.door, caller.address, key)
+            trail.saw(caller.identity.name, "read-key", caller.protocol, caller.address, key)
 
     # The node itself
 
@@ -366,7 +366,7 @@ class NodeRegistry:
     def scripts_on(self) -> str:
         """This node's name if it runs scripts for the caller of this task, otherwise empty."""
         caller = CALLER.get()
-        is_by_socket = caller is not None and caller.door == SOCKET
+        is_by_socket = caller is not None and caller.protocol == SOCKET
         is_trusted = is_by_socket or self._node.catalog.mode == "open"
         return self._node.name if self._node.settings.runs_scripts and is_trusted else ""
 
@@ -391,9 +391,9 @@ async def write_for(node: Node, caller: Caller | None, commands: list[Command]) 
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
     ticket, done = node.awaited.expect()
     if caller is None:
-        node.offer(encode_part(commands), commands, node.awaited, ticket, None, DOOR.get())
+        node.offer(encode_part(commands), commands, node.awaited, ticket, None, PROTOCOL.get())
     else:
-        caller.offer(commands, node.awaited, ticket, None, DOOR.get())
+        caller.offer(commands, node.awaited, ticket, None, PROTOCOL.get())
     return await done
 
 

@@ -27,7 +27,7 @@ LEASE_PREFIX: Final = "lease:"
 """Of the sessions that renewals keep alive.  Such a one is suspect while it has been silent for
 longer than its grace period, if that is shorter than its lease."""
 PINGS_PER_LEASE: Final = 3
-DOOR_ANSWER_NS: Final = 1_000_000_000
+API_ANSWER_NS: Final = 1_000_000_000
 """A door that attaches or ends a session learns the outcome within this time, and handles it
 itself."""
 _RETRY_NS: Final = 1_000_000_000
@@ -102,7 +102,7 @@ class OwnedSessions:
         self._propose = propose
         self._held: dict[str, OwnedSession] = {}
         self._unchecked: list[SessionId] = []
-        self._left_to_doors: deque[tuple[int, SessionId]] = deque()
+        self._left_to_apis: deque[tuple[int, SessionId]] = deque()
         """Sessions that a door is still handling, and until when it may."""
         self._heap: list[tuple[int, int, str, Attachment]] = []
         self._pushes = 0
@@ -159,9 +159,9 @@ class OwnedSessions:
             if session is not None and session.node != self._me:
                 self.moved(session_id)
             elif session is not None or session_id in self._held:
-                self._left_to_doors.append((now_ns + DOOR_ANSWER_NS, session_id))
-        while self._left_to_doors and self._left_to_doors[0][0] <= now_ns:
-            _, session_id = self._left_to_doors.popleft()
+                self._left_to_apis.append((now_ns + API_ANSWER_NS, session_id))
+        while self._left_to_apis and self._left_to_apis[0][0] <= now_ns:
+            _, session_id = self._left_to_apis.popleft()
             self._reconcile(session_id, find(session_id), now_ns)
 
     def reconcile(self, find: Find, here: Iterable[Session], now_ns: int) -> None:

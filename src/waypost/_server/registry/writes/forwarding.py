@@ -91,11 +91,11 @@ class Forwarding:
         owner: Owner,
         ticket: int,
         origin: Origin | None,
-        door: str = "",
+        protocol: str = "",
     ) -> None:
         if not self._open.items:
             self._since_ns = self._clock()
-        self._open.items.append((part, commands, owner, ticket, origin, door))
+        self._open.items.append((part, commands, owner, ticket, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 
@@ -105,7 +105,9 @@ class Forwarding:
             proposal = self._open
             self._open = proposal.cut(PART_BYTES_MAX, PARTS_MAX)
             self._last_token += 1
-            forward = Forward(self._last_token, proposal.parts, proposal.origins, proposal.doors)
+            forward = Forward(
+                self._last_token, proposal.parts, proposal.origins, proposal.protocols
+            )
             body = peer_frames.encode(forward)
             if not self.send(leader, FORWARD, body):
                 self._put_first(proposal)

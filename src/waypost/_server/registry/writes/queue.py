@@ -66,7 +66,7 @@ class WriteQueue:
         owner: Owner,
         ticket: int,
         origin: Origin | None = None,
-        door: str = "",
+        protocol: str = "",
     ) -> None:
         """Queue a write, whose outcome ``owner`` is told; ``part`` is the encoded ``commands``.
 
@@ -76,9 +76,9 @@ class WriteQueue:
             owner.failed(ticket, self.failure)
             return
         if self.leads:
-            self._replica.offer(part, commands, owner, ticket, origin, door)
+            self._replica.offer(part, commands, owner, ticket, origin, protocol)
         else:
-            self.forwarding.offer(part, commands, owner, ticket, origin, door)
+            self.forwarding.offer(part, commands, owner, ticket, origin, protocol)
         if not self._is_flush_due:
             self.flush_soon()
 
@@ -202,11 +202,11 @@ class WriteQueue:
             owner.failed(0, Overloaded(why))
             return
         origins = message.origins or [None] * len(message.parts)
-        doors = message.doors or [""] * len(message.parts)
+        protocols = message.protocols or [""] * len(message.parts)
         commands = list(map(self._read, message.parts))
-        writes = list(zip(message.parts, commands, origins, doors, strict=True))
-        for number, (part, its_commands, origin, door) in enumerate(writes):
-            self.offer(part, its_commands, owner, number, origin, door)
+        writes = list(zip(message.parts, commands, origins, protocols, strict=True))
+        for number, (part, its_commands, origin, protocol) in enumerate(writes):
+            self.offer(part, its_commands, owner, number, origin, protocol)
 
     def _read(self, part: bytes) -> Commands:
         """Raise an error for bytes that are no commands: in the log they would stop every node."""

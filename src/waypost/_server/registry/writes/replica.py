@@ -80,10 +80,10 @@ class Proposal:
         return origins if any(origins) else []
 
     @property
-    def doors(self) -> list[str]:
+    def protocols(self) -> list[str]:
         """One for each write, or empty if no write came by one."""
-        doors = list(map(itemgetter(5), self.items))
-        return doors if any(doors) else []
+        protocols = list(map(itemgetter(5), self.items))
+        return protocols if any(protocols) else []
 
     def cut(self, size_max: int, count_max: int | None = None) -> "Proposal":
         """Keep at least one write and at most ``size_max`` bytes, and return the rest."""
@@ -134,13 +134,13 @@ class Replica:
         owner: Owner,
         ticket: int,
         origin: Origin | None = None,
-        door: str = "",
+        protocol: str = "",
     ) -> None:
         """Add a write to the open batch; ``part`` is the encoded form of ``commands``.
 
         A write with an origin takes effect once, however often and wherever it is offered.
         """
-        self._open.items.append((part, commands, owner, ticket, origin, door))
+        self._open.items.append((part, commands, owner, ticket, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 
@@ -155,12 +155,15 @@ class Replica:
         assert batch.items, "nothing to seal"
         self._open = batch.cut(BATCH_BYTES_MAX, _up_to_a_transaction(batch.commands))
         self._last_token += 1
-        encoded, origins, doors = batch.parts, batch.origins, batch.doors
+        encoded, origins, protocols = batch.parts, batch.origins, batch.protocols
         parts: Sequence[Part] = encoded
         if not self.catalog.is_compiled:  # Python need not decode again what a door has decoded
             parts = [item[1] if type(item[1]) is list else item[0] for item in batch.items]
-        self._sealed[self._last_token] = batch, LogBatch(stamp_ms, parts, origins, wall_ms, doors)
-        return self._last_token, encode_batch(stamp_ms, encoded, origins, wall_ms, doors)
+        self._sealed[self._last_token] = (
+            batch,
+            LogBatch(stamp_ms, parts, origins, wall_ms, protocols),
+        )
+        return self._last_token, encode_batch(stamp_ms, encoded, origins, wall_ms, protocols)
 
     def committed(self, index: int, payload: bytes | memoryview, token: int) -> Applied:
         """Apply the entry at ``index``, and answer its owners if this node proposed it.

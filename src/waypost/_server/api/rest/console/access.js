@@ -25,7 +25,7 @@ export async function show(_, { status }) {
     );
   const line = (each) => [
     time(Date.parse(each.time)),
-    [each.by, h("small", `${each.address} ${each.door}`)],
+    [each.by, h("small", `${each.address} ${each.protocol}`)],
     [each.did.slice(0, 3).map(deed), each.did.length > 3 && `+ ${each.did.length - 3}`],
   ];
   return [

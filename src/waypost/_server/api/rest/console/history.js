@@ -39,12 +39,12 @@ export async function pageOfChanges(conditions) {
 
 export function changeTable(changes) {
   const row = (change, at) => {
-    const { instance, kind, by, address, door } = change;
+    const { instance, kind, by, address, protocol } = change;
     const older = changes
       .slice(at + 1)
       .find((each) => each.instance.id === instance.id && each.instance.service === instance.service);
-    const who = door
-      ? [by, address, t(`by the ${door} API`, `经 ${door} 接口`)].join(" ")
+    const who = protocol
+      ? [by, address, t(`by the ${protocol} API`, `经 ${protocol} 接口`)].join(" ")
       : t("by the registry", "由注册中心");
     return [
       [time(change.time_ms), h("small", who)],

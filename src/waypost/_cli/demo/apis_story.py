@@ -20,7 +20,7 @@ import httpx2
 import msgspec
 
 from waypost._cli.demo.agents_story import tell_of_agents
-from waypost._cli.demo.door_clients import WHO
+from waypost._cli.demo.api_clients import WHO
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import SEEN, DemoScreen, ms_since
 from waypost._protocol.host_port import split_host_port
@@ -60,12 +60,12 @@ Names = frozenset[str]
 """Some of the providers."""
 
 
-class Door(msgspec.Struct, frozen=True, gc=False):
+class DemoApi(msgspec.Struct, frozen=True, gc=False):
     """One door, and its client here."""
 
     name: str
     program: str
-    """What of ``door_clients`` stands at it."""
+    """What of ``api_clients`` stands at it."""
     opens_at: str
     """Which of the registry's addresses is its."""
     path: str
@@ -74,15 +74,15 @@ class Door(msgspec.Struct, frozen=True, gc=False):
     """How the client learns of a change."""
 
 
-DOORS: Final = (
-    Door("native", "native", "native", "", "waypost", "told"),
-    Door("HTTP", "http", "http", "/api/v1", "httpx2", "asks: 0.1 s"),
-    Door("DNS", "dns", "dns", "", "dnspython", "asks: 0.1 s"),
-    Door("Consul", "consul", "http", "/v1", "py-consul", "told"),
-    Door("Eureka", "eureka", "http", "/eureka", "py-eureka-client", "asks: 1 s"),
-    Door("Nacos", "nacos", "http", "/nacos", "nacos-sdk-python", "told"),
-    Door("Prometheus", "http_sd", "http", "/prometheus", "httpx2: http_sd", "asks: 0.1 s"),
-    Door("xDS", "xds", "xds", "", "grpcio", "told"),
+APIS: Final = (
+    DemoApi("native", "native", "native", "", "waypost", "told"),
+    DemoApi("HTTP", "http", "http", "/api/v1", "httpx2", "asks: 0.1 s"),
+    DemoApi("DNS", "dns", "dns", "", "dnspython", "asks: 0.1 s"),
+    DemoApi("Consul", "consul", "http", "/v1", "py-consul", "told"),
+    DemoApi("Eureka", "eureka", "http", "/eureka", "py-eureka-client", "asks: 1 s"),
+    DemoApi("Nacos", "nacos", "http", "/nacos", "nacos-sdk-python", "told"),
+    DemoApi("Prometheus", "http_sd", "http", "/prometheus", "httpx2: http_sd", "asks: 0.1 s"),
+    DemoApi("xDS", "xds", "xds", "", "grpcio", "told"),
 )
 BY_NATIVE, BY_CONSUL, BY_EUREKA = PROVIDERS = ("by-native", "by-consul", "by-eureka")
 
@@ -98,11 +98,11 @@ def missing_clients(packages: Mapping[str, str] = PACKAGES) -> str:
     return " ".join(missing)
 
 
-async def tell_of_doors(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:  # noqa: ARG001
+async def run_apis_story(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:  # noqa: ARG001
     """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
     began = time.monotonic()
-    story = _DoorsStory(screen, processes)
-    await story.open_doors()
+    story = _ApisStory(screen, processes)
+    await story.open_apis()
     await story.register()
     await story.call_by_hand()
     try:
@@ -147,33 +147,33 @@ class Sightings:
                 raise
 
 
-class _DoorsStory:
+class _ApisStory:
     def __init__(self, screen: DemoScreen, processes: DemoProcesses) -> None:
         self._screen = screen
         self._processes = processes
         self._addresses: dict[str, str] = {}
         self._providers: dict[str, DemoProcess] = {}
         self._names: dict[str, str] = {}
-        self._clients: dict[Door, Sightings] = {}
+        self._clients: dict[DemoApi, Sightings] = {}
 
-    async def open_doors(self) -> None:
+    async def open_apis(self) -> None:
         """A registry, and a client at each door."""
         screen = self._screen
         screen.act("1. One registry, all doors open; a real client at each")
         began = time.monotonic()
         registry = await self._processes.start_registry("--xds-port", "0")
         screen.say(f"process {registry.process.pid}: ready after {ms_since(began)}")
-        self._addresses = {door.program: registry.ready[door.opens_at] for door in DOORS}
+        self._addresses = {api.program: registry.ready[api.opens_at] for api in APIS}
         screen.table(
-            ("door", "address", "client here", "learns"),
+            ("API", "address", "client here", "learns"),
             [
-                (door.name, self._addresses[door.program] + door.path, door.client, door.learns)
-                for door in DOORS
+                (api.name, self._addresses[api.program] + api.path, api.client, api.learns)
+                for api in APIS
             ],
         )
-        await asyncio.gather(*map(self._look_through, DOORS))
+        await asyncio.gather(*map(self._look_through, APIS))
         screen.claim(
-            f"{len(DOORS)} clients, each a process of its own, are at work, and see nobody yet",
+            f"{len(APIS)} clients, each a process of its own, are at work, and see nobody yet",
             not any(client.now for client in self._clients.values()),
         )
 
@@ -253,7 +253,7 @@ class _DoorsStory:
         took = await self._until_seen(wanted, await do())
         whom = f"nobody but {_listed(wanted)}" if len(wanted) < len(PROVIDERS) else "all three"
         self._show(took, f"every door shows {whom}")
-        seen = {door.name: ms for door, ms in took.items() if ms is not None}
+        seen = {api.name: ms for api, ms in took.items() if ms is not None}
         if seen:
             first, last = min(seen, key=seen.__getitem__), max(seen, key=seen.__getitem__)
             screen.measured(
@@ -261,55 +261,55 @@ class _DoorsStory:
                 f"{seen[first]:.0f} ms ({first}), {seen[last]:.0f} ms ({last})",
             )
 
-    async def _until_seen(self, wanted: Names, began: float) -> dict[Door, float | None]:
+    async def _until_seen(self, wanted: Names, began: float) -> dict[DemoApi, float | None]:
         """Milliseconds until each client saw exactly these; None for those who did not."""
         while True:
             took = {
-                door: (at - began) * 1000 if (at := self._first(door, wanted, began)) else None
-                for door in DOORS
+                api: (at - began) * 1000 if (at := self._first(api, wanted, began)) else None
+                for api in APIS
             }
             if None not in took.values() or time.monotonic() - began > SEEN_S_MAX:
                 return took
             await asyncio.sleep(LOOK_S)
 
-    def _first(self, door: Door, wanted: Names, began: float) -> float | None:
-        return self._clients[door].first(wanted, began)
+    def _first(self, api: DemoApi, wanted: Names, began: float) -> float | None:
+        return self._clients[api].first(wanted, began)
 
-    def _show(self, took: dict[Door, float | None], claim: str) -> None:
+    def _show(self, took: dict[DemoApi, float | None], claim: str) -> None:
         rows = [
             (
-                door.name,
-                door.client,
-                *(SEEN if name in self._clients[door].now else "-" for name in PROVIDERS),
+                api.name,
+                api.client,
+                *(SEEN if name in self._clients[api].now else "-" for name in PROVIDERS),
                 "never" if ms is None else f"{ms:.0f} ms",
             )
-            for door, ms in took.items()
+            for api, ms in took.items()
         ]
-        self._screen.table(("door", "client", *PROVIDERS, "after"), rows)
+        self._screen.table(("API", "client", *PROVIDERS, "after"), rows)
         blind = [
-            f"{door.name} shows {_listed(self._clients[door].now) or 'nobody'}"
-            for door, ms in took.items()
+            f"{api.name} shows {_listed(self._clients[api].now) or 'nobody'}"
+            for api, ms in took.items()
             if ms is None
         ]
         self._screen.claim(claim, not blind, f"after {SEEN_S_MAX:g} s {'; '.join(blind)}")
 
-    async def _look_through(self, door: Door) -> None:
+    async def _look_through(self, api: DemoApi) -> None:
         actor = await self._processes.start_program(
-            f"client-{door.program}",
-            "door_clients",
-            door.program,
-            self._addresses[door.program],
+            f"client-{api.program}",
+            "api_clients",
+            api.program,
+            self._addresses[api.program],
             SERVICE,
         )
-        self._clients[door] = Sightings(actor, self._names)
+        self._clients[api] = Sightings(actor, self._names)
 
     # What happens: each returns since when, on this machine's clock
 
     async def _add_provider(self, name: str) -> float:
         began = time.monotonic()
-        door = name.removeprefix("by-")
+        api = name.removeprefix("by-")
         provider = await self._processes.start_program(
-            name, "provider", "grpc", door, self._addresses[door], SERVICE, name, str(TTL_S)
+            name, "provider", "grpc", api, self._addresses[api], SERVICE, name, str(TTL_S)
         )
         self._providers[name] = provider
         for place in [place for place, whose in self._names.items() if whose == name]:

@@ -60,7 +60,7 @@ async def hosts(site: Mounted, what: str) -> str:
     return "".join(sorted(set(re.findall(r"127\.0\.0\.(\d)", text))))
 
 
-async def test_every_door_prefers_this_site_spills_over_and_comes_back(world: World) -> None:
+async def test_every_api_prefers_this_site_spills_over_and_comes_back(world: World) -> None:
     a, b, _ = await world.pair()
 
     async def expect(here: str, there: str) -> None:

@@ -1,6 +1,6 @@
 """The consumers of the demo of all doors: what everybody uses, as everybody uses it.
 
-    python -m waypost._cli.demo.door_clients CLIENT ADDRESS SERVICE
+    python -m waypost._cli.demo.api_clients CLIENT ADDRESS SERVICE
 
 Each is a program of its own.  It says whom of the service its client would call, as ``host:port``
 or by name, a line of JSON each time that this changes, and ends when its standard input does.
