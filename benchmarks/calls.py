@@ -29,7 +29,7 @@ BODY = b"x" * 1_024
 Pair = tuple[Callable[[], Any], Callable[[], Any]]
 
 
-class Answers(asyncio.Protocol):
+class Responder(asyncio.Protocol):
     def connection_made(self, transport: Any) -> None:
         self._write = transport.write
 
@@ -41,17 +41,17 @@ class Answers(asyncio.Protocol):
 
 
 def serve(address: str) -> None:
-    async def answer(*_: object) -> bytes:
+    async def respond(*_: object) -> bytes:
         return BODY
 
     async def run() -> None:
-        methods = {"Get": grpc.unary_unary_rpc_method_handler(answer)}
+        methods = {"Get": grpc.unary_unary_rpc_method_handler(respond)}
         server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("b", methods)])
         ports = [server.add_insecure_port("127.0.0.1:0") for _ in range(3)]
         await server.start()
         async with waypost.connect(address, cache_dir=None) as registry:
             for port in ports:
-                web = await asyncio.get_running_loop().create_server(Answers, "127.0.0.1", 0)
+                web = await asyncio.get_running_loop().create_server(Responder, "127.0.0.1", 0)
                 await registry.register("web", port=web.sockets[0].getsockname()[1])
                 await registry.register("rpc", port=port)
             await asyncio.Future()
@@ -98,8 +98,8 @@ async def pairs(registry: waypost.Registry, stack: AsyncExitStack) -> dict[str, 
 async def microseconds(call: Callable[[], Any]) -> float:
     began = time.process_time()
     for _ in range(CALLS):
-        if hasattr(answer := call(), "__await__"):
-            await answer
+        if hasattr(response := call(), "__await__"):
+            await response
     return (time.process_time() - began) / CALLS * 1e6
 
 

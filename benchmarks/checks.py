@@ -27,7 +27,7 @@ class Target(asyncio.Protocol):
     """Answers every request; those for a number below ``failing`` with 500."""
 
     failing = 0
-    answered = 0
+    completed = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport
@@ -38,8 +38,8 @@ class Target(asyncio.Protocol):
             Target.failing = int(path[5:])
             path = b"0" if not Target.failing else str(Target.failing).encode()
         status = b"500 Failing" if int(path) < Target.failing else b"200 OK"
-        Target.answered += 1
-        body = b"%012d" % Target.answered
+        Target.completed += 1
+        body = b"%012d" % Target.completed
         self.transport.write(b"HTTP/1.1 %b\r\nContent-Length: 12\r\n\r\n%b" % (status, body))  # type: ignore[attr-defined]
 
 
@@ -74,10 +74,10 @@ class Client:
         while True:
             data = await self._reader.read(1 << 20)
             assert data, "the node closed the connection"
-            for answered, number, answer in self._frames.feed(data):
-                assert answered != wire.FAULT, answer
-                if number == self._last and answered not in (wire.PING, wire.PONG):
-                    return bytes(answer)
+            for completed, number, response in self._frames.feed(data):
+                assert completed != wire.FAULT, response
+                if number == self._last and completed not in (wire.PING, wire.PONG):
+                    return bytes(response)
 
     async def passing(self) -> int:
         listed = wire.decode_services(await self.ask(wire.LIST, 0))
@@ -88,9 +88,9 @@ async def told(target: int, path: str) -> int:
     """Ask the target; how many it has answered so far."""
     reader, writer = await asyncio.open_connection("127.0.0.1", target)
     writer.write(f"GET /{path} HTTP/1.1\r\n\r\n".encode())
-    answer = await reader.readuntil(b"\r\n\r\n") + await reader.readexactly(12)
+    response = await reader.readuntil(b"\r\n\r\n") + await reader.readexactly(12)
     writer.close()
-    return int(answer[-12:])
+    return int(response[-12:])
 
 
 async def measure(pid: int, address: tuple[str, int], target: int) -> None:

@@ -188,8 +188,8 @@ def _json(url: str, body: dict[str, Any] | None = None, method: str = "POST") ->
     if body is not None:
         head = {"Content-Type": "application/json"}
         request = urllib.request.Request(url, json.dumps(body).encode(), head, method=method)
-    with urllib.request.urlopen(request, timeout=2) as answer:
-        return json.loads(answer.read() or b"{}")
+    with urllib.request.urlopen(request, timeout=2) as response:
+        return json.loads(response.read() or b"{}")
 
 
 @contextlib.contextmanager

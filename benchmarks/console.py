@@ -64,9 +64,9 @@ def measure(server: Ours) -> None:
     def get_ms(path: str) -> float:
         began = time.perf_counter()
         connection.request("GET", path)
-        answer = connection.getresponse()
-        assert answer.read()
-        assert answer.status == 200
+        response = connection.getresponse()
+        assert response.read()
+        assert response.status == 200
         return (time.perf_counter() - began) * 1000
 
     def share(paths: list[str]) -> float:

@@ -74,10 +74,10 @@ def _load(connection: http.client.HTTPConnection, begin: int, end: int) -> float
 
 def _transact(connection: http.client.HTTPConnection, operations: object) -> None:
     connection.request("PUT", "/v1/txn", json.dumps(operations))
-    answer = connection.getresponse()
-    said = answer.read()
-    if answer.status != 200:
-        raise OSError(f"a transaction was answered with {answer.status}: {said[:300]!r}")
+    response = connection.getresponse()
+    said = response.read()
+    if response.status != 200:
+        raise OSError(f"a transaction was answered with {response.status}: {said[:300]!r}")
 
 
 @contextlib.contextmanager

@@ -152,8 +152,8 @@ def put_ten(other: str, instances: list[dict[str, object]]) -> None:
             "value": base64_of(json.dumps(instance, separators=(",", ":")).encode()),
         }
         _put(f"http://{other}/v3/kv/put", body, method="POST")
-    answer = _put(f"http://{other}/v3/kv/range", RANGE_OF_TEN, method="POST")
-    assert len(json.loads(answer)["kvs"]) == 10
+    response = _put(f"http://{other}/v3/kv/range", RANGE_OF_TEN, method="POST")
+    assert len(json.loads(response)["kvs"]) == 10
 
 
 def ten_of_the_size_of_ours() -> list[dict[str, object]]:
@@ -164,8 +164,8 @@ def ten_of_the_size_of_ours() -> list[dict[str, object]]:
 
 def _ten(registry: Ours) -> list[dict[str, object]]:
     register_ten(registry.http)
-    answer = urllib.request.urlopen(f"http://{registry.http}/api/v1/services/bench-ten").read()
-    instances: list[dict[str, object]] = json.loads(answer)["instances"]
+    response = urllib.request.urlopen(f"http://{registry.http}/api/v1/services/bench-ten").read()
+    instances: list[dict[str, object]] = json.loads(response)["instances"]
     return instances
 
 
@@ -180,8 +180,8 @@ def _put(url: str, body: Mapping[str, object], method: str = "PUT") -> bytes:
         {"Content-Type": "application/json"},
         method=method,
     )
-    with urllib.request.urlopen(request) as answer:
-        content: bytes = answer.read()
+    with urllib.request.urlopen(request) as response:
+        content: bytes = response.read()
         return content
 
 

@@ -82,7 +82,7 @@ async def _kills(cluster: Cluster, opening: Opening, kills: int) -> tuple[list[f
             cluster.processes[leader].kill()
             await asyncio.to_thread(cluster.processes[leader].wait)
             await asyncio.sleep(AFTER_S)
-            while not any(at > killed + AFTER_S / 2 for at in load.answered[-1:]):
+            while not any(at > killed + AFTER_S / 2 for at in load.completed[-1:]):
                 if time.perf_counter() > killed + GIVE_UP_S:
                     raise RuntimeError(f"nobody was answered within {GIVE_UP_S:g} s")
                 await asyncio.sleep(0.05)
@@ -99,7 +99,7 @@ class _OpenLoop:
     """Sends at its rate, and notes when it was answered."""
 
     def __init__(self) -> None:
-        self.answered: list[float] = []
+        self.completed: list[float] = []
         self.sent = 0
         self.failed = 0
         self.is_running = True
@@ -123,10 +123,10 @@ class _OpenLoop:
         except (TimeoutError, Unavailable):
             self.failed += 1
         else:
-            self.answered.append(time.perf_counter())
+            self.completed.append(time.perf_counter())
 
     def longest_gap(self, start: float, end: float) -> float:
-        times = sorted(at for at in self.answered if start <= at <= end)
+        times = sorted(at for at in self.completed if start <= at <= end)
         return max(later - at for at, later in zip(times, [*times[1:], end], strict=True))
 
 

@@ -39,7 +39,7 @@ typedef struct {
 typedef struct {
     int socket;
     Request *requests;
-    uint32_t count, sent, answered, filled;
+    uint32_t count, sent, completed, filled;
     bool is_ready, has_data;
     double sent_at[WINDOW_MAX];
     uint8_t input[INPUT_BYTES];
@@ -48,7 +48,7 @@ typedef struct {
 static bool is_grpc, is_nacos;
 static int window;
 static float samples[SAMPLES_MAX];
-static size_t answers;
+static size_t responses;
 
 static double now(void) {
     struct timespec time;
@@ -98,11 +98,11 @@ static void send_next(Connection *to) {
 }
 
 /* The first answer is that to the greeting. */
-static void answered(Connection *from) {
+static void completed(Connection *from) {
     if (from->is_ready)
-        samples[answers++ % SAMPLES_MAX] = now() - from->sent_at[from->answered++ % WINDOW_MAX];
+        samples[responses++ % SAMPLES_MAX] = now() - from->sent_at[from->completed++ % WINDOW_MAX];
     from->is_ready = true;
-    while (from->sent < from->answered + window)
+    while (from->sent < from->completed + window)
         send_next(from);
 }
 
@@ -112,7 +112,7 @@ static void take_native(Connection *from, uint8_t *frame, uint32_t size) {
         frame[4] = PONG;
         send_bytes(from, frame, size);
     } else if (kind == OUTCOMES || kind == RESOLVED) {
-        answered(from);
+        completed(from);
     } else if (kind != WELCOME && kind != GOING) {
         errx(1, "a frame of kind %d: %.*s", kind, size - HEAD, frame + HEAD);
     }
@@ -130,14 +130,14 @@ static void take_grpc(Connection *from, uint8_t *frame, uint32_t size) {
         if (!from->has_data)
             errx(1, "a call has failed");
         from->has_data = false;
-        answered(from);
+        completed(from);
     } else if (kind == H2_PING && !is_end_or_ack) {
         frame[4] = 1;
         send_bytes(from, frame, size);
     } else if (kind == H2_SETTINGS && !is_end_or_ack) {
         send_bytes(from, (uint8_t[HEAD]){0, 0, 0, H2_SETTINGS, 1}, HEAD);
         if (!from->is_ready)
-            answered(from);
+            completed(from);
     }
 }
 
@@ -169,10 +169,10 @@ static void open_connection(int poll, int port) {
 static double run(int poll, double seconds) {
     struct epoll_event events[512];
     double began = now();
-    for (answers = 0; now() - began < seconds;)
+    for (responses = 0; now() - began < seconds;)
         for (int i = 0, count = epoll_wait(poll, events, 512, 100); i < count; i++)
             receive(events[i].data.ptr);
-    return answers / (now() - began);
+    return responses / (now() - began);
 }
 
 static int by_size(const void *one, const void *other) {
@@ -191,7 +191,7 @@ int main(int given, char **arguments) {
     setlinebuf(stdout);
     puts("warm");
     double rate = run(poll, atof(arguments[3]));
-    size_t count = answers < SAMPLES_MAX ? answers : SAMPLES_MAX;
+    size_t count = responses < SAMPLES_MAX ? responses : SAMPLES_MAX;
     qsort(samples, count, sizeof *samples, by_size);
     printf("%f %f\n", rate, 1000 * samples[count * 99 / 100]);
 }

@@ -196,18 +196,18 @@ class ApiClients:
         method, path = line.format(lock=self._lock).split()
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         self._http.request(method, path, body and json.dumps(body), headers)
-        answer = self._http.getresponse()
-        assert answer.status < 300, (line, answer.status, answer.read())
+        response = self._http.getresponse()
+        assert response.status < 300, (line, response.status, response.read())
         if "/watch" in path:
             seen = b""
             while b"]}\n\n" not in seen:
-                seen = seen[-4:] + answer.read1()
+                seen = seen[-4:] + response.read1()
             self._http.close()
             self.http("GET /healthz")
         elif path.endswith("/session/create"):
-            self._lock = json.load(answer)["ID"]
+            self._lock = json.load(response)["ID"]
         else:
-            while answer.read(1 << 20):
+            while response.read(1 << 20):
                 pass
 
     def _look_up(self, question: str) -> None:

@@ -49,7 +49,7 @@ class Writer:
         self._room = asyncio.Event()
         self.refused = 0
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         self._under_way -= 1
         self.refused += sum(not isinstance(outcome, int) for outcome in outcomes)
         self._room.set()

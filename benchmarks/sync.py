@@ -29,9 +29,9 @@ def put_all(port: int, path: str, bodies: list[object], connections: int) -> flo
         connection = HTTPConnection("127.0.0.1", port)
         for body in encoded[first::connections]:
             connection.request("PUT", path, body)
-            answer = connection.getresponse()
-            said = answer.read()
-            assert answer.status == 200, said
+            response = connection.getresponse()
+            said = response.read()
+            assert response.status == 200, said
         connection.close()
 
     began = time.monotonic()

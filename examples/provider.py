@@ -12,7 +12,7 @@ import sys
 import waypost
 
 
-async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Answer any HTTP request with who we are."""
     with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
         await reader.readuntil(b"\r\n\r\n")
@@ -28,7 +28,7 @@ async def main(port: int) -> None:
     stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
-    server = await asyncio.start_server(answer, "127.0.0.1", port)
+    server = await asyncio.start_server(respond, "127.0.0.1", port)
     port = server.sockets[0].getsockname()[1]
     async with (
         server,

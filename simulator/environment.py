@@ -32,7 +32,7 @@ class MachineEnvironment(Protocol):
         """Return the incarnation number of a node's process, or 0 if it is not running."""
         ...
 
-    def answer(self, machine: int, reply: Reply) -> None:
+    def respond(self, machine: int, reply: Reply) -> None:
         """Send a response to a client."""
         ...
 

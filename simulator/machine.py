@@ -432,7 +432,7 @@ class Machine:
 
     def reply(self, reply: Reply) -> None:
         """Send a response to a client."""
-        self._environment.answer(self.number, reply)
+        self._environment.respond(self.number, reply)
 
     def world_now(self) -> Ns:
         """Return the simulation time."""

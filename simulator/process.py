@@ -257,7 +257,7 @@ class Process:
             oracle.is_snapshot(self.nid, step.restore)
             life.handed = step.restore.index
         for done in step.done:
-            oracle.tokens.answers(life, done)
+            oracle.tokens.on_response(life, done)
         if step.entries:
             status, now = self.member.status, self._environment.world_now()
             for entry in step.entries:
@@ -314,7 +314,7 @@ class Process:
         if self.writes.changed(self):
             self._connections.liveness.leads(self.now)
 
-    def change_answered(self, done: Done) -> None:
+    def change_completed(self, done: Done) -> None:
         """Count the result of an epoch change. The operator retries if necessary."""
         self._marks.hit(f"change {done.what}")
 

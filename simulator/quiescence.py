@@ -21,7 +21,7 @@ def leaders(machines: Iterable[Machine], oracle: Oracle) -> int:
     )
 
 
-def unanswered_requests(machines: Iterable[Machine]) -> str:
+def pending_requests(machines: Iterable[Machine]) -> str:
     """Describe a node that still has pending client requests, or return "" if none has."""
     for machine in machines:
         if machine.process is not None and machine.process.requests.waiting:
@@ -51,6 +51,6 @@ def reason_for_unrest(
             return f"{machine.name} has applied {process.applied} of {commit}"
         if status.epoch.number != epoch.number or not status.started:
             return f"{machine.name} is not in epoch {epoch.number}"
-        if process.life.unanswered:
-            return f"{machine.name} owes {len(process.life.unanswered)} answers"
+        if process.life.pending:
+            return f"{machine.name} owes {len(process.life.pending)} answers"
     return ""

@@ -91,7 +91,7 @@ class Requests:
         self._reading -= 1
         self._refuse(request, "refused")
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """Respond to a committed write."""
         request = self._tickets.pop(ticket)
         result = " ".join(outcome_text(request, outcome) for outcome in outcomes)

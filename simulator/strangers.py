@@ -139,7 +139,7 @@ class Strangers:
         caller.require(commands)
         caller.offer(commands, self, seq if name == _OWNER else 0, Origin("known", seq))
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         if ticket and not isinstance(outcomes[-1], Refused):
             self._acknowledged.add(ticket)
 

@@ -20,7 +20,7 @@ class ProcessHistory(msgspec.Struct):
     applied: Index
     """The last batch that was applied, or the snapshot that the process started from."""
     seq: int = 0
-    unanswered: dict[Token, bytes] = {}
+    pending: dict[Token, bytes] = {}
     """The payloads of pending proposals by request id. Pending reads have an empty payload."""
 
 
@@ -33,13 +33,13 @@ class TokenCheck:
 
     def asks(self, life: ProcessHistory, token: Token, payload: bytes = b"") -> None:
         """Record that a process has submitted a proposal or a read."""
-        life.unanswered[token] = payload
+        life.pending[token] = payload
         if payload:
             self._chances[payload] = self._chances.get(payload, 0) + 1
 
-    def answers(self, life: ProcessHistory, done: Done) -> None:
+    def on_response(self, life: ProcessHistory, done: Done) -> None:
         """Check that a proposal's result is correct and is reported only once."""
-        payload = _answered(life, done.token)
+        payload = _completed(life, done.token)
         if payload and done.what in ("refused", "lost"):
             self.spend(payload, 0)
         elif done.what == "committed":
@@ -63,7 +63,7 @@ class TokenCheck:
 
     def confirms(self, life: ProcessHistory, token: Token, index: Index, committed: Index) -> None:
         """Check a read index against ``committed``, the commit index when the read started."""
-        _answered(life, token)
+        _completed(life, token)
         if index < committed:
             raise Violation(
                 "I8",
@@ -73,11 +73,11 @@ class TokenCheck:
 
     def fails_read(self, life: ProcessHistory, token: Token) -> None:
         """Record that a read has failed."""
-        _answered(life, token)
+        _completed(life, token)
 
 
-def _answered(life: ProcessHistory, token: Token) -> bytes:
-    payload = life.unanswered.pop(token, None)
+def _completed(life: ProcessHistory, token: Token) -> bytes:
+    payload = life.pending.pop(token, None)
     if payload is None:
         raise Violation("G4", f"node {life.nid} answers token {token} twice, or without a request")
     return payload

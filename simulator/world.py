@@ -30,7 +30,7 @@ from simulator.network_messages import (
 from simulator.operator import EVERY, Operator
 from simulator.oracle import Oracle
 from simulator.plan import MS, Plan, Task, stream
-from simulator.quiescence import leaders, reason_for_unrest, unanswered_requests
+from simulator.quiescence import leaders, pending_requests, reason_for_unrest
 from simulator.strangers import STRANGERS_EVERY, Strangers
 from simulator.trace import Trace
 from simulator.violation import Violation
@@ -42,7 +42,7 @@ from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MemberStatus
 from waypost._protocol.commands import Origin, decode_batch
 from waypost._server.catalog.snapshot_format import dump
-from waypost._server.registry.writes.forwarding import ANSWER_NS, HOLD_NS
+from waypost._server.registry.writes.forwarding import HOLD_NS, RESPONSE_TIMEOUT_NS
 
 Call = Callable[[Ns], None]
 
@@ -52,7 +52,7 @@ LEADER_WITHIN: Ns = 4 * LONGEST * ELECTION
 REST_WITHIN: Ns = 6 * LONGEST * ELECTION
 PATIENT_EVERY = 8
 """One run in this many also waits for responses to abandoned requests."""
-ANSWER_WITHIN: Ns = HOLD_NS + 2 * ANSWER_NS
+RESPONSE_DEADLINE_NS: Ns = HOLD_NS + 2 * RESPONSE_TIMEOUT_NS
 LOOK_EVERY: Ns = 10 * MS
 STEPS_MAX = 200_000
 """A run that exceeds this many steps is considered livelocked."""
@@ -202,7 +202,7 @@ class World:
         """Send a client's request."""
         self.network.send(self.now, len(self.machines) + client, machine, request)
 
-    def answer(self, machine: int, reply: Reply) -> None:
+    def respond(self, machine: int, reply: Reply) -> None:
         """Send a node's response to a client."""
         client = len(self.machines) + reply.client % 100
         self.network.send(self.now, machine, client, reply)
@@ -407,14 +407,12 @@ class World:
         why = reason_for_unrest(self._survivors, self.clients, self.oracle)
         if not why:
             self.rest = self.rest or since
-            owed = (
-                unanswered_requests(self._survivors) if self.plan.seed % PATIENT_EVERY == 0 else ""
-            )
+            owed = pending_requests(self._survivors) if self.plan.seed % PATIENT_EVERY == 0 else ""
             if not owed:
                 self._is_over = True
                 return
-            if since > self.rest + ANSWER_WITHIN:
-                raise Violation("answer", f"{since // MS} ms after the faults stopped, {owed}")
+            if since > self.rest + RESPONSE_DEADLINE_NS:
+                raise Violation("response", f"{since // MS} ms after the faults stopped, {owed}")
         leading = leaders(self._survivors, self.oracle)
         if since > LEADER_WITHIN and leading != 1:
             raise Violation(

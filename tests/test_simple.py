@@ -439,7 +439,7 @@ class Closing:
     """An HTTP service that keeps each connection, and closes it when the next request comes."""
 
     def __init__(self) -> None:
-        self.answered: list[str] = []
+        self.completed: list[str] = []
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         threading.Thread(target=self._serve, daemon=True).start()
@@ -450,13 +450,13 @@ class Closing:
                 connection, _ = self._listener.accept()
             except OSError:
                 return
-            threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
+            threading.Thread(target=self._respond, args=(connection,), daemon=True).start()
 
-    def _answer(self, connection: socket.socket) -> None:
+    def _respond(self, connection: socket.socket) -> None:
         with connection:
             request = connection.recv(65536)
             if request:
-                self.answered.append(request.split(b" ", 1)[0].decode())
+                self.completed.append(request.split(b" ", 1)[0].decode())
                 connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
                 connection.recv(65536)
 
@@ -475,4 +475,4 @@ def test_a_provider_that_closes_kept_connections_fails_no_call_and_gets_none_twi
             assert consumer.call_service(consumer.get_service_url(), method).text == "ok"
     app.close()
 
-    assert app.answered == calls
+    assert app.completed == calls

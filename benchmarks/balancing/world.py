@@ -49,7 +49,7 @@ class Server:
         self._changes = [(n + offset) * DWELL_S for n in range(20)]
         self._speeds = [setting.speed(number, draw) for _ in self._changes]
         self._free = [0.0] * WORKERS
-        self.open = self.answered = 0
+        self.open = self.completed = 0
         self.open_s = self._counted = 0.0
         self.recent: dict[int, deque[float]] = defaultdict(lambda: deque(maxlen=16))
         """Response times, by how many requests were open at their arrival: what probes ask for."""
@@ -102,7 +102,7 @@ class World:
                 self.now, began, number, client, were_open = heapq.heappop(ends)
                 server = self.servers[number]
                 server.count(self.now, -1)
-                server.answered += 1
+                server.completed += 1
                 server.recent[were_open].append(self.now - began)
                 clients[client].end(number, self.now - began)
             self.now = arrival
@@ -124,9 +124,9 @@ class World:
         for number, server in list(enumerate(self.servers))[step::_STEPS]:
             server.count(self.now, 0)
             self._weights.add(
-                LoadReport("s", str(number), server.answered, 0, server.open_s, server.open)
+                LoadReport("s", str(number), server.completed, 0, server.open_s, server.open)
             )
-            server.answered, server.open_s = 0, 0.0
+            server.completed, server.open_s = 0, 0.0
         if step == 0:
             self._under_way = self._weights.take()
         elif step == 1:

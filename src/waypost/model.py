@@ -171,7 +171,7 @@ class LoadReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     service: ServiceName
     id: InstanceId
-    answered: int = 0
+    completed: int = 0
     """Requests that it has answered without failing."""
     failed: int = 0
     open_s: float = 0.0

@@ -76,8 +76,8 @@ class World:
 
     def shares(self, since_s: float = 0) -> dict[str, float]:
         """What part of the calls that were answered since then went to each."""
-        answered = Counter(c.instance for c in self.calls if c.at_ns >= since_s * SECOND)
-        return {name: answered[name] / answered.total() for name in self.instances}
+        completed = Counter(c.instance for c in self.calls if c.at_ns >= since_s * SECOND)
+        return {name: completed[name] / completed.total() for name in self.instances}
 
     def _run_events(self, until_ns: int) -> None:
         while self._events and self._events[0][0] <= until_ns:
@@ -137,10 +137,10 @@ def main() -> None:
                     instance.is_failing = service.startswith("one") and i == 0
                 world.run(40, calls_per_s=0.7 * 20 * 4 / 0.050)
                 calls = [call for call in world.calls if call.at_ns > 10 * SECOND]
-                answers = sorted(call.elapsed_ns / 1e6 for call in calls if call.ok)
-                p50s.append(answers[len(answers) // 2])
-                p99s.append(answers[len(answers) * 99 // 100])
-                failed.append(100 * (1 - len(answers) / len(calls)))
+                responses = sorted(call.elapsed_ns / 1e6 for call in calls if call.ok)
+                p50s.append(responses[len(responses) // 2])
+                p99s.append(responses[len(responses) * 99 // 100])
+                failed.append(100 * (1 - len(responses) / len(calls)))
             print(
                 f"{service:<33} {policy:<20} p50 {min(p50s):4.0f} to {max(p50s):4.0f} ms"
                 f"  p99 {min(p99s):4.0f} to {max(p99s):4.0f} ms"

@@ -25,8 +25,8 @@ def test_a_client_that_knows_what_ca_prints_trusts_https_and_each_way_to_ask_say
         asked = world.run("ca", server=thread.standalone.native_address)
         context = ssl.create_default_context(cadata=asked.out)
         url = f"https://{thread.standalone.addresses['https']}/healthz"
-        with urllib.request.urlopen(url, context=context, timeout=10) as answer:
-            assert answer.status == 200
+        with urllib.request.urlopen(url, context=context, timeout=10) as response:
+            assert response.status == 200
         assert world.run("ca", "--data-dir", str(data)).out == asked.out
     finally:
         thread.stop()

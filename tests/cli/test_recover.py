@@ -112,8 +112,8 @@ def register(trio: Trio, count: int) -> None:
 
 
 def status(running: Running) -> dict[str, Any]:
-    with urllib.request.urlopen(f"http://{running.ready['http']}/api/v1/status") as answer:
-        return dict(json.loads(answer.read()))
+    with urllib.request.urlopen(f"http://{running.ready['http']}/api/v1/status") as response:
+        return dict(json.loads(response.read()))
 
 
 def led(running: Running) -> dict[str, Any]:
@@ -213,11 +213,11 @@ def test_two_thirds_are_told_that_they_need_no_recovery(trio: Trio) -> None:
 
 @pytest.mark.parametrize(("typed", "code"), [("n", 5), ("y", 0)])
 def test_people_see_what_each_holds_and_are_asked(trio: Trio, typed: str, code: int) -> None:
-    def answer(terminal: Terminal) -> None:
+    def respond(terminal: Terminal) -> None:
         terminal.wait_for("Write this")
         terminal.type(f"{typed}\n")
 
-    shown = trio.world.on_a_terminal("cluster", "recover", trio.data("a"), then=answer)
+    shown = trio.world.on_a_terminal("cluster", "recover", trio.data("a"), then=respond)
 
     assert shown.code == code
     # A member may not have heard yet that the last entry is committed.

@@ -26,8 +26,8 @@ def register(server: str, name: str, instance_id: str = "i1") -> None:
 
 
 def get(address: str, path: str) -> bytes:
-    with urllib.request.urlopen(f"http://{address}{path}") as answer:
-        return bytes(answer.read())
+    with urllib.request.urlopen(f"http://{address}{path}") as response:
+        return bytes(response.read())
 
 
 def test_once_ready_it_says_so_in_exactly_one_line_of_json(world: World) -> None:

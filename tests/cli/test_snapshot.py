@@ -202,8 +202,8 @@ def test_curl_saves_what_snapshot_save_does(world: World, tmp_path: Path) -> Non
     with world.serving() as registry:
         fill(registry)
         url = f"http://{registry.ready['http']}/api/v1/snapshot"
-        with urllib.request.urlopen(url) as answer:
-            (tmp_path / "curl.snap").write_bytes(answer.read())
+        with urllib.request.urlopen(url) as response:
+            (tmp_path / "curl.snap").write_bytes(response.read())
         save(world, registry, tmp_path / "own.snap")
 
     told = [world.run("snapshot", "inspect", str(p)).json for p in tmp_path.glob("*.snap")]

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.cli.programs import Stream, World
-from tests.client.scripted import Answer, scripted
+from tests.client.scripted import Responder, scripted
 
 from waypost._cli import output
 from waypost._cli.serve.log import OneLine
@@ -133,7 +133,7 @@ def nasty_node() -> Iterator[str]:
     )  # fmt: skip
     member = wire.MemberView(NASTY, 1, NASTY, "leader", True, 1, 0)
     cluster = wire.ClusterState(NASTY, NASTY, NASTY, 1, True, NASTY, 1, 1, [member], NASTY)
-    answers: dict[int, tuple[int, object]] = {
+    responses: dict[int, tuple[int, object]] = {
         wire.RESOLVE: (wire.RESOLVED, wire.Resolved(1, 0, "follower", True, [record(NASTY)])),
         wire.LIST: (
             wire.SERVICES,
@@ -146,7 +146,7 @@ def nasty_node() -> Iterator[str]:
         wire.DRAIN: (wire.FAULT, wire.Fault("unknown-instance", NASTY)),
     }
 
-    def answering(kind: int, value: object) -> Answer:
+    def respond_with(kind: int, value: object) -> Responder:
         return lambda peer, frame_id, _: peer.send(kind, frame_id, value)
 
     address: list[str] = []
@@ -156,7 +156,9 @@ def nasty_node() -> Iterator[str]:
 
     async def serve() -> None:
         async with scripted() as node:
-            node.answers |= {asked: answering(*answer) for asked, answer in answers.items()}
+            node.responders |= {
+                asked: respond_with(*response) for asked, response in responses.items()
+            }
             address.append(str(node.address))
             is_up.set()
             await is_over.wait()

@@ -14,7 +14,7 @@ from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.commands import Outcome, Register
 from waypost._protocol.frames import FrameReader, encode_frame
 
-Answer = Callable[["Peer", int, bytes], None]
+Responder = Callable[["Peer", int, bytes], None]
 
 
 @asynccontextmanager
@@ -64,7 +64,7 @@ class ScriptedNode:
         self.revision = 1
         self.ping_ms = 1000
         self.deadline_ms = 5000
-        self.answers: dict[int, Answer] = {wire.HELLO: ScriptedNode.welcome}
+        self.responders: dict[int, Responder] = {wire.HELLO: ScriptedNode.welcome}
         self.is_silent = False
         self.peers: list[Peer] = []
         self.pings = asyncio.Semaphore(0)
@@ -120,12 +120,12 @@ class ScriptedNode:
     def _take(self, peer: Peer, kind: int, frame_id: int, body: bytes) -> None:
         if self.is_silent:
             return
-        if kind == wire.PING and kind not in self.answers:
+        if kind == wire.PING and kind not in self.responders:
             peer.send(wire.PONG, frame_id)
             self.pings.release()
             return
-        if kind in self.answers:
-            self.answers[kind](peer, frame_id, body)
+        if kind in self.responders:
+            self.responders[kind](peer, frame_id, body)
         self.heard.put_nowait((kind, frame_id, body))
 
 
@@ -157,11 +157,11 @@ def attaches(peer: Peer, frame_id: int, body: bytes) -> None:
     peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(peer.node.revision, [1]))
 
 
-def attaches_holding(*holds: tuple[str, str, int]) -> Answer:
+def attaches_holding(*holds: tuple[str, str, int]) -> Responder:
     """Answer an ATTACH as a node does whose registry has these under the session."""
 
-    def answer(peer: Peer, frame_id: int, body: bytes) -> None:
+    def respond(peer: Peer, frame_id: int, body: bytes) -> None:
         held = [wire.Holding(*each) for each in holds]
         peer.send(wire.OUTCOMES, frame_id, wire.Attached(peer.node.revision, [1], held))
 
-    return answer
+    return respond

@@ -17,7 +17,7 @@ from waypost.model import Query
 MS = 1_000_000
 SECOND = 1_000 * MS
 SEEDS = pytest.mark.parametrize("seed", range(5))
-Answer = Callable[[int], float | None]
+Responder = Callable[[int], float | None]
 """How many milliseconds an instance takes for its n-th call; None if it hangs."""
 
 
@@ -45,18 +45,18 @@ class Consumer:
 
     def __init__(
         self,
-        answers: dict[str, Answer],
+        responses: dict[str, Responder],
         loop: asyncio.AbstractEventLoop,
         seed: int,
         policy: str = DEFAULT_POLICY,
     ) -> None:
-        self.answers = answers
+        self.responses = responses
         self.deadline_ms = 1e9
         self.gives_up: BaseException = asyncio.CancelledError()
         self.now_ns = 0
         self.calls: Counter[str] = Counter()
         live_view = LiveView("orders", Nobody())
-        live_view.view.replace("", 1, [record(name) for name in answers])
+        live_view.view.replace("", 1, [record(name) for name in responses])
         self.service = LiveService(
             live_view,
             Query(health="any"),
@@ -73,7 +73,7 @@ class Consumer:
         for _ in range(count):
             endpoint = self.service.pool.pick()
             begun = self.service.begin(endpoint)
-            took_ms = self.answers[endpoint.id](self.calls[endpoint.id])
+            took_ms = self.responses[endpoint.id](self.calls[endpoint.id])
             self.calls[endpoint.id] += 1
             is_late = took_ms is None or took_ms > self.deadline_ms
             self.now_ns += int((self.deadline_ms if is_late else took_ms or 0) * MS)
@@ -114,7 +114,7 @@ def test_an_instance_that_hangs_gets_three_of_sixty_calls_whoever_sets_the_deadl
 @pytest.mark.parametrize("others", [slow_at_first, steady])
 @pytest.mark.parametrize("policy", POLICIES)
 def test_alike_replicas_share_the_calls_after_a_slow_first_request(
-    policy: str, loop: asyncio.AbstractEventLoop, seed: int, others: Answer
+    policy: str, loop: asyncio.AbstractEventLoop, seed: int, others: Responder
 ) -> None:
     consumer = Consumer({"a": slow_at_first, "b": others}, loop, seed, policy)
     while consumer.now_ns < 10 * SECOND:
@@ -130,10 +130,10 @@ def test_alike_replicas_share_the_calls_although_no_two_answers_take_the_same_ti
 ) -> None:
     chance = Random(f"not the policy's {seed}")
 
-    def answer(call: int) -> float:
+    def respond(call: int) -> float:
         return chance.expovariate(1 / 20)
 
-    consumer = Consumer({"a": answer, "b": answer}, loop, seed)
+    consumer = Consumer({"a": respond, "b": respond}, loop, seed)
 
     for _ in range(5):
         assert 70 <= consumer.call(200)["a"] <= 130
@@ -146,10 +146,10 @@ def test_an_instance_that_hung_and_answers_again_gets_its_share_again(
     consumer = Consumer({"a": steady, "b": steady}, loop, seed)
     consumer.deadline_ms = 200
     consumer.call(200)
-    consumer.answers["a"] = hangs
+    consumer.responses["a"] = hangs
     assert consumer.call(400)["a"] <= 3
 
-    consumer.answers["a"] = steady
+    consumer.responses["a"] = steady
     recovered_ns = consumer.now_ns
     while consumer.now_ns < recovered_ns + 35 * SECOND:
         consumer.call(1)
@@ -165,7 +165,7 @@ def test_when_all_have_hung_the_first_that_answers_does_not_get_all_calls(
     consumer.deadline_ms = 200
     consumer.call(50)
 
-    consumer.answers.update(a=steady, b=steady)
+    consumer.responses.update(a=steady, b=steady)
 
     assert 70 <= consumer.call(200)["a"] <= 130
 

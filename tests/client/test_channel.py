@@ -179,7 +179,7 @@ async def test_slow_node_is_kept_if_it_responds_before_another_node() -> None:
             nodes[0].peer.send(wire.BOOKMARK, 1, 1)
             asyncio.get_running_loop().call_later(0.02, peer.node.welcome, peer, frame_id, body)
 
-        nodes[1].answers[wire.HELLO] = speak_first
+        nodes[1].responders[wire.HELLO] = speak_first
 
     async with scenario(2, patiently) as (channel, ear, nodes):
         first = await ear.heard.get()
@@ -288,7 +288,7 @@ async def test_who_is_not_patient_hears_at_once_that_nobody_answers() -> None:
 async def test_who_is_patient_waits_for_a_registry_that_was_there_before() -> None:
     async with scenario(1) as (channel, _, nodes):
         await channel.connected()
-        nodes[0].answers.pop(wire.HELLO)  # from now on nobody is welcomed
+        nodes[0].responders.pop(wire.HELLO)  # from now on nobody is welcomed
         nodes[0].peer.close()
         await asyncio.sleep(0)
         while True:
@@ -299,7 +299,7 @@ async def test_who_is_patient_waits_for_a_registry_that_was_there_before() -> No
             await asyncio.sleep(0.01)
 
         waiting = asyncio.create_task(channel.connected())
-        nodes[0].answers[wire.HELLO] = ScriptedNode.welcome
+        nodes[0].responders[wire.HELLO] = ScriptedNode.welcome
 
         assert (await waiting).is_open
 
@@ -345,8 +345,8 @@ async def test_a_closed_link_connects_no_more() -> None:
 
 async def test_everything_under_way_at_a_close_is_said_first() -> None:
     async with scenario(1) as (channel, _, nodes):
-        nodes[0].answers[wire.WRITE] = registers_all
-        nodes[0].answers[wire.ATTACH] = attaches
+        nodes[0].responders[wire.WRITE] = registers_all
+        nodes[0].responders[wire.ATTACH] = attaches
         connection = await channel.connected()
         connection.say(wire.UNWATCH, 5)
         await channel.close()
@@ -362,7 +362,7 @@ async def test_another_nodes_connection_can_be_had_beside_the_current_one() -> N
         other.abort("done")
         await other.closed
 
-        nodes[1].answers.pop(wire.HELLO)
+        nodes[1].responders.pop(wire.HELLO)
         with pytest.raises(Unavailable, match="no other node answers"):
             await channel.elsewhere(current)
         assert channel.connection is current

@@ -85,8 +85,8 @@ async def test_every_write_has_its_effect_once_whichever_node_dies_under_it(tmp_
             await three.start(gone)
         await writing
 
-        answer = await other.resolve("orders", consistency="linearizable", health="any")
-        assert answer.records == ()
+        result = await other.resolve("orders", consistency="linearizable", health="any")
+        assert result.records == ()
 
 
 async def test_a_watch_goes_on_at_another_node_without_a_gap_and_without_going_back(

@@ -82,7 +82,7 @@ async def test_a_fault_is_raised_as_the_error_with_its_code(code: str, kind: typ
         peer.fault(frame_id, code, "because", field="port", retry_after=2.5)
 
     async with scenario() as (node, connection):
-        node.answers[wire.STATUS] = refuse
+        node.responders[wire.STATUS] = refuse
         with pytest.raises(WaypostError, match="because") as caught:
             await connection.ask(wire.STATUS)
 
@@ -211,7 +211,7 @@ async def test_a_node_is_not_given_up_for_what_this_process_was_too_busy_to_hear
             time.sleep(0.25)  # all that runs on this event loop stands still
             loop.call_soon(ScriptedNode.welcome, peer, frame_id, body)
 
-        node.answers[wire.HELLO] = be_busy
+        node.responders[wire.HELLO] = be_busy
 
         connection = await open_connection(node.address, 0.2, ClientOrigin())
 
@@ -245,12 +245,12 @@ async def test_a_host_that_does_not_exist_is_unavailable() -> None:
 
 
 async def test_a_write_is_answered_to_whoever_takes_the_answers_and_once() -> None:
-    def answers_twice(peer: Peer, frame_id: int, body: bytes) -> None:
+    def responds_twice(peer: Peer, frame_id: int, body: bytes) -> None:
         for _ in range(2):
             peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, [1]))
 
     async with scenario() as (node, connection):
-        node.answers[wire.WRITE] = answers_twice
+        node.responders[wire.WRITE] = responds_twice
         told: list[tuple[int, int]] = []
         connection.on_written = lambda _, kind, write_id, body: told.append((kind, write_id))
 

@@ -29,7 +29,7 @@ def held(incarnation: int = 5) -> tuple[DesiredState, DesiredInstance]:
     registrations, wanted = DesiredState(), desired()
     registrations.add(wanted)
     (due,) = registrations.due()
-    registrations.answered(due, incarnation, 1)
+    registrations.completed(due, incarnation, 1)
     return registrations, wanted
 
 
@@ -62,7 +62,7 @@ def test_a_change_during_an_answer_is_said_after_it_and_not_beside_it() -> None:
 
     registrations.alter(wanted, health="critical")
     assert registrations.due() == []
-    registrations.answered(first, 5, 1)
+    registrations.completed(first, 5, 1)
     (second,) = registrations.due()
 
     assert isinstance(second.command, Register)
@@ -99,7 +99,7 @@ def test_a_permanent_instance_is_due_again_only_when_the_registry_has_lost_its_d
     registrations = DesiredState()
     registrations.add(DesiredInstance(Instance("orders", "o1", "10.0.0.1", 80), "", "passing"))
     (due,) = registrations.due()
-    registrations.answered(due, 5, 1)
+    registrations.completed(due, 5, 1)
 
     registrations.attached(9, {})
     assert registrations.due() == []
@@ -115,7 +115,7 @@ def test_what_is_under_way_when_the_session_is_attached_stays_under_way() -> Non
     registrations.attached(9, {})
 
     assert registrations.due() == []
-    registrations.answered(due, 5, 10)
+    registrations.completed(due, 5, 10)
     assert due.desired.state == "registered"
     assert registrations.due() == []
 
@@ -126,7 +126,7 @@ def test_an_answer_from_before_the_session_was_attached_gives_way_to_what_it_hel
     (due,) = registrations.due()
 
     registrations.attached(9, {})
-    registrations.answered(due, 5, 8)
+    registrations.completed(due, 5, 8)
 
     assert due.desired.state == "pending"
     (again,) = registrations.due()
@@ -140,7 +140,7 @@ def test_an_answer_from_before_counts_if_the_session_holds_what_it_gave() -> Non
     (due,) = registrations.due()
 
     registrations.attached(9, HERE)
-    registrations.answered(due, 5, 8)
+    registrations.completed(due, 5, 8)
 
     assert due.desired.state == "registered"
     assert registrations.due() == []
@@ -151,7 +151,7 @@ def test_a_write_that_the_registry_forgot_is_due_again_as_another() -> None:
     registrations.alter(wanted, health="warning")
     (due,) = registrations.due()
 
-    assert registrations.answered(due, Refused("too-old", "who knows"), 9) is False
+    assert registrations.completed(due, Refused("too-old", "who knows"), 9) is False
 
     assert wanted.state == "registered"
     assert len(registrations.due()) == 1
@@ -164,11 +164,11 @@ def test_the_answer_to_what_was_given_up_is_not_counted() -> None:
     registrations.failed(old)
     (new,) = registrations.due()
 
-    assert registrations.answered(old, 3, 1) is False
+    assert registrations.completed(old, 3, 1) is False
     registrations.failed(old)
 
     assert registrations.due() == [], "the new command is still under way"
-    registrations.answered(new, 4, 2)
+    registrations.completed(new, 4, 2)
     assert new.desired.instance.incarnation == 4
 
 
@@ -177,7 +177,7 @@ def test_a_superseded_registration_stands_down_and_never_speaks_again() -> None:
     registrations.attached(9, {})
     (due,) = registrations.due()
 
-    registrations.answered(due, Refused("superseded", "a newer life"), 10)
+    registrations.completed(due, Refused("superseded", "a newer life"), 10)
     registrations.attached(11, {})
 
     assert wanted.state == "superseded"
@@ -195,7 +195,7 @@ def test_who_hears_of_a_newer_one_before_its_own_answer_stands_down_with_that() 
     (due,) = registrations.due()
 
     assert registrations.superseded(Holding("orders", "o1", 9)) is None
-    registrations.answered(due, 5, 1)
+    registrations.completed(due, 5, 1)
 
     assert (wanted.state, type(wanted.error)) == ("superseded", Superseded)
 
@@ -212,7 +212,7 @@ def test_a_session_that_is_gone_is_attached_again_and_the_registration_with_it()
     registrations.alter(wanted, health="warning")
     (due,) = registrations.due()
 
-    must_attach = registrations.answered(due, Refused("unknown-session", "it ended"), 2)
+    must_attach = registrations.completed(due, Refused("unknown-session", "it ended"), 2)
 
     assert must_attach
     assert len(registrations.due()) == 1
@@ -223,7 +223,7 @@ def test_any_other_refusal_ends_the_registration_with_its_reason() -> None:
     registrations.add(wanted)
     (due,) = registrations.due()
 
-    registrations.answered(due, Refused("rejected", "the service is full"), 1)
+    registrations.completed(due, Refused("rejected", "the service is full"), 1)
 
     assert wanted.state == "refused"
     assert isinstance(wanted.error, Rejected)
@@ -234,7 +234,7 @@ def test_leaving_deregisters_that_life_and_no_other() -> None:
 
     registrations.leave(wanted)
     (due,) = registrations.due()
-    registrations.answered(due, 0, 2)
+    registrations.completed(due, 0, 2)
 
     assert due.command == Deregister("orders", "o1", 5)
     assert wanted.state == "left"
@@ -247,7 +247,7 @@ def test_leaving_what_is_gone_already_is_no_error(code: str) -> None:
     registrations.leave(wanted)
     (due,) = registrations.due()
 
-    registrations.answered(due, Refused(code, "gone"), 2)
+    registrations.completed(due, Refused(code, "gone"), 2)
 
     assert wanted.state == "left"
     assert wanted.error is None
@@ -319,21 +319,21 @@ def test_whatever_goes_wrong_the_registry_ends_up_with_what_is_wanted(data: st.D
     def carry_out(number: int, due: Due) -> tuple[int, Outcome]:
         return apply(due.command, Origin("client", number))
 
-    def answer(number: int, due: Due) -> None:
+    def respond(number: int, due: Due) -> None:
         revision, outcome = carry_out(number, due)
-        if registrations.answered(due, outcome, revision):
+        if registrations.completed(due, outcome, revision):
             attach()
 
     attach()
-    steps = st.sampled_from(["alter", "send", "answer", "lose", "expire", "attach", "leave"])
+    steps = st.sampled_from(["alter", "send", "respond", "lose", "expire", "attach", "leave"])
     for step in data.draw(st.lists(steps, max_size=40)):
         if step == "alter" and wanted.state in ("pending", "registered"):
             health = data.draw(st.sampled_from(["passing", "warning", "critical"]))
             registrations.alter(wanted, health=health)
         elif step == "send":
             send()
-        elif step == "answer" and under_way:
-            answer(*under_way.pop(0))
+        elif step == "respond" and under_way:
+            respond(*under_way.pop(0))
         elif step == "lose" and under_way:
             carry_out(*under_way[0])  # it took effect, and nobody hears of it
         elif step == "expire":
@@ -347,7 +347,7 @@ def test_whatever_goes_wrong_the_registry_ends_up_with_what_is_wanted(data: st.D
     for _ in range(5):
         send()
         while under_way:
-            answer(*under_way.pop(0))
+            respond(*under_way.pop(0))
 
     records = catalog.service("orders") or {}
     if wanted.state == "left":

@@ -130,7 +130,7 @@ async def test_a_view_says_that_it_is_cached_while_the_registry_is_away_and_its_
         await orders.ready()
         assert orders.source == "follower"
 
-        node.answers.pop(wire.HELLO)
+        node.responders.pop(wire.HELLO)
         node.peer.close()
         while orders.source == "follower":
             await asyncio.sleep(0)
@@ -141,8 +141,8 @@ async def test_a_view_says_that_it_is_cached_while_the_registry_is_away_and_its_
         assert orders.age >= age + 0.01
         assert orders.as_of == as_of
         assert orders.pick().id == "o1"
-        answer = await registry.resolve("orders")
-        assert (answer.source, answer.revision, len(answer.instances)) == ("cache", 4, 1)
+        result = await registry.resolve("orders")
+        assert (result.source, result.revision, len(result.instances)) == ("cache", 4, 1)
 
 
 async def test_a_registry_that_lost_its_data_gives_providers_time_to_return(
@@ -270,9 +270,9 @@ async def test_a_view_shows_what_this_client_did_though_it_is_told_after_the_out
             peer.send(wire.CHANGES, watch_id, wire.Changes(2, [up]))
             peer.send(wire.PONG, frame_id)
 
-        node.answers[wire.ATTACH] = attaches
-        node.answers[wire.WRITE] = registers_all
-        node.answers[wire.PING] = tell_late
+        node.responders[wire.ATTACH] = attaches
+        node.responders[wire.WRITE] = registers_all
+        node.responders[wire.PING] = tell_late
         await registry.register("orders", port=1, id="o1")
 
         assert [instance.id for instance in orders.instances] == ["o1"]

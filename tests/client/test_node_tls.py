@@ -36,18 +36,18 @@ KEY = ec.generate_private_key(ec.SECP256R1())
 class Attacker:
     """Answers in a node's place, and keeps what it is told."""
 
-    def __init__(self, answers: bytes) -> None:
+    def __init__(self, responses: bytes) -> None:
         self.heard = bytearray()
         self.port = 0
-        self._answers = answers
+        self._responses = responses
 
     async def talk(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Listen to one client, and answer once if there is anything to say."""
         with contextlib.suppress(OSError):
             while data := await reader.read(1 << 16):
                 self.heard += data
-                writer.write(self._answers)
-                if self._answers:
+                writer.write(self._responses)
+                if self._responses:
                     break
         writer.close()
 
@@ -67,8 +67,10 @@ async def connect(port: int, token: str = TOKEN) -> None:
 
 
 @contextlib.asynccontextmanager
-async def attacking(tls: ssl.SSLContext | None, *, answers: bytes = b"") -> AsyncIterator[Attacker]:
-    attacker = Attacker(answers)
+async def attacking(
+    tls: ssl.SSLContext | None, *, responses: bytes = b""
+) -> AsyncIterator[Attacker]:
+    attacker = Attacker(responses)
     server = await asyncio.start_server(attacker.talk, "127.0.0.1", 0, ssl=tls)
     attacker.port = server.sockets[0].getsockname()[1]
     async with server:
@@ -166,7 +168,7 @@ async def test_nobody_takes_a_nodes_place_with_its_own_certificate_and_without_i
 
 
 async def test_a_client_does_not_speak_in_clear_to_who_has_no_tls(tmp_path: Path) -> None:
-    async with attacking(None, answers=b"speak plain, please\n") as attacker:
+    async with attacking(None, responses=b"speak plain, please\n") as attacker:
         await attacker.is_told_nothing("no TLS began")
         assert TOKEN.encode() not in attacker.heard
     old = shows(tmp_path, node_certificate("a", KEY, REGISTRY))
@@ -197,12 +199,12 @@ async def test_who_passes_everything_on_to_the_registry_learns_nothing_and_canno
                 writer.write(data)
             writer.close()
 
-        answering = asyncio.create_task(back())
+        responding = asyncio.create_task(back())
         while data := await reader.read(1 << 16):
             heard.extend(data)
             to_node.write(data)
         to_node.close()
-        await answering
+        await responding
 
     async def repeat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1 << 16)

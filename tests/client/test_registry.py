@@ -40,15 +40,15 @@ async def test_a_registration_is_found_for_as_long_as_its_block_lasts(address: s
         async with registry.register(
             "r1", port=8080, weight=2, zone="a", tags=["x"], meta={"k": "v"}, ports={"metrics": 9}
         ) as registration:
-            answer = await registry.resolve("r1")
-            assert answer.instances == (registration.instance,)
+            result = await registry.resolve("r1")
+            assert result.instances == (registration.instance,)
             assert registration.instance.host == "127.0.0.1"
             assert registration.instance.id.startswith("r1-127.0.0.1-8080-")
             assert registration.instance.incarnation > 0
             assert registration.state == "registered"
-            assert answer.source == "leader"
-            assert answer.revision > 0
-            assert answer.age >= 0
+            assert result.source == "leader"
+            assert result.revision > 0
+            assert result.age >= 0
 
         assert (await registry.resolve("r1")).instances == ()
         assert registration.state == "left"

@@ -39,24 +39,24 @@ def resolved(peer: Peer, frame_id: int, body: bytes) -> None:
 async def test_a_read_that_one_node_cannot_answer_is_asked_elsewhere() -> None:
     async with scenario(others=1) as (registry, here, others):
         connection = registry._channel.connection
-        here.answers[wire.RESOLVE] = no_leader
-        others[0].answers[wire.RESOLVE] = resolved
+        here.responders[wire.RESOLVE] = no_leader
+        others[0].responders[wire.RESOLVE] = resolved
 
-        answer = await registry.resolve("orders")
+        result = await registry.resolve("orders")
 
-        assert (answer.revision, answer.source) == (3, "follower")
+        assert (result.revision, result.source) == (3, "follower")
         assert registry._channel.connection is connection, "the session stays where it is"
         assert len(others[0].peers) == 1
 
 
 async def test_after_elsewhere_it_is_the_own_nodes_turn_again() -> None:
     def recovers(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.RESOLVE] = resolved
+        peer.node.responders[wire.RESOLVE] = resolved
         no_leader(peer, frame_id, body)
 
     async with scenario(others=1) as (registry, here, others):
-        here.answers[wire.RESOLVE] = recovers
-        others[0].answers[wire.RESOLVE] = no_leader
+        here.responders[wire.RESOLVE] = recovers
+        others[0].responders[wire.RESOLVE] = no_leader
 
         assert (await registry.resolve("orders")).revision == 3
 
@@ -67,8 +67,8 @@ async def test_a_read_whose_node_dies_is_asked_at_the_next_one() -> None:
         peer.close()
 
     async with scenario(others=1) as (registry, here, others):
-        here.answers[wire.RESOLVE] = dies
-        others[0].answers[wire.RESOLVE] = resolved
+        here.responders[wire.RESOLVE] = dies
+        others[0].responders[wire.RESOLVE] = resolved
 
         assert (await registry.resolve("orders")).revision == 3
         assert (await registry._channel.connected()).address == others[0].address
@@ -78,7 +78,7 @@ async def test_all_reads_that_a_lost_connection_owed_are_asked_again_however_man
     many = 10 * int(TOKENS_MAX)
 
     async with scenario(others=1) as (registry, here, others):
-        others[0].answers[wire.RESOLVE] = resolved
+        others[0].responders[wire.RESOLVE] = resolved
         asked = [asyncio.create_task(registry.resolve("orders")) for _ in range(many)]
         for _ in range(many):
             await here.expect(wire.RESOLVE)
@@ -86,16 +86,16 @@ async def test_all_reads_that_a_lost_connection_owed_are_asked_again_however_man
         here.is_silent = True  # and never answers anybody again
         here.peer.close()
 
-        assert {answer.revision for answer in await asyncio.gather(*asked)} == {3}
+        assert {response.revision for response in await asyncio.gather(*asked)} == {3}
 
 
 async def test_a_write_that_is_safe_to_repeat_is_repeated() -> None:
     def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = registers_all
+        peer.node.responders[wire.WRITE] = registers_all
         peer.close()
 
     async with scenario() as (registry, here, _):
-        here.answers[wire.WRITE] = break_off
+        here.responders[wire.WRITE] = break_off
 
         await registry.deregister("orders", "o1")
 
@@ -104,7 +104,7 @@ async def test_a_write_that_is_safe_to_repeat_is_repeated() -> None:
 
 async def test_what_was_tried_is_told() -> None:
     async with scenario(timeout=0.3) as (registry, here, _):
-        here.answers[wire.RESOLVE] = no_leader
+        here.responders[wire.RESOLVE] = no_leader
 
         with pytest.raises(Unavailable, match=r"no leader \(tried \d+ times: .*: no leader\)"):
             await registry.resolve("orders")
@@ -121,7 +121,7 @@ async def test_a_registry_that_asks_for_more_time_than_there_is_is_not_waited_fo
         peer.fault(frame_id, "overloaded", "too many", retry_after=30)
 
     async with scenario() as (registry, here, _):
-        here.answers[wire.LIST] = overloaded
+        here.responders[wire.LIST] = overloaded
         began = asyncio.get_running_loop().time()
 
         with pytest.raises(Overloaded) as caught:
@@ -136,7 +136,7 @@ async def test_what_is_wrong_is_not_asked_twice() -> None:
         peer.fault(frame_id, "invalid", "no", field="service")
 
     async with scenario() as (registry, here, _):
-        here.answers[wire.RESOLVE] = invalid
+        here.responders[wire.RESOLVE] = invalid
 
         with pytest.raises(Invalid):
             await registry.resolve("orders")

@@ -96,9 +96,9 @@ async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
         await back(provider)
         await back(consumer)
 
-        answer = await consumer.resolve("orders")
-        assert [i.id for i in answer.instances] == ["o1", "o2", "o3"]
-        assert [i.incarnation for i in answer.instances] == [r.instance.incarnation for r in held]
+        result = await consumer.resolve("orders")
+        assert [i.id for i in result.instances] == ["o1", "o2", "o3"]
+        assert [i.incarnation for i in result.instances] == [r.instance.incarnation for r in held]
         assert [r.state for r in held] == ["registered"] * 3
 
         await provider.register("orders", port=4, id="o4")

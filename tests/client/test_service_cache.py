@@ -158,7 +158,7 @@ async def taught(directory: Path) -> str:
         def snapshot(peer: Peer, watch_id: int, body: bytes) -> None:
             peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, [record("o1", port=9001)]))
 
-        node.answers[wire.WATCH] = snapshot
+        node.responders[wire.WATCH] = snapshot
         async with connect(str(node.address), cache_dir=directory) as registry:
             await registry.service("orders").ready()
         return str(node.address)
@@ -177,9 +177,9 @@ async def test_a_consumer_that_starts_while_the_registry_is_away_uses_what_is_on
         assert orders.source == "disk"
         assert before - 1 <= orders.as_of <= time.time()
         assert 0 <= orders.age < 60
-        answer = await registry.resolve("orders")
-        assert (answer.source, [i.port for i in answer.instances]) == ("disk", [9001])
-        assert 0 <= answer.age < 60
+        result = await registry.resolve("orders")
+        assert (result.source, [i.port for i in result.instances]) == ("disk", [9001])
+        assert 0 <= result.age < 60
         watch = registry.watch("orders")
         assert (await anext(watch)).record.instance.port == 9001
         assert watch.source == "disk"
@@ -214,7 +214,7 @@ async def test_the_registry_replaces_what_was_on_disk_as_soon_as_it_answers(tmp_
                 newer = record("o1", port=9002, revision=5)
                 peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(5, [newer]))
 
-            node.answers[wire.WATCH] = snapshot
+            node.responders[wire.WATCH] = snapshot
             server = await asyncio.start_server(node.serve, host, int(port))
             async with server:
                 change = await anext(watch)
@@ -227,17 +227,17 @@ async def test_a_resolve_is_remembered_too_for_when_the_registry_is_lost(tmp_pat
     async with scripted() as node:
 
         def resolved(peer: Peer, frame_id: int, body: bytes) -> None:
-            answer = wire.Resolved(4, 0, "leader", True, [record("o1", port=9001)])
-            peer.send(wire.RESOLVED, frame_id, answer)
+            result = wire.Resolved(4, 0, "leader", True, [record("o1", port=9001)])
+            peer.send(wire.RESOLVED, frame_id, result)
 
-        node.answers[wire.RESOLVE] = resolved
+        node.responders[wire.RESOLVE] = resolved
         async with connect(str(node.address), cache_dir=None) as registry:
             assert (await registry.resolve("orders")).source == "leader"
-            node.answers.pop(wire.HELLO)
+            node.responders.pop(wire.HELLO)
             node.peer.close()
             while registry._channel.connection is not None:
                 await asyncio.sleep(0)
 
-            answer = await registry.resolve("orders")
+            result = await registry.resolve("orders")
 
-            assert (answer.source, [i.port for i in answer.instances]) == ("cache", [9001])
+            assert (result.source, [i.port for i in result.instances]) == ("cache", [9001])

@@ -30,9 +30,9 @@ async def scenario(
     async with AsyncExitStack() as stack:
         started = [await stack.enter_async_context(scripted()) for _ in range(nodes)]
         for node in started:
-            node.answers[wire.ATTACH] = attaches
-            node.answers[wire.DETACH] = attaches
-            node.answers[wire.WRITE] = registers_all
+            node.responders[wire.ATTACH] = attaches
+            node.responders[wire.DETACH] = attaches
+            node.responders[wire.WRITE] = registers_all
         addresses = ",".join(str(node.address) for node in started)
         async with connect_here(addresses, cache_dir=None, timeout=timeout) as registry:
             yield registry, started
@@ -43,11 +43,11 @@ async def next_write(node: ScriptedNode) -> list[Any]:
 
 
 def refuse(*outcomes: Refused) -> Callable[[Peer, int, bytes], None]:
-    def answer(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = registers_all
+    def respond(peer: Peer, frame_id: int, body: bytes) -> None:
+        peer.node.responders[wire.WRITE] = registers_all
         peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, list(outcomes)))
 
-    return answer
+    return respond
 
 
 async def test_the_session_is_attached_before_anything_is_registered_under_it() -> None:
@@ -100,7 +100,9 @@ async def test_a_registry_that_still_has_what_was_registered_is_told_nothing_aga
         held = [await registry.register("orders", port=p, id=f"o{p}") for p in (1, 2)]
         for _ in held:
             await next_write(nodes[0])
-        nodes[0].answers[wire.ATTACH] = attaches_holding(("orders", "o1", 7), ("orders", "o2", 7))
+        nodes[0].responders[wire.ATTACH] = attaches_holding(
+            ("orders", "o1", 7), ("orders", "o2", 7)
+        )
 
         nodes[0].peer.close()
         await nodes[0].expect(wire.ATTACH)
@@ -119,7 +121,7 @@ async def test_what_the_registry_lost_meanwhile_is_registered_again_and_nothing_
         for port in (1, 2):
             await registry.register("orders", port=port, id=f"o{port}")
             await next_write(nodes[0])
-        nodes[0].answers[wire.ATTACH] = attaches_holding(("orders", "o1", 7), *lost)
+        nodes[0].responders[wire.ATTACH] = attaches_holding(("orders", "o1", 7), *lost)
 
         nodes[0].peer.close()
 
@@ -133,7 +135,7 @@ async def test_another_registry_is_told_everything_whatever_it_holds() -> None:
         await registry.register("orders", port=2, id="permanent", ttl=0)
         for _ in range(2):
             await next_write(nodes[0])
-        nodes[0].answers[wire.ATTACH] = attaches_holding()
+        nodes[0].responders[wire.ATTACH] = attaches_holding()
 
         nodes[0].cluster = "c2"
         nodes[0].peer.close()
@@ -149,7 +151,7 @@ async def test_a_write_whose_answer_was_lost_is_said_again_elsewhere_as_the_same
         connection = await registry._channel.connected()
         here = next(node for node in nodes if node.address == connection.address)
         there = next(node for node in nodes if node is not here)
-        here.answers[wire.WRITE] = break_off
+        here.responders[wire.WRITE] = break_off
 
         registration = await registry.register("orders", port=1)
 
@@ -159,11 +161,11 @@ async def test_a_write_whose_answer_was_lost_is_said_again_elsewhere_as_the_same
 
 async def test_a_write_whose_fate_the_node_does_not_know_is_said_again_as_the_same_write() -> None:
     def timed_out(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = registers_all
+        peer.node.responders[wire.WRITE] = registers_all
         peer.fault(frame_id, "timed-out", "the leader was lost")
 
     async with scenario() as (registry, nodes):
-        nodes[0].answers[wire.WRITE] = timed_out
+        nodes[0].responders[wire.WRITE] = timed_out
 
         await registry.register("orders", port=1)
 
@@ -174,16 +176,16 @@ async def test_an_answer_from_before_the_session_ended_does_not_count_as_registe
     """The registration was carried out, its answer was lost, and then the lease was over."""
 
     def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = repeats
+        peer.node.responders[wire.WRITE] = repeats
         peer.close()
 
     def repeats(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = registers_all
+        peer.node.responders[wire.WRITE] = registers_all
         peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(3, [7]))
 
     async with scenario() as (registry, nodes):
-        nodes[0].answers[wire.WRITE] = break_off
-        nodes[0].answers[wire.ATTACH] = attaches_holding()
+        nodes[0].responders[wire.WRITE] = break_off
+        nodes[0].responders[wire.ATTACH] = attaches_holding()
         nodes[0].revision = 9
 
         registration = await registry.register("orders", port=1)
@@ -208,11 +210,11 @@ async def test_a_session_that_was_attached_elsewhere_without_need_is_attached_he
 
 async def test_a_write_that_was_under_way_when_the_connection_broke_is_said_again() -> None:
     def break_off(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = registers_all
+        peer.node.responders[wire.WRITE] = registers_all
         peer.close()
 
     async with scenario() as (registry, nodes):
-        nodes[0].answers[wire.WRITE] = break_off
+        nodes[0].responders[wire.WRITE] = break_off
 
         registration = await registry.register("orders", port=1)
 
@@ -224,7 +226,7 @@ async def test_a_session_that_the_registry_forgot_is_attached_again() -> None:
     async with scenario() as (registry, nodes):
         registration = await registry.register("orders", port=1)
         await nodes[0].expect(wire.WRITE)
-        nodes[0].answers[wire.WRITE] = refuse(Refused("unknown-session", "it ended"))
+        nodes[0].responders[wire.WRITE] = refuse(Refused("unknown-session", "it ended"))
 
         await registration.set_health("warning")
 
@@ -242,11 +244,11 @@ async def test_a_registration_that_is_superseded_while_away_stands_down_and_the_
         second = await registry.register("orders", port=2)
 
         def supersede(peer: Peer, frame_id: int, body: bytes) -> None:
-            peer.node.answers[wire.WRITE] = registers_all
+            peer.node.responders[wire.WRITE] = registers_all
             outcomes = wire.Outcomes(9, [Refused("superseded", "a newer life"), 8])
             peer.send(wire.OUTCOMES, frame_id, outcomes)
 
-        nodes[0].answers[wire.WRITE] = supersede
+        nodes[0].responders[wire.WRITE] = supersede
         nodes[0].peer.close()
         error = await first.ended()
 
@@ -261,11 +263,11 @@ async def test_a_registration_that_is_superseded_while_away_stands_down_and_the_
 
 async def test_a_registry_that_cannot_write_now_is_asked_again_until_it_can() -> None:
     def fail_once(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = registers_all
+        peer.node.responders[wire.WRITE] = registers_all
         peer.fault(frame_id, "unavailable", "no leader")
 
     async with scenario() as (registry, nodes):
-        nodes[0].answers[wire.WRITE] = fail_once
+        nodes[0].responders[wire.WRITE] = fail_once
 
         registration = await registry.register("orders", port=1)
 
@@ -277,7 +279,7 @@ async def test_a_refusal_that_lasts_is_raised_with_the_number_of_attempts() -> N
         peer.fault(frame_id, "overloaded", "too many", retry_after=0.05)
 
     async with scenario(timeout=0.3) as (registry, nodes):
-        nodes[0].answers[wire.WRITE] = overloaded
+        nodes[0].responders[wire.WRITE] = overloaded
 
         with pytest.raises(Overloaded, match=r"too many \(tried \d+ times"):
             await registry.register("orders", port=1, wait=0)
@@ -285,11 +287,11 @@ async def test_a_refusal_that_lasts_is_raised_with_the_number_of_attempts() -> N
 
 async def test_a_registration_that_was_given_up_does_not_appear_afterwards() -> None:
     async with scenario(timeout=0.2) as (registry, nodes):
-        del nodes[0].answers[wire.WRITE]  # taken, and never answered
+        del nodes[0].responders[wire.WRITE]  # taken, and never answered
 
         with pytest.raises(TimedOut):
             await registry.register("orders", port=1, id="one", wait=0)
-        nodes[0].answers[wire.WRITE] = registers_all
+        nodes[0].responders[wire.WRITE] = registers_all
         nodes[0].peer.close()
 
         assert await nodes[0].expect(wire.WRITE) == await nodes[0].expect(wire.WRITE)
@@ -304,7 +306,7 @@ async def test_a_node_that_cannot_write_is_left_for_one_that_can() -> None:
         connection = await registry._channel.connected()
         here = next(node for node in nodes if node.address == connection.address)
         there = next(node for node in nodes if node is not here)
-        here.answers[wire.WRITE] = no_leader
+        here.responders[wire.WRITE] = no_leader
 
         registration = await registry.register("orders", port=1)
 
@@ -340,12 +342,12 @@ async def test_leaving_while_no_registry_answers_is_caught_up_with_on_the_next_c
     async with scenario() as (registry, nodes):
         await registry.register("orders", port=2, id="stays")
         async with registry.register("orders", port=1, id="goes"):
-            nodes[0].answers.pop(wire.HELLO)
+            nodes[0].responders.pop(wire.HELLO)
             nodes[0].peer.close()
             while registry._channel.connection is not None:
                 await asyncio.sleep(0)
 
-        nodes[0].answers[wire.HELLO] = ScriptedNode.welcome
+        nodes[0].responders[wire.HELLO] = ScriptedNode.welcome
         for _ in range(2):
             await next_write(nodes[0])  # as they were registered
         commands = await next_write(nodes[0]) + await next_write(nodes[0])
@@ -388,7 +390,7 @@ async def test_one_that_the_node_cannot_take_does_not_keep_the_others_from_being
             registers_all(peer, frame_id, body)
 
     async with scenario() as (registry, nodes):
-        nodes[0].answers[wire.WRITE] = refuses_port_2
+        nodes[0].responders[wire.WRITE] = refuses_port_2
 
         registered = await asyncio.gather(
             *(registry.register("orders", port=p) for p in (1, 2, 3, 4)), return_exceptions=True
@@ -405,11 +407,11 @@ async def test_one_that_the_node_cannot_take_does_not_keep_the_others_from_being
 
 async def test_a_node_that_does_not_know_the_session_here_is_told_of_it_again() -> None:
     def wrong_session(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = registers_all
+        peer.node.responders[wire.WRITE] = registers_all
         peer.fault(frame_id, "invalid", "not attached to this connection", field="session")
 
     async with scenario() as (registry, nodes):
-        nodes[0].answers[wire.WRITE] = wrong_session
+        nodes[0].responders[wire.WRITE] = wrong_session
 
         registration = await registry.register("orders", port=1)
 

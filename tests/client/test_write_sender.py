@@ -30,8 +30,8 @@ async def scenario(
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(scripted()) for _ in range(others + 1)]
         for node in nodes:
-            node.answers[wire.WRITE] = registers_all
-            node.answers[wire.ATTACH] = node.answers[wire.DETACH] = attaches
+            node.responders[wire.WRITE] = registers_all
+            node.responders[wire.ATTACH] = node.responders[wire.DETACH] = attaches
         addresses = ",".join(str(node.address) for node in nodes)
         async with connect_here(addresses, cache_dir=None, timeout=timeout) as registry:
             connection = await registry._channel.connected()
@@ -39,14 +39,14 @@ async def scenario(
             yield registry, here, [node for node in nodes if node is not here]
 
 
-def once(answer: Callable[[Peer, int], None]) -> Callable[[Peer, int, bytes], None]:
+def once(respond: Callable[[Peer, int], None]) -> Callable[[Peer, int, bytes], None]:
     """Answer so the first time, and then as a node does that refuses nothing."""
 
-    def answers(peer: Peer, frame_id: int, body: bytes) -> None:
-        peer.node.answers[wire.WRITE] = registers_all
-        answer(peer, frame_id)
+    def responder(peer: Peer, frame_id: int, body: bytes) -> None:
+        peer.node.responders[wire.WRITE] = registers_all
+        respond(peer, frame_id)
 
-    return answers
+    return responder
 
 
 def always(code: str, message: str, **more: float) -> Callable[[Peer, int, bytes], None]:
@@ -59,7 +59,7 @@ async def test_writes_of_one_turn_travel_in_one_frame_and_are_answered_by_positi
         peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(9, [0, refused, 0]))
 
     async with scenario() as (registry, here, _):
-        here.answers[wire.WRITE] = mixed
+        here.responders[wire.WRITE] = mixed
 
         done = await asyncio.gather(
             *(registry.deregister("orders", f"o{n}") for n in range(3)), return_exceptions=True
@@ -71,7 +71,7 @@ async def test_writes_of_one_turn_travel_in_one_frame_and_are_answered_by_positi
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "respond",
     [
         lambda peer, frame_id: peer.close(),
         lambda peer, frame_id: peer.fault(frame_id, "timed-out", "the leader was lost"),
@@ -81,10 +81,10 @@ async def test_writes_of_one_turn_travel_in_one_frame_and_are_answered_by_positi
     ids=["lost", "timed out", "refused", "overloaded"],
 )
 async def test_what_was_not_answered_is_said_again_as_the_same_write(
-    answer: Callable[[Peer, int], None],
+    respond: Callable[[Peer, int], None],
 ) -> None:
     async with scenario() as (registry, here, _):
-        here.answers[wire.WRITE] = once(answer)
+        here.responders[wire.WRITE] = once(respond)
 
         await registry.deregister("orders", "o1")
 
@@ -93,7 +93,7 @@ async def test_what_was_not_answered_is_said_again_as_the_same_write(
 
 async def test_a_write_is_said_again_at_another_node_under_the_same_name_and_id() -> None:
     async with scenario(others=1) as (registry, here, others):
-        here.answers[wire.WRITE] = lambda peer, frame_id, body: peer.close()
+        here.responders[wire.WRITE] = lambda peer, frame_id, body: peer.close()
         here_hello = wire.decode_hello((await here.expect(wire.HELLO))[1])
 
         await registry.deregister("orders", "o1")
@@ -113,7 +113,7 @@ async def test_each_client_has_a_name_of_its_own() -> None:
 
 async def test_a_node_that_goes_on_failing_is_left_and_the_write_goes_along() -> None:
     async with scenario(others=1) as (registry, here, others):
-        here.answers[wire.WRITE] = always("unavailable", "cut off")
+        here.responders[wire.WRITE] = always("unavailable", "cut off")
 
         await registry.deregister("orders", "o1")
 
@@ -123,14 +123,14 @@ async def test_a_node_that_goes_on_failing_is_left_and_the_write_goes_along() ->
 
 async def test_a_write_that_was_certainly_refused_is_raised_as_that() -> None:
     async with scenario(timeout=0.4) as (registry, here, _):
-        here.answers[wire.WRITE] = always("unavailable", "no leader")
+        here.responders[wire.WRITE] = always("unavailable", "no leader")
         # It is said after 0, 74 and 198 ms, and would be after 422: at 400 none is under way.
         registry._writes.retry._draw = lambda: 1 - 1e-9
         with pytest.raises(Unavailable, match=r"no leader \(tried \d+ times") as caught:
             await registry.deregister("orders", "o1")
         assert type(caught.value) is Unavailable
 
-        here.answers[wire.WRITE] = always("overloaded", "busy", retry_after=30)
+        here.responders[wire.WRITE] = always("overloaded", "busy", retry_after=30)
         with pytest.raises(Overloaded) as overloaded:
             await registry.deregister("orders", "o1")
         assert overloaded.value.retry_after == 30
@@ -138,8 +138,8 @@ async def test_a_write_that_was_certainly_refused_is_raised_as_that() -> None:
 
 async def test_a_write_that_may_have_been_carried_out_times_out_whatever_is_said_later() -> None:
     async with scenario(timeout=0.4) as (registry, here, _):
-        here.answers[wire.WRITE] = lambda peer, frame_id, body: (
-            peer.node.answers.update({wire.WRITE: always("unavailable", "no leader")})
+        here.responders[wire.WRITE] = lambda peer, frame_id, body: (
+            peer.node.responders.update({wire.WRITE: always("unavailable", "no leader")})
             or peer.close()
         )
 
@@ -149,10 +149,10 @@ async def test_a_write_that_may_have_been_carried_out_times_out_whatever_is_said
 
 async def test_a_write_that_nobody_waits_for_is_not_said_again() -> None:
     async with scenario(timeout=0.2) as (registry, here, _):
-        del here.answers[wire.WRITE]
+        del here.responders[wire.WRITE]
         with pytest.raises(TimedOut):
             await registry.deregister("orders", "given-up")
-        here.answers[wire.WRITE] = registers_all
+        here.responders[wire.WRITE] = registers_all
         here.peer.close()
 
         await registry.deregister("orders", "wanted")
@@ -164,7 +164,7 @@ async def test_a_write_that_nobody_waits_for_is_not_said_again() -> None:
 
 async def test_no_more_writes_are_under_way_than_the_registry_remembers() -> None:
     async with scenario() as (registry, here, _):
-        del here.answers[wire.WRITE]
+        del here.responders[wire.WRITE]
         asked = []
         for n in range(WRITES_PER_CLIENT + 5):
             asked.append(asyncio.create_task(registry.deregister("orders", f"o{n}")))
@@ -176,7 +176,7 @@ async def test_no_more_writes_are_under_way_than_the_registry_remembers() -> Non
         await connection.fence()
         assert here.heard.empty()
 
-        here.answers[wire.WRITE] = registers_all
+        here.responders[wire.WRITE] = registers_all
         for frame_id in ids:
             here.peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, [0]))
         await asyncio.gather(*asked)
@@ -188,7 +188,7 @@ async def test_no_more_writes_are_under_way_than_the_registry_remembers() -> Non
 async def test_outcomes_that_do_not_fit_their_write_end_the_connection() -> None:
     async with scenario() as (registry, here, _):
         connection = await registry._channel.connected()
-        here.answers[wire.WRITE] = once(
+        here.responders[wire.WRITE] = once(
             lambda peer, frame_id: peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, []))
         )
 
@@ -200,7 +200,7 @@ async def test_outcomes_that_do_not_fit_their_write_end_the_connection() -> None
 
 async def test_a_client_that_is_closed_leaves_no_write_waiting() -> None:
     async with scenario() as (registry, here, _):
-        del here.answers[wire.WRITE]
+        del here.responders[wire.WRITE]
         asked = asyncio.create_task(registry.deregister("orders", "o1"))
         await here.expect(wire.WRITE)
 
@@ -213,7 +213,7 @@ async def test_a_client_that_is_closed_leaves_no_write_waiting() -> None:
 async def test_a_write_is_not_forgotten_between_the_end_of_its_time_and_the_verdict() -> None:
     for _ in range(5):
         async with scenario() as (registry, here, _):
-            here.answers[wire.WRITE] = lambda peer, frame_id, body: None
+            here.responders[wire.WRITE] = lambda peer, frame_id, body: None
             writing = registry._writes
             loop = asyncio.get_running_loop()
             at = loop.time() + 0.2

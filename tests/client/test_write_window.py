@@ -31,7 +31,7 @@ def test_what_is_put_together_travels_together_in_order() -> None:
     assert msgspec.msgpack.decode(batch.body) == [0, 1, 2]
     assert batch.tokens == [0, 1, 2]
     assert made.take() == []
-    assert made.unanswered == [batch]
+    assert made.in_flight == [batch]
 
 
 def test_a_batch_keeps_its_id_until_it_is_answered() -> None:
@@ -42,10 +42,10 @@ def test_a_batch_keeps_its_id_until_it_is_answered() -> None:
     (second,) = made.take()
 
     assert made.find(first.id) is first
-    made.answered(first)
+    made.completed(first)
 
     assert made.find(first.id) is None
-    assert made.unanswered == [second]
+    assert made.in_flight == [second]
     assert second.id > first.id
 
 
@@ -71,10 +71,10 @@ def test_while_the_window_is_full_what_comes_waits_and_then_travels_together() -
         made.take()
     assert len(made) == WRITES_PER_CLIENT
 
-    first, second, *_ = made.unanswered
-    made.answered(second)
+    first, second, *_ = made.in_flight
+    made.completed(second)
     assert made.take() == [], "the first may still have to be sent again"
-    made.answered(first)
+    made.completed(first)
     (batch,) = made.take()
 
     assert len(batch.tokens) == 5
@@ -101,7 +101,7 @@ def test_a_batch_is_wanted_as_long_as_any_of_its_commands_is() -> None:
 
     made.forget(lambda token: token == 1)
 
-    assert made.unanswered == [batch]
+    assert made.in_flight == [batch]
 
 
 @given(st.data())
@@ -127,7 +127,7 @@ def test_a_batch_that_may_be_sent_again_is_never_forgotten_by_the_registry(
             } == {"unknown-session"}
 
     sizes = st.sampled_from([1, 1, 1, 2, 100, 2000, 4096, 5000])
-    steps = st.sampled_from(["put", "arrive", "lose", "answer", "again"])
+    steps = st.sampled_from(["put", "arrive", "lose", "respond", "again"])
     for step in data.draw(st.lists(steps, max_size=80)):
         if step == "put":
             put(made, data.draw(sizes))
@@ -137,19 +137,19 @@ def test_a_batch_that_may_be_sent_again_is_never_forgotten_by_the_registry(
             carry_out(on_its_way.pop(at))  # and its answer is lost
         elif step == "lose" and on_its_way:
             on_its_way.pop(data.draw(st.integers(0, len(on_its_way) - 1)))
-        elif step == "answer" and on_its_way:
+        elif step == "respond" and on_its_way:
             batch = on_its_way.pop(data.draw(st.integers(0, len(on_its_way) - 1)))
             if made.find(batch.id) is batch:
                 carry_out(batch)
-                made.answered(batch)
+                made.completed(batch)
                 on_its_way += made.take()
         elif step == "again":
-            on_its_way += made.unanswered
+            on_its_way += made.in_flight
 
-    while made.unanswered:
-        for batch in made.unanswered:
+    while made.in_flight:
+        for batch in made.in_flight:
             carry_out(batch)
-            made.answered(batch)
+            made.completed(batch)
         made.take()
     assert set(carried_out.values()) <= {1}
     assert made.tokens == []

@@ -100,7 +100,7 @@ class World:
     def not_committed(self, done: Done) -> None:
         self.happened.append(f"{done.what} {done.token}")
 
-    def change_answered(self, done: Done) -> None:
+    def change_completed(self, done: Done) -> None:
         self.happened.append(f"change {done.what}")
 
     def read_failed(self, token: Token) -> None:

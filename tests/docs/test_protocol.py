@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from msgspec import inspect
 from tests.docs.runner import blocks_of
-from tests.server.api.native.test_fuzz import ANSWERS, UNANSWERED
+from tests.server.api.native.test_fuzz import RESPONSES, WITHOUT_RESPONSE
 from tests.server.api.native.world import opened
 
 from waypost import errors, model
@@ -122,10 +122,10 @@ def test_every_kind_is_told_with_its_number_and_its_answer() -> None:
 
     assert {name: number for name, (number, _) in told.items()} == KINDS
     names = {number: name for name, number in KINDS.items()}
-    for request, answers in ANSWERS.items():
+    for request, responses in RESPONSES.items():
         listed = set(re.findall(r"[A-Z]+", told[names[request]][1]))
-        assert listed == {names[answer] for answer in answers}
-    for request in UNANSWERED:
+        assert listed == {names[response] for response in responses}
+    for request in WITHOUT_RESPONSE:
         assert told[names[request]][1] == ""
 
 
@@ -192,23 +192,23 @@ async def example() -> str:
                 written.append(f"    {head:20} {frame[at : at + 64]}".rstrip())
                 head = ""
 
-        async def ask(kind: int, frame_id: int, body: object = None, *, answers: int = 1) -> None:
+        async def ask(kind: int, frame_id: int, body: object = None, *, responses: int = 1) -> None:
             encoded = b"" if body is None else wire.encode(body)
             peer.raw(encode_frame(kind, frame_id, encoded))
             note("→", kind, frame_id, encoded)
-            for _ in range(answers):
+            for _ in range(responses):
                 note("←", *await peer.frame())
 
         await ask(wire.HELLO, 1, [1, "example"])
         await ask(wire.ATTACH, 2, [session, 10_000, 2_000])
         await ask(wire.WATCH, 3, ["orders"])
-        await ask(wire.WRITE, 4, [[1, ["orders", "o-1", "10.0.0.1", 8080], session]], answers=2)
-        await ask(wire.SEEN, 3, 2, answers=0)
+        await ask(wire.WRITE, 4, [[1, ["orders", "o-1", "10.0.0.1", 8080], session]], responses=2)
+        await ask(wire.SEEN, 3, 2, responses=0)
         await ask(wire.RESOLVE, 5, ["orders"])
         await ask(wire.WRITE, 6, [[1, ["orders", "o-2", "10.0.0.2", 0], session]])
         await ask(wire.PING, 7)
-        await ask(wire.DETACH, 8, session, answers=2)
-        await ask(wire.UNWATCH, 3, answers=0)
+        await ask(wire.DETACH, 8, session, responses=2)
+        await ask(wire.UNWATCH, 3, responses=0)
     return "\n".join(written) + "\n"
 
 

@@ -15,12 +15,12 @@ import waypost
 CALLERS = ("httpx", "httpx async", "httpx2", "httpx2 async", "requests", "urllib3", "aiohttp")
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     text: str
 
 
-Call = Callable[..., Awaitable[Answer]]
+Call = Callable[..., Awaitable[Response]]
 """Takes the method, the URL, and perhaps a body and headers."""
 
 
@@ -53,25 +53,25 @@ async def caller(
     else:
         client = library.Client(transport=adapter.Transport(balancer, verify=tls), **options)
 
-    def blocking(method: str, url: str, body: Any = None, headers: Any = None) -> Answer:
+    def blocking(method: str, url: str, body: Any = None, headers: Any = None) -> Response:
         request = partial(client.request, method, url, headers=headers)
         if name == "urllib3":
-            answer = request(body=body)
-            return Answer(answer.status, answer.data.decode())
-        answer = (
+            response = request(body=body)
+            return Response(response.status, response.data.decode())
+        response = (
             request(data=body, timeout=timeout, verify=ca or True)
             if name == "requests"
             else request(content=body)
         )
-        return Answer(answer.status_code, answer.text)
+        return Response(response.status_code, response.text)
 
-    async def awaited(method: str, url: str, body: Any = None, headers: Any = None) -> Answer:
+    async def awaited(method: str, url: str, body: Any = None, headers: Any = None) -> Response:
         body = _asynchronous(body) if isinstance(body, Iterator) else body
         if name == "aiohttp":
-            async with client.request(method, url, data=body, headers=headers, ssl=tls) as answer:
-                return Answer(answer.status, await answer.text())
-        answer = await client.request(method, url, content=body, headers=headers)
-        return Answer(answer.status_code, answer.text)
+            async with client.request(method, url, data=body, headers=headers, ssl=tls) as response:
+                return Response(response.status, await response.text())
+        response = await client.request(method, url, content=body, headers=headers)
+        return Response(response.status_code, response.text)
 
     if hasattr(client, "__aenter__"):
         async with client:

@@ -52,11 +52,11 @@ class Replicas:
                     )
                 )
                 self.asked.append(port)
-                await self._answer(self.faults.pop(0) if self.faults else "", head, writer)
+                await self._respond(self.faults.pop(0) if self.faults else "", head, writer)
         writer.transport.abort()
         del self.connections[asyncio.current_task()]
 
-    async def _answer(self, fault: str, body: bytes, writer: asyncio.StreamWriter) -> None:
+    async def _respond(self, fault: str, body: bytes, writer: asyncio.StreamWriter) -> None:
         if fault == "closes":
             raise EOFError
         if fault == "streams":

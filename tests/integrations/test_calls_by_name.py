@@ -58,9 +58,9 @@ async def test_a_stream_is_neither_held_back_nor_cut_off() -> None:
         transport = waypost.httpx.AsyncTransport(there.balancer(attempt_timeout=0.3))
         async with (
             httpx.AsyncClient(transport=transport) as client,
-            client.stream("GET", URL) as answer,
+            client.stream("GET", URL) as response,
         ):
-            chunks = answer.aiter_bytes()
+            chunks = response.aiter_bytes()
             assert await anext(chunks) == b"a"
             asyncio.get_running_loop().call_later(0.5, there.go_on.set)
             assert [chunk async for chunk in chunks] == [b"b"]

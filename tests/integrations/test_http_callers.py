@@ -19,9 +19,9 @@ URL = "http://orders/items/a%2Fb?x=1"
 async def test_calls_reach_all_instances_by_name_over_one_connection_each(name: str) -> None:
     async with replicas() as there, caller(name, there.balancer(policy="round_robin")) as call:
         for _ in range(6):
-            answer = await call("GET", URL)
-            assert answer.text.startswith("get /items/a%2fb?x=1 ")
-            assert "host: orders\r\n" in answer.text
+            response = await call("GET", URL)
+            assert response.text.startswith("get /items/a%2fb?x=1 ")
+            assert "host: orders\r\n" in response.text
 
         assert sorted(there.connections.values()) == sorted(there.ports)
 

@@ -356,7 +356,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a-sealed-leader-serves-reads",
         _C + "leader",
         "        if state.sealed or len(self._rounds) >= state.settings.reads_max:\n"
-        "            self._answer(requester, token, ok=False)\n"
+        "            self._respond(requester, token, ok=False)\n"
         "        else:\n"
         "            self._rounds.read(requester, token, state.commit)\n"
         "\n"
@@ -366,7 +366,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "            self.fail_reads()\n"
         "            return\n",
         "        if len(self._rounds) >= state.settings.reads_max:\n"
-        "            self._answer(requester, token, ok=False)\n"
+        "            self._respond(requester, token, ok=False)\n"
         "        else:\n"
         "            self._rounds.read(requester, token, state.commit)\n"
         "\n"
@@ -394,7 +394,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a-leader-answers-reads-without-a-round",
         _C + "leader",
         "            self._rounds.read(requester, token, state.commit)",
-        "            self._answer(requester, token, ok=True, index=state.commit)",
+        "            self._respond(requester, token, ok=True, index=state.commit)",
     ),
     Mutant(
         "38",
@@ -408,8 +408,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "50",
         "one-answer-tells-what-was-forgotten",
         _C + "repair",
-        "if len(self._answers) < len(self._state.peers):",
-        "if not self._answers:",
+        "if len(self._responses) < len(self._state.peers):",
+        "if not self._responses:",
     ),
     Mutant(
         "G1",
@@ -450,7 +450,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "58",
         "a-deposed-leader-calls-its-proposals-lost",
-        _C + "pending_answers",
+        _C + "pending_proposals",
         'self.done += [Done(token, "unknown", 0, leader) for _, _, token in self._orphans]',
         'self.done += [Done(token, "lost", 0, leader) for _, _, token in self._orphans]',
     ),
@@ -489,8 +489,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "G8",
         "a-leader-takes-whatever-comes",
         _C + "replicated",
-        "and answers.uncommitted_bytes + size > state.settings.uncommitted_bytes_max",
-        "and answers.uncommitted_bytes + size < 0",
+        "and proposals.uncommitted_bytes + size > state.settings.uncommitted_bytes_max",
+        "and proposals.uncommitted_bytes + size < 0",
     ),
     Mutant(
         "G9",

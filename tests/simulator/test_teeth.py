@@ -53,7 +53,7 @@ def vote_for_any_log(patch: pytest.MonkeyPatch) -> None:
 
 def read_without_a_round(patch: pytest.MonkeyPatch) -> None:
     def wrong(self: Leader, requester: Nid, token: Token) -> None:
-        self._answer(requester, token, ok=True, index=self._state.commit)
+        self._respond(requester, token, ok=True, index=self._state.commit)
 
     patch.setattr(Leader, "read", wrong)
 

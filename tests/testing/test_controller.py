@@ -314,9 +314,9 @@ def test_the_http_api_opens_when_it_is_asked_for(waypost_registry: TemporaryRegi
         assert waypost_registry.http_address in url
 
         with urllib.request.urlopen(url, timeout=5) as response:
-            answer = json.load(response)
+            reply = json.load(response)
 
-    assert [each["id"] for each in answer["instances"]] == ["o-1"]
+    assert [each["id"] for each in reply["instances"]] == ["o-1"]
 
 
 def test_the_plain_classes_use_it_without_being_told(waypost_registry: TemporaryRegistry) -> None:

@@ -37,7 +37,7 @@ from waypost.errors import (
 OK: Final = 0
 UNKNOWN: Final = 1
 NONE_HEALTHY: Final = 2
-NO_ANSWER: Final = 3
+NO_RESPONSE: Final = 3
 REFUSED: Final = 4
 NOT_AS_WANTED: Final = 5
 USAGE: Final = 64
@@ -60,7 +60,7 @@ def exit_code_of(error: WaypostError) -> int:
         case Unauthenticated():
             return REFUSED
         case Unavailable():
-            return NO_ANSWER
+            return NO_RESPONSE
         case Invalid():
             return USAGE
         case CorruptData():

@@ -84,25 +84,25 @@ async def resolve(
         query = Query(conditions["health"], conditions["tags"], conditions["zone"], meta=dict(meta))
         await print_service_at(registry, name, at_ms, query)
         return
-    answer = await registry.resolve(name, meta=dict(meta), **conditions)
-    if answer.source in ("cache", "disk"):
-        warn(f"no registry answers: this is what was last known, {answer.age:.0f} s ago")
-    records = answer.records
+    result = await registry.resolve(name, meta=dict(meta), **conditions)
+    if result.source in ("cache", "disk"):
+        warn(f"no registry answers: this is what was last known, {result.age:.0f} s ago")
+    records = result.records
     if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):
-        warn(f"no link to site {', '.join(cut_off)}: this is how it was {answer.age:.0f} s ago")
+        warn(f"no link to site {', '.join(cut_off)}: this is how it was {result.age:.0f} s ago")
     if one and records:
         pool = Pool(policy or DEFAULT_POLICY, random=draw, clock=time.monotonic_ns, service=name)
         pool.replace(records)
         records = (pool.pick().record,)
-    age_ms = round(answer.age * 1000)
+    age_ms = round(result.age * 1000)
     if output.is_for_people():
         if records:
-            note = output.freshness_text(answer.revision, age_ms, answer.source)
+            note = output.freshness_text(result.revision, age_ms, result.source)
             output.print_instances(records, note)
     else:
         views = [instance_view(record) for record in records]
         found = {"instance": views[0] if views else None} if one else {"instances": views}
-        freshness = {"revision": answer.revision, "age_ms": age_ms, "source": answer.source}
+        freshness = {"revision": result.revision, "age_ms": age_ms, "source": result.source}
         output.print_json({"service": name, **freshness, **found})
     if not records:
         await _explain_none(registry, name)

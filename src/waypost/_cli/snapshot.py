@@ -132,8 +132,8 @@ async def _by_http(address: str, consistency: "Consistency") -> AsyncIterator[by
     try:
         with urllib.request.urlopen(  # noqa: ASYNC210  (nothing else runs here)
             f"{url}?consistency={consistency}", timeout=_HTTP_TIMEOUT_S
-        ) as answer:
-            while piece := answer.read(_READ_BYTES):
+        ) as response:
+            while piece := response.read(_READ_BYTES):
                 yield piece
     except urllib.error.HTTPError as error:
         raise Unavailable(_problem(error.read()) or str(error)) from None

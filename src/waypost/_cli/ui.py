@@ -121,16 +121,16 @@ class _PageRequest(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         page, shown = cast("PageServer", self.server), self.headers.get(KEY_HEADER, "")
         if self.headers.get("Host") != page.host:
-            self._answer(403, detail=f"this is {page.host}")
+            self._respond(403, detail=f"this is {page.host}")
         elif self.path == "/key" and (key := page.key_by_code.pop(shown, "")):
-            self._answer(200, key=key)
+            self._respond(200, key=key)
         elif self.command == "GET" and _FILES.fullmatch(self.path):
             self._pass_on(page)  # the page itself is the same for every registry
         elif not secrets.compare_digest(shown.encode(), page.key.encode()):
-            self._answer(401, detail="this link has been used: run 'waypost ui' again")
+            self._respond(401, detail="this link has been used: run 'waypost ui' again")
         elif self.command == "POST" and self.path in page.actions:
             page.actions[self.path]()
-            self._answer(200)
+            self._respond(200)
         else:
             self._pass_on(page)
 
@@ -139,26 +139,26 @@ class _PageRequest(BaseHTTPRequestHandler):
     def _pass_on(self, page: PageServer) -> None:
         try:
             if self.command == "GET":
-                answer = page.registry.get(self.path)
+                response = page.registry.get(self.path)
             else:
                 body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
-                answer = page.registry.send(self.path, self.command, body)
+                response = page.registry.send(self.path, self.command, body)
         except (OSError, WaypostError) as error:
-            self._answer(502, detail=f"the registry does not answer: {error}")
+            self._respond(502, detail=f"the registry does not answer: {error}")
             return
-        with answer, contextlib.suppress(OSError, http.client.HTTPException):
-            self.send_response(answer.status)
+        with response, contextlib.suppress(OSError, http.client.HTTPException):
+            self.send_response(response.status)
             self.send_header("cache-control", "no-store")
             if page.actions:
                 self.send_header("x-waypost-demo", "1")
             for name in _PASSED_BACK:
-                if value := answer.getheader(name):
+                if value := response.getheader(name):
                     self.send_header(name, value)
             self.end_headers()
-            while piece := answer.read1():
+            while piece := response.read1():
                 self.wfile.write(piece)
 
-    def _answer(self, status: int, **body: str) -> None:
+    def _respond(self, status: int, **body: str) -> None:
         self.send_response(status)
         self.send_header("content-type", "application/json")
         self.send_header("cache-control", "no-store")

@@ -257,7 +257,7 @@ class Channel:
 
         late = self._loop.call_later(HAND_OVER_S, end)
         # Not at once: the listener sends its first requests at the end of this turn of the loop.
-        self._loop.call_soon(lambda: successor.answered().add_done_callback(end))
+        self._loop.call_soon(lambda: successor.wait_for_responses().add_done_callback(end))
 
     def _still_here(self, connection: Connection) -> None:
         if connection is self.connection:

@@ -106,7 +106,7 @@ class Connection(asyncio.Protocol):
         self._silent_pings = SILENT_PINGS
         self._loop = loop
         self._transport: asyncio.Transport | None = None
-        self._reader = FrameReader(wire.ANSWER_BYTES_MAX)
+        self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._asked: dict[int, asyncio.Future[bytes]] = {}
         self._written: set[int] = set()
         self._outbox: list[bytes] = []
@@ -203,7 +203,7 @@ class Connection(asyncio.Protocol):
             os.dup2(null, self._transport.get_extra_info("socket").fileno(), inheritable=False)
             self._why = "inherited by a forked process, which must open its own"
 
-    def answered(self) -> "asyncio.Future[list[bytes | BaseException]]":
+    def wait_for_responses(self) -> "asyncio.Future[list[bytes | BaseException]]":
         """Done once every request so far has been answered, or never will be."""
         return asyncio.gather(*self._asked.values(), return_exceptions=True)
 
@@ -340,7 +340,7 @@ class Connection(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def _answered_within(timeout_s: float) -> AsyncGenerator[None, None]:
+async def _response_timeout(timeout_s: float) -> AsyncGenerator[None, None]:
     """A time limit that counts only time in which this process could have heard an answer.
 
     A process with thousands of clients, or on a busy machine, takes up late what came in time.  If
@@ -375,7 +375,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
     if fingerprint:
         timeout_s *= TLS_PATIENCE
     try:
-        async with _answered_within(timeout_s):
+        async with _response_timeout(timeout_s):
             await connect_to_node(connection, address, fingerprint)
             hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token)
             body = await connection.request(wire.HELLO, wire.encode(hello))

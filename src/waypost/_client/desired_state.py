@@ -245,7 +245,7 @@ class DesiredState:
             due.desired.error = error
             self._end(due.desired, "refused")
 
-    def answered(self, due: Due, outcome: Outcome, revision: Revision) -> bool:
+    def completed(self, due: Due, outcome: Outcome, revision: Revision) -> bool:
         """Note the outcome of a command; returns whether the session must be attached again."""
         desired = due.desired
         if desired.under_way is not due:

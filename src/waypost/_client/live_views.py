@@ -113,7 +113,7 @@ class LiveView:
                 while not self.is_known:
                     if self.error is not None:
                         raise self.error
-                    await self._wait_for_answer()
+                    await self._wait_for_response()
         except TimeoutError:
             self._recall()
             if not self.is_known:
@@ -122,7 +122,7 @@ class LiveView:
                     f"within {timeout_s:g} s"
                 ) from None
 
-    async def _wait_for_answer(self) -> None:
+    async def _wait_for_response(self) -> None:
         channel = self._views.channel
         try:
             await channel.connected(patient=False)

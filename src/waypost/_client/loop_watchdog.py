@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 ASK_EVERY_S: Final = 1.0
-UNANSWERED_MAX: Final = 60
+MISSED_PINGS_MAX: Final = 60
 """A loop that let more questions than that go unanswered stands still."""
 
 
@@ -32,7 +32,7 @@ class LoopWatchdog:
         self._on_change = on_change
         self._on_closed = on_closed
         self._ask_every_s = ask_every_s
-        self._unanswered = 0
+        self._missed_pings = 0
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(ask_every_s, self._ask)
 
@@ -45,19 +45,19 @@ class LoopWatchdog:
             self.stop()
             self._on_closed()
             return
-        self._unanswered += 1
-        if self._unanswered == 1:
+        self._missed_pings += 1
+        if self._missed_pings == 1:
             with suppress(RuntimeError):  # closed just now
-                self._watched.call_soon_threadsafe(self._answer)
-        elif self._unanswered == UNANSWERED_MAX + 1:
+                self._watched.call_soon_threadsafe(self._respond)
+        elif self._missed_pings == MISSED_PINGS_MAX + 1:
             self._on_change(True)
 
-    def _answer(self) -> None:
+    def _respond(self) -> None:
         """Run by the watched loop, once it turns."""
         with suppress(RuntimeError):  # the client is closed, and its thread gone
             self._loop.call_soon_threadsafe(self._hear)
 
     def _hear(self) -> None:
-        if self._unanswered > UNANSWERED_MAX:
+        if self._missed_pings > MISSED_PINGS_MAX:
             self._on_change(False)
-        self._unanswered = 0
+        self._missed_pings = 0

@@ -170,7 +170,7 @@ class ClientSession:
         self._alone = due_now[0] if self._is_careful else None
         for due in due_now:
             future = self._writes.enqueue(due.command)
-            future.add_done_callback(partial(self._answered, due))
+            future.add_done_callback(partial(self._on_response, due))
 
     def verify(self, desired: DesiredInstance) -> None:
         """Have the registry dial the advertised address once registered; warn if it cannot."""
@@ -297,15 +297,15 @@ class ClientSession:
 
     # Answers
 
-    def _answered(self, due: Due, future: "asyncio.Future[Written]") -> None:
+    def _on_response(self, due: Due, future: "asyncio.Future[Written]") -> None:
         error = None if future.cancelled() else future.exception()
         if future.cancelled() or error is not None:
-            self._unanswered(due, error)
+            self._on_no_response(due, error)
             return
         if isinstance(self._retry.error, Denied):
             self._retry.succeeded()
         written = future.result()
-        must_attach = self.desired_state.answered(due, written.outcome, written.revision)
+        must_attach = self.desired_state.completed(due, written.outcome, written.revision)
         if must_attach:
             self._is_attached = False
         desired = due.desired
@@ -315,7 +315,7 @@ class ClientSession:
         if must_attach or self._is_careful or desired.version > desired.acknowledged:
             self.push()
 
-    def _unanswered(self, due: Due, error: BaseException | None) -> None:
+    def _on_no_response(self, due: Due, error: BaseException | None) -> None:
         if error is not None and not isinstance(error, WaypostError):
             raise error
         if isinstance(error, Invalid) and due is self._alone:

@@ -60,32 +60,32 @@ class WriteWindow(Generic[_T]):
     may still have to be sent again, no more are sent after it than would let the registry forget
     it; what comes meanwhile waits, and becomes a larger batch when there is room.
 
-    Invariants: ``_unanswered`` is in the order of the ids; from the first of them on, no more than
+    Invariants: ``_in_flight`` is in the order of the ids; from the first of them on, no more than
     ``WRITES_PER_CLIENT`` batches were made, answered ones included.  Knows no clock, no connection
     and no future: ``token`` is whatever its driver wants back with the answer.
     """
 
-    __slots__ = ("_made", "_next_id", "_unanswered", "_waiting")
+    __slots__ = ("_in_flight", "_made", "_next_id", "_waiting")
 
     def __init__(self, next_id: Callable[[], int]) -> None:
         self._next_id = next_id
         self._waiting: list[tuple[bytes, _T]] = []
-        self._unanswered: dict[int, WriteBatch[_T]] = {}
+        self._in_flight: dict[int, WriteBatch[_T]] = {}
         self._made = 0
 
     def __len__(self) -> int:
         """How many batches are unanswered."""
-        return len(self._unanswered)
+        return len(self._in_flight)
 
     @property
-    def unanswered(self) -> list[WriteBatch[_T]]:
+    def in_flight(self) -> list[WriteBatch[_T]]:
         """The batches that were sent and not answered, oldest first."""
-        return list(self._unanswered.values())
+        return list(self._in_flight.values())
 
     @property
     def tokens(self) -> list[_T]:
         """The tokens of all commands without an answer, sent or not."""
-        sent = [token for batch in self._unanswered.values() for token in batch.tokens]
+        sent = [token for batch in self._in_flight.values() for token in batch.tokens]
         return sent + [token for _, token in self._waiting]
 
     def put(self, command: bytes, token: _T) -> None:
@@ -94,7 +94,7 @@ class WriteWindow(Generic[_T]):
 
     def find(self, batch_id: int) -> WriteBatch[_T] | None:
         """The batch with that id, if it is unanswered."""
-        return self._unanswered.get(batch_id)
+        return self._in_flight.get(batch_id)
 
     def take(self) -> list[WriteBatch[_T]]:
         """Make batches of what waits, as few and as many as the limits allow: send them now."""
@@ -106,27 +106,27 @@ class WriteWindow(Generic[_T]):
             tokens = [token for _, token in waiting[at:end]]
             batch = WriteBatch(self._made, self._next_id(), body, tokens)
             self._made += 1
-            self._unanswered[batch.id] = batch
+            self._in_flight[batch.id] = batch
             taken.append(batch)
             at = end
         del waiting[:at]
         return taken
 
-    def answered(self, batch: WriteBatch[_T]) -> None:
+    def completed(self, batch: WriteBatch[_T]) -> None:
         """Drop a batch: it needs no repetition."""
-        del self._unanswered[batch.id]
+        del self._in_flight[batch.id]
 
     def forget(self, is_wanted: Callable[[_T], bool]) -> None:
         """Drop the commands that nobody waits for any more."""
         self._waiting = [each for each in self._waiting if is_wanted(each[1])]
-        for batch in self.unanswered:
+        for batch in self.in_flight:
             if not any(map(is_wanted, batch.tokens)):
-                del self._unanswered[batch.id]
+                del self._in_flight[batch.id]
 
     def _has_room(self) -> bool:
-        if not self._unanswered:
+        if not self._in_flight:
             return True
-        oldest = next(iter(self._unanswered.values()))
+        oldest = next(iter(self._in_flight.values()))
         return self._made - oldest.number < WRITES_PER_CLIENT
 
 
@@ -218,7 +218,7 @@ class WriteSender:
             return
         self._is_open = True
         self._window.forget(_is_pending)
-        for batch in self._window.unanswered:
+        for batch in self._window.in_flight:
             self._say(batch)
         self._flush()
 
@@ -228,7 +228,7 @@ class WriteSender:
         self._connection = None
 
     def _shut(self) -> None:
-        for batch in self._window.unanswered:
+        for batch in self._window.in_flight:
             batch.is_doubtful = batch.is_doubtful or batch.id not in self._refused
         self._is_open = False
         self._refused.clear()
@@ -296,7 +296,7 @@ class WriteSender:
             self.retry.later(error)
 
     def _done(self, batch: _Batch) -> None:
-        self._window.answered(batch)
+        self._window.completed(batch)
         self._refused.pop(batch.id, None)
         self._flush_soon()
 
@@ -311,7 +311,7 @@ class WriteSender:
         self._flush()
 
     def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
-        batch = next((each for each in self._window.unanswered if future in each.tokens), None)
+        batch = next((each for each in self._window.in_flight if future in each.tokens), None)
         is_undone = batch is None or (batch.id in self._refused and not batch.is_doubtful)
         error = self.retry.error
         if error is None:

@@ -75,7 +75,7 @@ class Environment(Protocol):
         """Handle a batch that was not committed or whose outcome is unknown."""
         ...
 
-    def change_answered(self, done: Done) -> None:
+    def change_completed(self, done: Done) -> None:
         """Handle the result of an epoch change. Epoch changes use negative request ids."""
         ...
 
@@ -165,8 +165,8 @@ class Driver:
                 return
 
     def _perform(self, step: Step) -> None:
-        environment, status, answers_first = self._environment, step.status, step.answers_first
-        if step.send and not answers_first:
+        environment, status, responds_first = self._environment, step.status, step.responds_first
+        if step.send and not responds_first:
             environment.send(step.send)
         if step.write is not None:
             environment.write(step.write)
@@ -181,7 +181,7 @@ class Driver:
                 self._work_off()
         else:
             self._apply(step)
-        if step.send and answers_first:
+        if step.send and responds_first:
             environment.send(step.send)
         if status is not None:
             environment.changed(status)
@@ -192,7 +192,7 @@ class Driver:
 
     def _apply(self, step: Step) -> None:
         for done in step.done:
-            self._answer(done)
+            self._respond(done)
         if step.entries:
             try:
                 for entry in step.entries:
@@ -208,9 +208,9 @@ class Driver:
         for token in step.reads_failed:
             self._environment.read_failed(token)
 
-    def _answer(self, done: Done) -> None:
+    def _respond(self, done: Done) -> None:
         if done.token < 0:
-            self._environment.change_answered(done)
+            self._environment.change_completed(done)
         elif done.what == "committed":
             assert done.index > self.applied, "A local batch was applied before its result arrived."
             self._tokens[done.index] = done.token

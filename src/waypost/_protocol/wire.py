@@ -89,10 +89,10 @@ WHICH: Final = 52
 
 REQUEST_BYTES_MAX: Final = 1 << 20
 """The largest frame that a node accepts from a client."""
-ANSWER_BYTES_MAX: Final = 64 << 20
+RESPONSE_BYTES_MAX: Final = 64 << 20
 """The largest frame that a client accepts from a node."""
 RECORDS_PER_SNAPSHOT_MAX: Final = 1_000
-CHECKS_PER_ANSWER_MAX: Final = 1_000
+CHECKS_PER_RESPONSE_MAX: Final = 1_000
 COMMANDS_PER_WRITE_MAX: Final = 4096
 WATCHES_PER_CONNECTION_MAX: Final = 10_000
 SESSION_CHARS_MAX: Final = 64
@@ -215,7 +215,7 @@ class Checked(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     revision: Revision
     checks: list[CheckState]
-    """The worst first, at most ``CHECKS_PER_ANSWER_MAX``."""
+    """The worst first, at most ``CHECKS_PER_RESPONSE_MAX``."""
     count: int
     """How many checks there are in all."""
 

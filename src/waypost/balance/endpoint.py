@@ -15,7 +15,6 @@ class Endpoint:
     """A registered instance, and what this consumer has learned about it."""
 
     __slots__ = (
-        "answers",
         "cost",
         "ejected_ns",
         "failed_at_ns",
@@ -31,6 +30,7 @@ class Endpoint:
         "load_weight",
         "log_sum",
         "record",
+        "responses",
         "returns_ns",
         "sampled_at_ns",
         "share",
@@ -65,7 +65,7 @@ class Endpoint:
         self.known_until_s = 0.0
         """See ``pool.KNOWN_S``."""
         # The rest belongs to ``outliers``.
-        self.failures = self.answers = self.last_ns = 0
+        self.failures = self.responses = self.last_ns = 0
         self.failure_rate = self.log_sum = self.typical_ns = 0.0
         self.is_slow = False
         self.ejected_ns = self.returns_ns = 0

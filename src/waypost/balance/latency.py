@@ -57,12 +57,12 @@ class Latency:
     """
 
     __slots__ = (
-        "_answered_ns",
-        "_answers",
         "_clock",
         "_endpoints",
+        "_last_response_ns",
         "_now_ns",
         "_origin_ns",
+        "_responses",
         "heard_ns",
         "usual_ns",
     )
@@ -70,11 +70,11 @@ class Latency:
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
         self._endpoints: tuple[Endpoint, ...] = ()
-        self.heard_ns = self._answered_ns = clock()
+        self.heard_ns = self._last_response_ns = clock()
         self._now_ns = 0
         """The time for fading: that of the clock, without long silences."""
         self._origin_ns = 0
-        self._answers = 0
+        self._responses = 0
         self.usual_ns = 0.0
         """The usual response time; 0 before the first answer."""
 
@@ -126,9 +126,9 @@ class Latency:
         if endpoint.is_out:
             self._forget(endpoint)
             for one in self._endpoints:
-                if one.is_out and (one.failed_at_ns or 0) >= self._answered_ns:
+                if one.is_out and (one.failed_at_ns or 0) >= self._last_response_ns:
                     self._forget(one)
-        self._answered_ns = self.heard_ns
+        self._last_response_ns = self.heard_ns
         endpoint.failed_at_ns = None
         endpoint.waited_ns = 0
 
@@ -143,8 +143,8 @@ class Latency:
         usual_ns = self.usual_ns or max(elapsed_ns, 1)
         ratio = min(elapsed_ns / usual_ns, SLOWEST)
         # The very first answer is often slow, so the second one replaces it.
-        step = max(1 / max(self._answers, 1), USUAL_STEP)
-        self._answers += 1
+        step = max(1 / max(self._responses, 1), USUAL_STEP)
+        self._responses += 1
         self.usual_ns = max(usual_ns * (1 + (ratio - 1) * step), 1)
         return ratio
 

@@ -35,10 +35,10 @@ _PROCESSES_MAX: Final = 256
 
 
 class _Sums:
-    __slots__ = ("answered", "by_process", "failed", "open", "open_s", "round")
+    __slots__ = ("by_process", "completed", "failed", "open", "open_s", "round")
 
     def __init__(self) -> None:
-        self.answered = self.failed = self.open_s = self.open = 0.0
+        self.completed = self.failed = self.open_s = self.open = 0.0
         self.round = 0
         self.by_process: dict[int, tuple[int, float]] = {}
         """The round of each one's last report, and its open requests."""
@@ -56,7 +56,7 @@ class LoadWeights:
 
     def add(self, load: LoadReport) -> None:
         sums = self._sums.get(load.id) or self._sums.setdefault(load.id, _Sums())
-        sums.answered += load.answered
+        sums.completed += load.completed
         sums.failed += load.failed
         sums.open_s += load.open_s
         sums.round = self._round
@@ -75,13 +75,13 @@ class LoadWeights:
         usual_s, usual_open = _usual(self._sums.values())
         weights: dict[InstanceId, float] = {}
         for name, sums in self._sums.items():
-            usual_times = (sums.open_s + sums.answered * _ALIKE_S) / (usual_s + _ALIKE_S)
-            speed = (sums.answered + sums.failed + 1) / (usual_times + _FAILURE * sums.failed + 1)
+            usual_times = (sums.open_s + sums.completed * _ALIKE_S) / (usual_s + _ALIKE_S)
+            speed = (sums.completed + sums.failed + 1) / (usual_times + _FAILURE * sums.failed + 1)
             room = (1 + usual_open) / (1 + sums.open)
             weight = min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT
             if weight < 0.9:
                 weights[name] = max(round(weight, 3), LIGHTEST)
-            sums.answered *= _KEPT
+            sums.completed *= _KEPT
             sums.failed *= _KEPT
             sums.open_s *= _KEPT
         return weights
@@ -92,9 +92,9 @@ def _usual(everybody: Collection[_Sums]) -> tuple[float, float]:
 
     Otherwise slow instances would be the usual ones once they are half of all.
     """
-    answering = sorted((s.open_s / s.answered, s.answered) for s in everybody if s.answered)
-    if not answering:
+    responding = sorted((s.open_s / s.completed, s.completed) for s in everybody if s.completed)
+    if not responding:
         return 1.0, sum(sums.open for sums in everybody) / len(everybody)
-    upto = list(accumulate(answered for _, answered in answering))
-    median_s, _ = answering[bisect_left(upto, upto[-1] / 2)]
-    return median_s, sum(sums.open * sums.answered for sums in everybody) / upto[-1]
+    upto = list(accumulate(completed for _, completed in responding))
+    median_s, _ = responding[bisect_left(upto, upto[-1] / 2)]
+    return median_s, sum(sums.open * sums.completed for sums in everybody) / upto[-1]

@@ -24,19 +24,19 @@ _FAILING: Final = 0.2
 _TIMES_WORSE: Final = 5
 _SLOWER_NS: Final = 50_000_000
 """An instance that is slower by less than this is no outlier, however fast the others are."""
-ANSWERS_JUDGED: Final = 8
+RESPONSES_JUDGED: Final = 8
 
 
-def note_answer(endpoint: Endpoint, elapsed_ns: int) -> bool:
+def note_response(endpoint: Endpoint, elapsed_ns: int) -> bool:
     """Count an answer; returns whether there are enough new ones to judge its speed."""
     endpoint.failures, endpoint.last_ns = 0, elapsed_ns
     endpoint.failure_rate *= 1 - _STEP
-    endpoint.answers += 1
+    endpoint.responses += 1
     endpoint.log_sum += log(elapsed_ns + 1)  # in a geometric mean, one slow answer counts little
-    if endpoint.answers < ANSWERS_JUDGED:
+    if endpoint.responses < RESPONSES_JUDGED:
         return False
-    endpoint.typical_ns = exp(endpoint.log_sum / ANSWERS_JUDGED)
-    endpoint.answers, endpoint.log_sum = 0, 0.0
+    endpoint.typical_ns = exp(endpoint.log_sum / RESPONSES_JUDGED)
+    endpoint.responses, endpoint.log_sum = 0, 0.0
     return True
 
 

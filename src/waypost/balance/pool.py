@@ -181,7 +181,7 @@ class Pool:
         if not ok:
             outliers.note_failure(endpoint)
             why = outliers.why_failing(endpoint, self._peers())
-        elif outliers.note_answer(endpoint, elapsed_ns):
+        elif outliers.note_response(endpoint, elapsed_ns):
             why = outliers.why_slow(endpoint, self._peers())
         if why and endpoint.returns_ns <= now_ns:
             outliers.eject(endpoint, why, now_ns, self._random())

@@ -97,8 +97,8 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
                 raise
             raise aiohttp.SocketTimeoutError(f"no answer within {limit_s:.3g} s") from None
 
-    async def discard(self, answer: ClientResponse) -> None:
-        answer.close()
+    async def discard(self, response: ClientResponse) -> None:
+        response.close()
 
     def classify(self, error: Exception) -> FailureKind:
         if isinstance(error, aiohttp.ClientConnectorError | aiohttp.ConnectionTimeoutError):

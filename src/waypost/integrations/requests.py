@@ -119,8 +119,8 @@ class _RequestsCall(Urllib3Call[requests.Response]):
             _ = response.content  # read here, so that a body that breaks off counts as a failure
         return response
 
-    def discard(self, answer: requests.Response) -> None:
-        answer.close()
+    def discard(self, response: requests.Response) -> None:
+        response.close()
 
     def classify(self, error: Exception) -> FailureKind:
         is_wrapped = isinstance(error, requests.RequestException) and error.args

@@ -157,9 +157,9 @@ class _PoolCall(Urllib3Call[BaseHTTPResponse]):
             self._method, self._url, retries=_NO_RETRY, timeout=timeout, **self._options
         )
 
-    def discard(self, answer: BaseHTTPResponse) -> None:
-        answer.close()
-        answer.release_conn()
+    def discard(self, response: BaseHTTPResponse) -> None:
+        response.close()
+        response.release_conn()
 
     def no_instance(self, why: str) -> Exception:
         return exceptions.NewConnectionError(HTTPConnection(self._pool.host), why)

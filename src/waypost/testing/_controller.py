@@ -22,7 +22,7 @@ from waypost.model import HealthFilter, Instance, Query, Record
 from waypost.testing._partition import Cut
 
 WAIT_S: Final = 5.0
-ANSWER_S: Final = 0.5
+RESPONSE_TIMEOUT_S: Final = 0.5
 """How long a client may take, in real time, to answer a ping; one that takes longer hangs."""
 _TURNS: Final = 50
 """Of the event loop, in which nearly every client has answered, and no time need be slept."""
@@ -113,9 +113,9 @@ class RegistryController:
     async def _all_applied(self) -> None:
         """Wait until every watch has confirmed its changes, as consumers do for a drain."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + ANSWER_S
+        until = loop.time() + RESPONSE_TIMEOUT_S
         turns = 0
-        while any(not each.conversation.has_confirmed for each in self._answering()):
+        while any(not each.conversation.has_confirmed for each in self._responding_connections()):
             if loop.time() > until:
                 return
             turns = await _turn(turns)
@@ -131,8 +131,8 @@ class RegistryController:
         pinged: set[NativeConnection] = set()
         turns = 0
         loop = asyncio.get_running_loop()
-        until = loop.time() + ANSWER_S
-        while silent := [each for each in self._answering() if each.echoed < ping]:
+        until = loop.time() + RESPONSE_TIMEOUT_S
+        while silent := [each for each in self._responding_connections() if each.echoed < ping]:
             if loop.time() > until:
                 self._hung.update(silent)
                 return
@@ -142,7 +142,7 @@ class RegistryController:
                     connection.ping(ping)
             turns = await _turn(turns)
 
-    def _answering(self) -> Iterator[NativeConnection]:
+    def _responding_connections(self) -> Iterator[NativeConnection]:
         for connection in self._native.connections:
             if connection not in self._cuts and connection not in self._hung:
                 yield connection
@@ -211,7 +211,7 @@ class RegistryController:
         return [instance_view(record) for record in self._select(service, health)]
 
     def _select(self, service: str, health: HealthFilter = "resolvable") -> list[Record]:
-        _, records = self._node.observers.answers.select(service, Query(health=health))
+        _, records = self._node.observers.responses.select(service, Query(health=health))
         return records
 
     async def wait_for(self, service: str, instances: int, *, timeout: float = WAIT_S) -> None:

@@ -55,11 +55,11 @@ class _Acknowledger(asyncio.Protocol):
             return
         try:
             for frame in self._reader.feed(data):
-                self._answer(*frame)
+                self._respond(*frame)
         except (ProtocolViolation, msgspec.MsgspecError):  # it was cut within a frame
             self._reader = None
 
-    def _answer(self, kind: int, frame_id: int, body: bytes) -> None:
+    def _respond(self, kind: int, frame_id: int, body: bytes) -> None:
         if kind == wire.PING:
             self._transport.write(encode_frame(wire.PONG, frame_id))
         elif kind in (wire.WRITE, wire.ATTACH, wire.DETACH):

@@ -41,12 +41,12 @@ def test_only_the_question_under_way_is_answered() -> None:
     pending_reads.read(2)
     assert pending_reads.next(50) == 0, "one question at a time"
 
-    assert pending_reads.take_answered(first - 1) == []
-    assert pending_reads.take_answered(first) == [1]
-    assert pending_reads.take_answered(first) == []
+    assert pending_reads.take_confirmed(first - 1) == []
+    assert pending_reads.take_confirmed(first) == [1]
+    assert pending_reads.take_confirmed(first) == []
     second = pending_reads.next(60)
     assert second == first + 1
-    assert pending_reads.take_answered(first) == []
+    assert pending_reads.take_confirmed(first) == []
     assert pending_reads.give_up() == [2]
 
 
@@ -78,8 +78,8 @@ def test_an_answer_from_before_a_restart_confirms_no_read() -> None:
     after.read(8)
     old, new = before.next(100), after.next(100)
 
-    assert after.take_answered(old) == []
-    assert after.take_answered(new) == [8]
+    assert after.take_confirmed(old) == []
+    assert after.take_confirmed(new) == [8]
 
 
 def test_a_member_that_installs_a_snapshot_is_fresh_only_once_its_state_is_loaded() -> None:

@@ -452,7 +452,7 @@ class SoloMachine(RuleBasedStateMachine):
         self.disk: list[Write] = []  # durable
         self.under_way: list[Write] = []
         self.asked: dict[int, str] = {}  # token: payload
-        self.answers: dict[int, Done] = {}
+        self.responses: dict[int, Done] = {}
         self.promised: dict[int, bytes] = {}  # index: payload that was answered as committed
         self.applied: list[bytes] = []
         self.token = 0
@@ -481,8 +481,8 @@ class SoloMachine(RuleBasedStateMachine):
                 self.applied.append(bytes(entry.payload))
             self.core.applied(self.now, found.commit)
             for done in found.done:
-                assert done.token not in self.answers
-                self.answers[done.token] = done
+                assert done.token not in self.responses
+                self.responses[done.token] = done
                 if done.what == "committed":
                     payload = bytes.fromhex(self.asked[done.token])
                     assert self.applied[done.index - 1] == payload
@@ -490,7 +490,7 @@ class SoloMachine(RuleBasedStateMachine):
                     self.floor = max(self.floor, done.index)
             for _, index in found.reads:
                 assert self.floor <= index <= found.commit
-        waiting = [token for token in self.asked if token not in self.answers]
+        waiting = [token for token in self.asked if token not in self.responses]
         assert len(waiting) == self.core.status.last - self.core.status.commit
 
     @precondition(lambda self: self.under_way)
@@ -517,7 +517,7 @@ class SoloMachine(RuleBasedStateMachine):
         self.step()
 
     @invariant()
-    def nothing_answered_is_ever_lost(self) -> None:
+    def acknowledged_writes_are_never_lost(self) -> None:
         for index, payload in self.promised.items():
             assert self.applied[index - 1] == payload
 
@@ -528,7 +528,7 @@ TestSolo = SoloMachine.TestCase
 
 def test_every_token_is_answered_exactly_once() -> None:
     core = started(uncommitted_bytes_max=64)
-    answers: list[int] = []
+    responses: list[int] = []
     failed: list[int] = []
     for token in range(300):
         match token % 5:
@@ -545,18 +545,18 @@ def test_every_token_is_answered_exactly_once() -> None:
             for found in drain(core):
                 if found.write is not None:
                     core.persisted(token, found.write.seq)
-                answers += [done.token for done in found.done]
-                answers += [read for read, _ in found.reads]
+                responses += [done.token for done in found.done]
+                responses += [read for read, _ in found.reads]
                 failed += found.reads_failed
     core.set_disk_space(True)
     for _ in range(3):
         for found in drain(core):
             if found.write is not None:
                 core.persisted(300, found.write.seq)
-            answers += [done.token for done in found.done]
-            answers += [read for read, _ in found.reads]
+            responses += [done.token for done in found.done]
+            responses += [read for read, _ in found.reads]
             failed += found.reads_failed
 
     expected = [token for token in range(300) if token % 5 != 4] + [1000]
-    assert sorted(answers + failed) == sorted(expected)
+    assert sorted(responses + failed) == sorted(expected)
     assert failed

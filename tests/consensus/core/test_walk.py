@@ -26,4 +26,4 @@ def test_the_same_seed_gives_the_same_walk(engine: str) -> None:
 
     assert first.log == second.log
     assert first.heights == second.heights
-    assert first.answers == second.answers
+    assert first.responses == second.responses

@@ -87,7 +87,7 @@ class World:
         self.leaders: dict[Ballot, int] = {}
         self.token = 0
         self.open: dict[int, int] = {}  # tokens of proposals: node
-        self.answers: dict[int, str] = {}
+        self.responses: dict[int, str] = {}
         self.committed_tokens: dict[int, int] = {}
         self.reading: dict[int, tuple[int, int]] = {}  # token: node, floor
         self.promised: dict[int, Ballot] = {}
@@ -161,7 +161,7 @@ class World:
             if not (self.cuts_at_once and (host.nid, dst) in self.cuts):
                 self.net.append((host.nid, dst, over_the_wire(message)))
         for done in ready.done:
-            self._answered(host, done.token, done.what, done.index)
+            self._completed(host, done.token, done.what, done.index)
         for token, index in ready.reads:
             node, floor = self.reading.pop(token)
             if index < floor:
@@ -175,10 +175,10 @@ class World:
         if ready.restore is not None:
             self.saw_state(host)
 
-    def _answered(self, host: Walker, token: int, what: str, index: int) -> None:
+    def _completed(self, host: Walker, token: int, what: str, index: int) -> None:
         if self.open.pop(token, 0) != host.nid:
             self.fail(f"{token} was answered twice")
-        self.answers[token] = what
+        self.responses[token] = what
         if what == "committed" and self.log.get(index, (0, None, 0))[2] != token:
             self.fail(f"{token} is not at {index}")
         if what in ("lost", "refused") and token in self.committed_tokens:
@@ -203,8 +203,8 @@ class World:
             if token:
                 if token in self.committed_tokens:
                     self.fail(f"{token} stands at {self.committed_tokens[token]} and {index}")
-                if self.answers.get(token) in ("lost", "refused"):
-                    self.fail(f"{token} was {self.answers[token]} and is at {index}")
+                if self.responses.get(token) in ("lost", "refused"):
+                    self.fail(f"{token} was {self.responses[token]} and is at {index}")
                 self.committed_tokens[token] = index
             if entry.kind == KIND_SEAL and entry.ballot.epoch == self.epoch.number:
                 self.sealed = index

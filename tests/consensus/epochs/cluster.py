@@ -222,7 +222,7 @@ class ExternalLogs:
         elif not (log and log[-1][0] == KIND_SEAL):
             log.append((ask.kind, ask.payload, core, ask.number))
         elif self._is_current(nid, core):
-            core.answered(self.cluster.now, ask.number, "refused")
+            core.completed(self.cluster.now, ask.number, "refused")
             self._told(nid)
         return True
 

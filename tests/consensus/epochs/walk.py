@@ -274,9 +274,9 @@ class Walk:
                 return False
             if leader not in asked:
                 asked[leader] = cluster.append(leader, b"alive")
-            answer = cluster.nodes[leader].done.get(asked[leader])
-            if answer is None or answer.what != "committed":
-                if answer is not None:
+            response = cluster.nodes[leader].done.get(asked[leader])
+            if response is None or response.what != "committed":
+                if response is not None:
                     del asked[leader]
                 return False
             return all(

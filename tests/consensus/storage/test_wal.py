@@ -267,11 +267,11 @@ def test_a_disk_that_fails_at_start_says_so() -> None:
 
 def test_a_core_of_one_keeps_its_answers_over_power_losses() -> None:
     disk = SimDisk()
-    answered: dict[int, bytes] = {}
+    completed: dict[int, bytes] = {}
     for run in range(5):
         wal, boot = opened(disk, segment_bytes=4096)
         core = SoloCore(1, boot)
-        for index, expected in answered.items():
+        for index, expected in completed.items():
             assert bytes(core.entries(index, index)[0].payload) == expected
         for token in range(20):
             body = payload(300, run * 100 + token)
@@ -284,7 +284,7 @@ def test_a_core_of_one_keeps_its_answers_over_power_losses() -> None:
             core.persisted(token, wal.write([found.write]))
             found = core.ready()
             assert found is not None
-            answered[found.done[0].index] = body
+            completed[found.done[0].index] = body
         disk.crash(random.Random(run).randrange)
 
 

@@ -27,9 +27,9 @@ class Mounted:
     async def ask(
         self, path: str, status: int = 200, *, method: str = "GET", **options: Any
     ) -> httpx2.Response:
-        answer = await self.client.request(method, path, **options)
-        assert answer.status_code == status, answer.text
-        return answer
+        response = await self.client.request(method, path, **options)
+        assert response.status_code == status, response.text
+        return response
 
     async def register(
         self, service: str, instance_id: str, *, health: Health = "passing", **fields: Any

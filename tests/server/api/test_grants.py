@@ -344,16 +344,16 @@ class Stage:
         options = {"content": body} if isinstance(body, str) else {"json": body} if body else {}
         async with (
             asyncio.timeout(5),
-            self.there.client.stream(method, url, headers=headers, **options) as answer,
+            self.there.client.stream(method, url, headers=headers, **options) as response,
         ):
-            if "event-stream" not in answer.headers.get("content-type", ""):
-                return answer.status_code, (await answer.aread()).decode("utf-8", "replace")
+            if "event-stream" not in response.headers.get("content-type", ""):
+                return response.status_code, (await response.aread()).decode("utf-8", "replace")
             text = ""
-            async for piece in answer.aiter_text():
+            async for piece in response.aiter_text():
                 text += piece
                 if "data:" in text:
                     break
-            return answer.status_code, text
+            return response.status_code, text
 
 
 def is_refused(status: int, text: str) -> bool:

@@ -189,8 +189,8 @@ async def verified(at: str, **options: object) -> tuple[int, str]:
                 said = error.message
         peer.close()
         body = {"host": at, "port": there.port, "ttl": 0}
-        answer = (await registry.ask(PATH, 201, method="PUT", json=body)).json()
-        assert answer["warnings"] == []
+        response = (await registry.ask(PATH, 201, method="PUT", json=body)).json()
+        assert response["warnings"] == []
         return there.asked, said
 
 

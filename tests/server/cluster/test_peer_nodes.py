@@ -115,11 +115,11 @@ async def test_a_write_at_a_follower_is_read_there_at_once_and_everywhere_by_a_b
             await register(follower, f"o-{n}")
             assert has(follower, f"o-{n}")
         for node in world.nodes.values():
-            answer = await node.registry.unfiltered.resolve(
+            result = await node.registry.unfiltered.resolve(
                 Resolve("orders", consistency="linearizable")
             )
-            assert len(answer.records) == 20
-            assert answer.source == node.registry.unfiltered.source
+            assert len(result.records) == 20
+            assert result.source == node.registry.unfiltered.source
 
 
 async def test_a_follower_says_how_old_its_answers_are_and_refuses_what_is_too_old(

@@ -33,7 +33,7 @@ def secret(world: World) -> dict[str, object]:
     return {"initial_cluster": members, "secret_file": str(file)}
 
 
-async def answer(
+async def send_first_frame(
     address: str, kind: int, body: bytes, tls: ssl.SSLContext | None = None
 ) -> tuple[int, bytes]:
     """What a node answers to a stranger's first frame."""
@@ -61,9 +61,9 @@ async def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_s
         node = world.up["a"].node
         assert node.peers is not None
         genesis = Genesis(PEER_VERSION, 5, "x", "127.0.0.1:9", [])
-        found = await answer(world.line["a"], GENESIS, peer_frames.encode(genesis))
+        found = await send_first_frame(world.line["a"], GENESIS, peer_frames.encode(genesis))
         hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), 5, "x", 1, "")
-        welcome = await answer(world.line["a"], PEER_HELLO, peer_frames.encode(hello))
+        welcome = await send_first_frame(world.line["a"], PEER_HELLO, peer_frames.encode(hello))
 
         if is_secured:
             for kind, body in (found, welcome):
@@ -99,7 +99,7 @@ async def test_who_has_the_secret_still_speaks_for_no_member_but_itself(tmp_path
         )
 
         hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), nid, "c", 1, "")
-        kind, body = await answer(
+        kind, body = await send_first_frame(
             world.line["a"], PEER_HELLO, peer_frames.encode(hello), keys.dials["ssl"]
         )
 

@@ -38,8 +38,8 @@ class World:
         await self.registry.register(instance, ttl_ms=0)
 
     async def state(self) -> dict[str, str]:
-        answer = await self.registry.unfiltered.resolve(Resolve("orders"))
-        return {r.instance.id: r.instance.version for r in answer.records}
+        result = await self.registry.unfiltered.resolve(Resolve("orders"))
+        return {r.instance.id: r.instance.version for r in result.records}
 
     @property
     def engine(self) -> MemberEngine:
@@ -252,10 +252,10 @@ async def test_a_linearizable_read_sees_every_write_acknowledged_before_it() -> 
     await world.open()
     for n in range(20):
         await world.register(n)
-        answer = await world.registry.unfiltered.resolve(
+        result = await world.registry.unfiltered.resolve(
             Resolve("orders", consistency="linearizable")
         )
-        assert len(answer.records) == n + 1
+        assert len(result.records) == n + 1
     await world.node.stop()
 
 

@@ -38,12 +38,12 @@ async def target(conduct: Conduct, bound: socket.socket | None = None) -> AsyncI
         server.close()
 
 
-def says(answer: bytes, *, then_waits: bool = False) -> Conduct:
+def says(response: bytes, *, then_waits: bool = False) -> Conduct:
     """Read a request, and send this answer."""
 
     async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(answer)
+        writer.write(response)
         await writer.drain()
         if then_waits:
             await reader.read()

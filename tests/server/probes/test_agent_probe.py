@@ -7,25 +7,25 @@ from waypost._client.check import complete_checks
 from waypost._protocol import health_checks
 from waypost._protocol.agents.descriptions import as_meta
 from waypost._server.probes.agent_probe import judge
-from waypost._server.probes.http_probe import HttpAnswer, request_of
+from waypost._server.probes.http_probe import HttpResponseReader, request_of
 
 PACKAGE = {"registryType": "pypi", "identifier": "x", "transport": {"type": "stdio"}}
 
 
-def probe(*answers: str) -> tuple[str, list[bytes]]:
+def probe(*responses: str) -> tuple[str, list[bytes]]:
     (check,) = complete_checks([Check(mcp="/mcp")], "10.0.0.1", 80)
     requests = []
-    for answer in answers:
+    for response in responses:
         requests.append(request_of(check))
-        reader = HttpAnswer(check)
-        found = reader.feed(f"HTTP/1.1 {answer}".encode()) or reader.end()
+        reader = HttpResponseReader(check)
+        found = reader.feed(f"HTTP/1.1 {response}".encode()) or reader.end()
         check = found.elsewhere
     assert check is None
     return found.status, requests
 
 
 @pytest.mark.parametrize(
-    ("answers", "status"),
+    ("responses", "status"),
     [
         (['200\n\n{"result":{"supportedVersions":[]}}'], "passing"),
         (['400\n\n{"error":{"code":-32022}}'], "passing"),
@@ -37,8 +37,8 @@ def probe(*answers: str) -> tuple[str, list[bytes]]:
         (["200\n\n<html>"] * 2, "critical"),
     ],
 )
-def test_only_an_answer_of_the_protocol_passes(answers: list[str], status: str) -> None:
-    assert probe(*answers)[0] == status
+def test_only_an_answer_of_the_protocol_passes(responses: list[str], status: str) -> None:
+    assert probe(*responses)[0] == status
 
 
 @pytest.mark.parametrize(

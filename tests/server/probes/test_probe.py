@@ -51,13 +51,13 @@ async def test_the_status_of_an_answer_decides(status: str, found: str) -> None:
     assert f": {status[:3]}" in said.output
 
 
-def moved(there: Target, **answers: str) -> Conduct:
+def moved(there: Target, **responses: str) -> Conduct:
     """Answer each path with a status, or with a status and the target of a redirect."""
 
     async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         there.requests.append(await reader.readuntil(b"\r\n\r\n"))
         path = there.requests[-1].split()[1].decode()
-        code, _, place = answers[path.strip("/")].partition(" ")
+        code, _, place = responses[path.strip("/")].partition(" ")
         location = f"Location: {place.format(there.port)}\r\n" if place else ""
         writer.write(f"HTTP/1.1 {code} X\r\n{location}Content-Length: 0\r\n\r\n".encode())
         await writer.drain()
@@ -66,10 +66,10 @@ def moved(there: Target, **answers: str) -> Conduct:
 
 
 async def redirected(
-    answers: dict[str, str], dialer: Dialer | None = None, **fields: Any
+    responses: dict[str, str], dialer: Dialer | None = None, **fields: Any
 ) -> tuple[ProbeResult, list[bytes]]:
     async with target(hangs) as there:
-        there.conduct = moved(there, **answers)
+        there.conduct = moved(there, **responses)
         url = f"http://127.0.0.1:{there.port}/health"
         check = Check("c", kind="http", target=url, timeout_ms=5_000, **fields)
         return await Probes(dialer or Dialer()).probe(check), there.requests
@@ -77,13 +77,13 @@ async def redirected(
 
 @pytest.mark.parametrize("place", ["/well/", "well/", "http://127.0.0.1:{}/well/#part"])
 async def test_a_redirect_is_followed_unless_the_check_says_not_to(place: str) -> None:
-    answers = {"health": f"301 {place}", "well": "200"}
+    responses = {"health": f"301 {place}", "well": "200"}
 
-    found, requests = await redirected(answers)
+    found, requests = await redirected(responses)
     assert (found.status, len(requests)) == ("passing", 2)
     assert "/well/: 200" in found.output
 
-    found, requests = await redirected(answers, follow_redirects=False)
+    found, requests = await redirected(responses, follow_redirects=False)
     assert (found.status, len(requests)) == ("critical", 1)
     assert "301 X Location: " in found.output
 
@@ -159,13 +159,13 @@ async def test_an_answer_without_a_length_ends_with_its_connection() -> None:
 )
 def test_unusual_response_passes_without_waiting_for_close(response: bytes) -> None:
     for size in (1, len(response)):
-        reader = http_probe.HttpAnswer(Check("c", kind="http"))
+        reader = http_probe.HttpResponseReader(Check("c", kind="http"))
         results = (reader.feed(response[at : at + size]) for at in range(0, len(response), size))
         assert next(filter(None, results)).status == "passing"
 
 
 def test_response_to_head_request_has_no_body() -> None:
-    reader = http_probe.HttpAnswer(Check("c", kind="http", method="HEAD"))
+    reader = http_probe.HttpResponseReader(Check("c", kind="http", method="HEAD"))
     result = reader.feed(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n")
     assert result is not None
     assert result.status == "passing"
@@ -240,7 +240,7 @@ def test_a_password_in_a_url_is_sent_as_basic_authentication_and_shown_to_nobody
     check = Check("c", kind="http", target="http://actuator:s%40fe@10.0.0.1:8080/health")
 
     sent = http_probe.request_of(check).splitlines()
-    said = http_probe.HttpAnswer(check).end().output
+    said = http_probe.HttpResponseReader(check).end().output
 
     assert b"GET /health HTTP/1.1" in sent
     assert b"host: 10.0.0.1:8080" in sent
@@ -268,7 +268,7 @@ def test_a_url_is_understood_as_go_does(url: str, line: bytes, host: bytes) -> N
     sent = http_probe.request_of(check).splitlines()
 
     assert (sent[0], sent[1]) == (line, host)
-    assert "ss@" not in http_probe.HttpAnswer(check).end().output
+    assert "ss@" not in http_probe.HttpResponseReader(check).end().output
 
 
 async def test_without_a_host_it_is_the_machine_itself() -> None:
@@ -353,10 +353,10 @@ def test_the_message_of_the_health_service_decides(
 ) -> None:
     data = frames(*sent)
     for size in (1, 7, len(data)):
-        answer = grpc_probe.GrpcAnswer(GRPC)
+        response = grpc_probe.GrpcResponseReader(GRPC)
         found = None
         for start in range(0, len(data), size):
-            found = found or answer.feed(data[start : start + size])
+            found = found or response.feed(data[start : start + size])
         assert found is not None
         assert (found.status, why in found.output) == (status, True)
 
@@ -364,7 +364,10 @@ def test_the_message_of_the_health_service_decides(
 @given(st.binary(max_size=400), st.integers(1, 50))
 def test_no_bytes_break_a_reader(data: bytes, size: int) -> None:
     for prefix in (b"", b"HTTP/1.1 200 OK\r\n", frames(SETTINGS)):
-        for reader in (grpc_probe.GrpcAnswer(GRPC), http_probe.HttpAnswer(Check("c", kind="http"))):
+        for reader in (
+            grpc_probe.GrpcResponseReader(GRPC),
+            http_probe.HttpResponseReader(Check("c", kind="http")),
+        ):
             whole = prefix + data
             found: ProbeResult | None = None
             for start in range(0, len(whole), size):
@@ -374,12 +377,12 @@ def test_no_bytes_break_a_reader(data: bytes, size: int) -> None:
 
 async def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
     grpcio = pytest.importorskip("grpc")
-    answers = {b"": b"\x08\1", b"\x0a\4shop": b"\x08\2", b"\x0a\x81\1" + b"x" * 129: b"\x08\1"}
+    responses = {b"": b"\x08\1", b"\x0a\4shop": b"\x08\2", b"\x0a\x81\1" + b"x" * 129: b"\x08\1"}
 
     def check(request: bytes, context: Any) -> bytes:
-        if request not in answers:
+        if request not in responses:
             context.abort(grpcio.StatusCode.NOT_FOUND, "unknown service")
-        return answers[request]
+        return responses[request]
 
     from concurrent.futures import ThreadPoolExecutor
 

@@ -9,15 +9,15 @@ async def test_each_unanswered_write_times_out_at_its_own_deadline(
 ) -> None:
     writes = pending.AwaitedWrites()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.01)
-    ticket, answered = writes.expect()
+    ticket, completed = writes.expect()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.05)
     late_ticket, late = writes.expect()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 600)
     _, patient = writes.expect()
-    writes.answered(ticket, 7, [1])
+    writes.completed(ticket, 7, [1])
 
     with pytest.raises(TimedOut, match="may still be"):
         await late
-    writes.answered(late_ticket, 8, [1])
-    assert (await answered).revision == 7
+    writes.completed(late_ticket, 8, [1])
+    assert (await completed).revision == 7
     assert not patient.done()

@@ -25,11 +25,11 @@ from waypost.model import Instance
 
 class Heard:
     def __init__(self) -> None:
-        self.answers: list[tuple[int, int, list[Outcome]]] = []
+        self.responses: list[tuple[int, int, list[Outcome]]] = []
         self.failures: list[tuple[int, str]] = []
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
-        self.answers.append((ticket, revision, outcomes))
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+        self.responses.append((ticket, revision, outcomes))
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         self.failures.append((ticket, error.code))
@@ -48,8 +48,8 @@ def test_what_was_offered_together_is_one_entry_and_each_owner_hears_of_its_own(
     applied = replica.committed(7, payload, token)
 
     assert [c.record.instance.id for c in applied.entry.unpacked(["orders"])] == ["o-1", "o-2"]
-    assert [(t, r) for t, r, _ in first.answers] == [(11, 7)]
-    assert [(t, len(o)) for t, _, o in second.answers] == [(22, 2)]
+    assert [(t, r) for t, r, _ in first.responses] == [(11, 7)]
+    assert [(t, len(o)) for t, _, o in second.responses] == [(22, 2)]
     assert replica.waiting_commands == 0
     assert replica.waiting_bytes == 0
 
@@ -68,15 +68,15 @@ def test_what_a_transaction_told_is_not_overwritten_at_the_revision_that_it_told
     offer(2, Transact([PutKey("k", b"mine")]))
     offer(3, PutKey("k", b"yours"))
     commit(1)
-    assert [ticket for ticket, _, _ in heard.answers] == [1, 2]
+    assert [ticket for ticket, _, _ in heard.responses] == [1, 2]
     commit(2)
-    outcome = heard.answers[1][2][0]
+    outcome = heard.responses[1][2][0]
     assert isinstance(outcome, bytes)
     (told,) = decode_transacted(outcome).pairs
     offer(4, PutKey("k", b"mine again", cas=told.revision))
     commit(3)
 
-    assert heard.answers[-1][2] == [0]
+    assert heard.responses[-1][2] == [0]
     pair = replica.catalog.keys.find("k")
     assert pair is not None
     assert pair.value == b"yours"
@@ -103,8 +103,8 @@ def test_a_repeated_write_is_answered_with_the_revision_and_the_outcomes_of_the_
         leader.committed(index, payload, token)
         follower.committed(index, payload, 0)
 
-    assert first.answers == [(1, 5, [5]), (2, 5, [6])]
-    assert second.answers == [(1, 6, [5]), (2, 5, [6])]
+    assert first.responses == [(1, 5, [5]), (2, 5, [6])]
+    assert second.responses == [(1, 6, [5]), (2, 5, [6])]
     assert digest(follower.catalog) == digest(leader.catalog)
 
 
@@ -116,7 +116,7 @@ def test_a_refused_command_is_an_outcome_and_does_not_stop_the_others() -> None:
     token, payload = replica.seal(0)
     replica.committed(1, payload, token)
 
-    refused, incarnation = heard.answers[0][2]
+    refused, incarnation = heard.responses[0][2]
     assert isinstance(refused, Refused)
     assert refused.code == "unknown-service"
     assert incarnation == 1
@@ -173,6 +173,6 @@ def test_every_ticket_gets_exactly_one_answer_whatever_the_order_of_things(
 
     replica.refuse_all(Unavailable("the end"))
 
-    tickets = [t for t, _, _ in heard.answers] + [t for t, _ in heard.failures]
+    tickets = [t for t, _, _ in heard.responses] + [t for t, _ in heard.failures]
     assert sorted(tickets) == list(range(1, offered + 1))
     assert replica.waiting_commands == replica.waiting_bytes == 0

@@ -1,5 +1,5 @@
 from waypost._protocol.commands import Command, Deregister, Origin, Outcome, encode_part
-from waypost._server.registry.writes.forwarding import ANSWER_NS, HOLD_NS, Forwarding
+from waypost._server.registry.writes.forwarding import HOLD_NS, RESPONSE_TIMEOUT_NS, Forwarding
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import FORWARD, Forward, Forwarded, ForwardFailed
 from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
@@ -11,11 +11,11 @@ class Told:
     """An owner that remembers the outcomes of its writes."""
 
     def __init__(self) -> None:
-        self.answers: list[tuple[int, int, list[Outcome]]] = []
+        self.responses: list[tuple[int, int, list[Outcome]]] = []
         self.errors: list[tuple[int, WaypostError]] = []
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
-        self.answers.append((ticket, revision, outcomes))
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+        self.responses.append((ticket, revision, outcomes))
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         self.errors.append((ticket, error))
@@ -59,10 +59,10 @@ def test_what_waits_leaves_together_and_is_answered_when_it_is_applied_here() ->
     assert forward.parts == [encode_part(PART)] * 2
     assert forward.origins == [None, Origin("c", 9)]
     world.forwarding.forwarded(Forwarded(forward.token, 30, [[0], [1]], [30, 12]), 29)
-    assert world.owner.answers == []
+    assert world.owner.responses == []
     world.forwarding.applied(30)
 
-    assert world.owner.answers == [(1, 30, [0]), (2, 12, [1])]
+    assert world.owner.responses == [(1, 30, [0]), (2, 12, [1])]
     assert world.forwarding.waiting_commands == world.forwarding.waiting_bytes == 0
 
 
@@ -82,7 +82,7 @@ def test_when_the_leader_is_lost_only_what_has_an_origin_is_said_again() -> None
     assert nid == 6
     assert again.origins == [Origin("c", 9)]
     world.forwarding.forwarded(Forwarded(again.token, 31, [[0]]), 31)
-    assert world.owner.answers == [(2, 31, [0])]
+    assert world.owner.responses == [(2, 31, [0])]
 
 
 def test_a_late_answer_of_the_lost_leader_answers_nobody_twice() -> None:
@@ -97,7 +97,7 @@ def test_a_late_answer_of_the_lost_leader_answers_nobody_twice() -> None:
     world.forwarding.forwarded(Forwarded(second.token, 31, [[0]]), 31)
     world.forwarding.forwarded(Forwarded(first.token, 30, [[0]]), 31)
 
-    assert world.owner.answers == [(2, 31, [0])]
+    assert world.owner.responses == [(2, 31, [0])]
 
 
 def test_without_a_leader_a_write_is_held_and_then_certainly_not_made() -> None:
@@ -159,7 +159,7 @@ def test_an_answer_that_does_not_come_is_in_doubt() -> None:
     world.offer(1)
     world.forwarding.flush(5)
 
-    world.wait(ANSWER_NS + 1, 5)
+    world.wait(RESPONSE_TIMEOUT_NS + 1, 5)
 
     ((_, error),) = world.owner.errors
     assert isinstance(error, TimedOut)
@@ -201,4 +201,4 @@ def test_an_answer_to_an_earlier_process_of_this_node_answers_nothing_of_this_on
 
     now.forwarding.forwarded(Forwarded(forward.token, 3, [[3]]), 3)
 
-    assert now.owner.answers == []
+    assert now.owner.responses == []

@@ -69,7 +69,7 @@ class RefusingLog:
     def cancel(self) -> None:
         raise AssertionError("nobody changes his mind")
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         raise AssertionError(ticket)
 
     def failed(self, ticket: int, error: WaypostError) -> None:
@@ -119,9 +119,9 @@ def test_the_leader_answers_a_follower_once_when_every_part_is_committed() -> No
     ((payload, token),) = log.appended
     log.replica.committed(30, payload, token)
 
-    ((nid, kind, answer),) = log.sent
+    ((nid, kind, response),) = log.sent
     assert (nid, kind) == (3, FORWARDED)
-    done = decode_forwarded(answer)
+    done = decode_forwarded(response)
     assert (done.token, done.index, done.revisions) == (4, 30, [])
     (put,), (removed,) = done.outcomes
     assert put == 1
@@ -139,6 +139,6 @@ def test_a_node_that_does_not_lead_takes_nothing_from_a_follower() -> None:
     log.run()
 
     assert log.writes.waiting() == (0, 0)
-    ((nid, kind, answer),) = log.sent
+    ((nid, kind, response),) = log.sent
     assert (nid, kind) == (3, FORWARD_FAILED)
-    assert decode_forward_failed(answer).code == "unavailable"
+    assert decode_forward_failed(response).code == "unavailable"

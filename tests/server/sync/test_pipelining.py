@@ -5,16 +5,16 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import httpx2
 import pytest
 
-from waypost._server.sync.pipelining import PipelinedAnswer, get_each
+from waypost._server.sync.pipelining import PipelinedResponse, get_each
 from waypost.errors import Unavailable
 
 
-async def ask(paths: list[str], answers_per_connection: int) -> list[tuple[int, int, str]]:
+async def ask(paths: list[str], responses_per_connection: int) -> list[tuple[int, int, str]]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def handle(self) -> None:
-            for _ in range(answers_per_connection):
+            for _ in range(responses_per_connection):
                 self.handle_one_request()
 
         def do_GET(self) -> None:
@@ -26,9 +26,9 @@ async def ask(paths: list[str], answers_per_connection: int) -> list[tuple[int, 
 
     found: list[tuple[int, int, str]] = []
 
-    def take(number: int, answer: PipelinedAnswer) -> None:
-        assert answer.headers[b"x-token"] == b"t"
-        found.append((number, answer.status, answer.body.decode()))
+    def take(number: int, response: PipelinedResponse) -> None:
+        assert response.headers[b"x-token"] == b"t"
+        found.append((number, response.status, response.body.decode()))
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.01]).start()
@@ -41,13 +41,13 @@ async def ask(paths: list[str], answers_per_connection: int) -> list[tuple[int, 
     return found
 
 
-@pytest.mark.parametrize("answers_per_connection", [1, 7, 100])
+@pytest.mark.parametrize("responses_per_connection", [1, 7, 100])
 async def test_each_path_gets_its_own_answer_however_soon_connections_are_closed(
-    answers_per_connection: int,
+    responses_per_connection: int,
 ) -> None:
     paths = [f"s{number}" for number in range(120)]
 
-    found = await ask(["unknown", *paths], answers_per_connection)
+    found = await ask(["unknown", *paths], responses_per_connection)
 
     assert found == [(0, 404, "/root/unknown")] + [
         (number, 200, f"/root/{path}") for number, path in enumerate(paths, 1)

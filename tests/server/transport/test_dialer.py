@@ -139,12 +139,12 @@ async def test_a_program_on_the_machine_of_a_node_reaches_all_addresses_of_that_
 async def test_a_name_that_changes_its_address_gains_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    answers = ["10.0.0.7", "10.0.0.8", "127.0.0.1"]
+    responses = ["10.0.0.7", "10.0.0.8", "127.0.0.1"]
     asked: list[str] = []
 
     def getaddrinfo(host: str, port: object, **_: object) -> list[Any]:
         asked.append(host)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (answers[len(asked) - 1], port))]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (responses[len(asked) - 1], port))]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     dialer = Dialer(AllowedAddresses(own_host="10.0.0.1"))

@@ -49,8 +49,8 @@ async def test_a_name_server_that_does_not_answer_keeps_no_node_from_stopping(
         async with asyncio.TaskGroup() as tasks:
             for each in checks:
                 tasks.create_task(probes.probe(each))
-            answer = tasks.create_task(reachability.test("slow", 1, ""))
-        return answer.result().why
+            response = tasks.create_task(reachability.test("slow", 1, ""))
+        return response.result().why
 
     assert "did not answer within 1 s" in await main()
     assert not names.go_on.is_set()

@@ -273,10 +273,10 @@ async def _dial_as(side: Side, hello: PeerHello) -> wire.Fault:
     reader, writer = await asyncio.open_connection("127.0.0.1", side.port)
     writer.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
     frames = FrameReader(1 << 20)
-    while not (answer := frames.feed(await reader.read(65_536))):
+    while not (response := frames.feed(await reader.read(65_536))):
         pass
     writer.close()
     await writer.wait_closed()
-    kind, _, body = answer[0]
+    kind, _, body = response[0]
     assert kind == wire.FAULT
     return wire.decode_fault(body)

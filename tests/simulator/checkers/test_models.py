@@ -14,20 +14,20 @@ def swap(before: str, after: str, result: str, index: int) -> Operation:
     return op("x", "cas", before, after, result=result, at=(index, None), index=index, key="k")
 
 
-def answered(operation: Operation, back: int) -> Operation:
+def completed(operation: Operation, back: int) -> Operation:
     return msgspec.structs.replace(operation, back=back)
 
 
 def test_a_key_is_swapped_only_from_what_it_holds() -> None:
-    first = answered(swap("", "1", "ok", 1), 1)
-    assert verdict(first, answered(swap("1", "2", "ok", 2), 2)) == "ok"
-    assert verdict(first, answered(swap("0", "2", "no", 2), 2)) == "ok"
-    assert verdict(first, answered(swap("0", "2", "ok", 2), 2)) == "violation"
-    assert verdict(first, answered(swap("1", "2", "no", 2), 2)) == "violation"
+    first = completed(swap("", "1", "ok", 1), 1)
+    assert verdict(first, completed(swap("1", "2", "ok", 2), 2)) == "ok"
+    assert verdict(first, completed(swap("0", "2", "no", 2), 2)) == "ok"
+    assert verdict(first, completed(swap("0", "2", "ok", 2), 2)) == "violation"
+    assert verdict(first, completed(swap("1", "2", "no", 2), 2)) == "violation"
 
 
 def test_a_swap_that_nobody_heard_of_took_effect_if_it_fitted() -> None:
-    first = answered(swap("", "1", "ok", 1), 1)
+    first = completed(swap("", "1", "ok", 1), 1)
     then = op("y", "read", result="2", at=(9, 10), index=3, key="k")
     assert verdict(first, swap("1", "2", "", 2), then) == "ok"
     assert verdict(first, swap("0", "2", "", 2), then) == "violation"

@@ -141,8 +141,8 @@ class Cluster:
     async def reads(self, name: str, service: str) -> dict[str, str]:
         """The versions of a service's instances, read linearizably at a node."""
         request = Resolve(service, consistency="linearizable")
-        answer = await self.up[name].registry.unfiltered.resolve(request)
-        return {each.instance.id: each.instance.version for each in answer.records}
+        result = await self.up[name].registry.unfiltered.resolve(request)
+        return {each.instance.id: each.instance.version for each in result.records}
 
     def caretaker(self) -> str:
         """The node whose loss costs most: the one that leads, or any."""

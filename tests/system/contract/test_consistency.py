@@ -22,11 +22,11 @@ async def test_no_default_answer_is_older_than_what_its_client_has_seen_elsewher
             await registered.update(version=str(turn))
             seen = (await writer.resolve(service)).revision
             for name in cluster.names:
-                answer = await cluster.up[name].registry.unfiltered.resolve(
+                result = await cluster.up[name].registry.unfiltered.resolve(
                     Resolve(service, min_revision=seen)
                 )
-                assert answer.revision >= seen
-                assert answer.records[0].instance.version == str(turn)
+                assert result.revision >= seen
+                assert result.records[0].instance.version == str(turn)
 
 
 async def test_a_node_that_is_behind_what_a_client_has_seen_says_so(
@@ -81,11 +81,11 @@ async def test_an_answer_says_how_old_it_may_be_and_meets_the_bound_that_was_ask
         await client.register(service, port=80)
         for name in cluster.names:
             registry = cluster.up[name].registry
-            answer = await registry.unfiltered.resolve(Resolve(service, max_stale_ms=5_000))
-            assert 0 <= answer.age_ms <= 5_000
-            assert answer.source in ("leader", "follower")
-        answer_here = await client.resolve(service, max_stale=5)
-        assert 0 <= answer_here.age <= 5
+            result = await registry.unfiltered.resolve(Resolve(service, max_stale_ms=5_000))
+            assert 0 <= result.age_ms <= 5_000
+            assert result.source in ("leader", "follower")
+        local_result = await client.resolve(service, max_stale=5)
+        assert 0 <= local_result.age <= 5
 
 
 @on(ELECTING)
@@ -94,8 +94,8 @@ async def test_only_the_node_that_leads_answers_as_the_leader(
 ) -> None:
     leader = cluster.caretaker()
     for name in cluster.names:
-        answer = await cluster.up[name].registry.unfiltered.resolve(Resolve(service))
-        assert answer.source == ("leader" if name == leader else "follower")
+        result = await cluster.up[name].registry.unfiltered.resolve(Resolve(service))
+        assert result.source == ("leader" if name == leader else "follower")
 
 
 @on(OF_SEVERAL)

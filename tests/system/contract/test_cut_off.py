@@ -173,11 +173,11 @@ async def test_a_query_with_an_index_from_elsewhere_is_never_answered_with_less(
             f"health/service/{service}?", "health/state/any?", "event/list?",
             f"kv/{service}?recurse&", f"kv/{service}?stale&", f"kv/{service}?consistent&",
         )]  # fmt: skip
-        answers = await asyncio.gather(*map(http.get, reads))
+        responses = await asyncio.gather(*map(http.get, reads))
         stream = await http.get(f"/api/v1/watch?since={ahead}")
 
-    assert [answer.url.raw_path for answer in answers if answer.status_code != 500] == []
-    assert all(str(ahead) in each.text for each in answers if b"consistent" not in each.url.query)
+    assert [response.url.raw_path for response in responses if response.status_code != 500] == []
+    assert all(str(ahead) in each.text for each in responses if b"consistent" not in each.url.query)
     assert stream.status_code == 503
 
 
@@ -188,10 +188,10 @@ async def test_an_index_of_a_registry_that_was_before_is_answered_with_that_of_n
     async with http_client(cluster, name) as http:
         await http.put(f"/v1/kv/{service}", content=b"now")
         ahead = cluster.up[name].node.revision + 1_000_000
-        answer = await http.get(f"/v1/kv/{service}?index={ahead}&wait=100ms")
-    assert answer.status_code == 200
-    assert json.loads(answer.text)[0]["Key"] == service
-    assert 0 < int(answer.headers["x-consul-index"]) < ahead
+        response = await http.get(f"/v1/kv/{service}?index={ahead}&wait=100ms")
+    assert response.status_code == 200
+    assert json.loads(response.text)[0]["Key"] == service
+    assert 0 < int(response.headers["x-consul-index"]) < ahead
 
 
 @on(ASKING)

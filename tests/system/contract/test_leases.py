@@ -181,8 +181,8 @@ async def test_a_lease_over_http_may_be_renewed_at_any_node(cluster: Cluster, se
 
         async def renew() -> None:
             while True:
-                answer = await http_there.post(f"{path}/kept/renew")
-                assert answer.status_code == 200, answer.text
+                response = await http_there.post(f"{path}/kept/renew")
+                assert response.status_code == 200, response.text
                 await asyncio.sleep(TTL_MS / 6_000)
 
         renewing = asyncio.create_task(renew())
@@ -210,8 +210,8 @@ async def test_a_lease_that_another_node_took_over_is_renewed_where_it_was_befor
 
         end = time.monotonic() + 3 * TTL_MS / 1_000
         while time.monotonic() < end:
-            answer = await http_here.post(f"{path}/renew")
-            assert answer.status_code == 200, answer.text
+            response = await http_here.post(f"{path}/renew")
+            assert response.status_code == 200, response.text
             await asyncio.sleep(TTL_MS / 6_000)
 
         assert (await http_there.delete(path)).status_code == 200

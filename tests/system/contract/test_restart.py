@@ -39,8 +39,8 @@ async def test_revisions_go_on_after_a_restart_and_are_never_used_twice(
     async with rough.client() as client:
         for turn in range(2):
             registered = await client.register(service, port=80, id=f"o{turn}", ttl=0)
-            answer = await client.resolve(service, consistency="linearizable")
-            revisions += [r.revision for r in answer.records if r.instance == registered.instance]
+            result = await client.resolve(service, consistency="linearizable")
+            revisions += [r.revision for r in result.records if r.instance == registered.instance]
             await rough.stop()
             await rough.start()
     assert revisions == sorted(set(revisions))

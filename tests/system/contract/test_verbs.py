@@ -65,8 +65,8 @@ async def test_checks_live_and_die_with_the_registration_that_brings_them(
     async with cluster.client() as provider, cluster.client() as consumer:
 
         async def health() -> list[tuple[str, str]]:
-            answer = await consumer.resolve(service, health="any", consistency="linearizable")
-            return [(record.health, record.why) for record in answer.records]
+            result = await consumer.resolve(service, health="any", consistency="linearizable")
+            return [(record.health, record.why) for record in result.records]
 
         dead = Check(tcp="127.0.0.1:1")
         mine = await provider.register(service, port=80, id="o1", checks=[dead])
@@ -179,12 +179,12 @@ async def test_a_query_finds_those_that_meet_every_condition(
             )
 
         async def found(**conditions: object) -> set[str]:
-            answer = await consumer.resolve(
+            result = await consumer.resolve(
                 service,
                 consistency="linearizable",
                 **conditions,  # type: ignore[arg-type]
             )
-            return {each.instance.id for each in answer.records}
+            return {each.instance.id for each in result.records}
 
         assert await found() == {"o0", "o1", "o2"}
         assert await found(zone="east") == {"o0", "o1"}

@@ -43,8 +43,8 @@ async def test_an_agent_is_called_by_name_and_has_its_card_in_the_registry() -> 
 
     async def ask() -> int:
         request = SendMessageRequest(message=new_text_message("where?", role=Role.ROLE_USER))
-        (answer,) = [each async for each in agent.send_message(request)]
-        return int(answer.message.parts[0].text)
+        (response,) = [each async for each in agent.send_message(request)]
+        return int(response.message.parts[0].text)
 
     async with fleet("uvicorn shop.agent:app --port 8000", 2) as there:
         assert waypost.description_of(there.records[0].instance, "a2a")["description"] == "é" * 300

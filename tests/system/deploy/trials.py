@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import waypost
-from tests.integrations.callers import CALLERS, Answer, Call, caller
+from tests.integrations.callers import CALLERS, Call, Response, caller
 from tests.integrations.replicas import until
 from tests.system.deploy.fleet import COMMANDS, Fleet, fleet
 
@@ -27,7 +27,7 @@ class Traffic:
 
     def __init__(self) -> None:
         self.failed: dict[str, list[str]] = {"GET": [], "POST": []}
-        self.answers: list[str] = []
+        self.responses: list[str] = []
         self.is_over = False
 
     async def run(self, calls: dict[str, Call], per_s: float) -> None:
@@ -43,15 +43,15 @@ class Traffic:
     async def _one(self, name: str, call: Call, number: int) -> None:
         method, body = ("GET", None) if number % 5 else ("POST", b"%d" % number)
         try:
-            answer = await call(method, "http://orders/", body)
-            assert answer.status == 200, answer
-            self.answers.append(answer.text)
+            response = await call(method, "http://orders/", body)
+            assert response.status == 200, response
+            self.responses.append(response.text)
         except Exception as error:
             self.failed[method].append(f"{name}: {error!r} {getattr(error, '__notes__', '')}")
 
     async def more(self, count: int) -> None:
-        enough = len(self.answers) + count
-        await until(lambda: len(self.answers) >= enough)
+        enough = len(self.responses) + count
+        await until(lambda: len(self.responses) >= enough)
 
 
 @asynccontextmanager
@@ -75,14 +75,14 @@ async def traffic(there: Fleet, names: tuple[str, ...], per_s: float) -> AsyncIt
 
 @asynccontextmanager
 async def _grpc_caller(name: str, balancer: waypost.Balancer) -> AsyncIterator[Call]:
-    async def call(method: str, _: str, body: bytes | None) -> Answer:
+    async def call(method: str, _: str, body: bytes | None) -> Response:
         if name == "grpc.aio":
             text = await aio.unary_unary(f"/shop/{method}")(body or b"", timeout=20)
         else:
             text = await asyncio.wrap_future(
                 threads.submit(blocking.unary_unary(f"/shop/{method}"), body or b"", 20)
             )
-        return Answer(200, text.decode())
+        return Response(200, text.decode())
 
     with waypost.grpc.channel("orders", balancer) as blocking, ThreadPoolExecutor(64) as threads:
         async with waypost.grpc.aio.channel("orders", balancer) as aio:
@@ -105,7 +105,7 @@ async def restarts_and_faults(server: str, restarts: int, fault_s: float, away_s
             await _faults(there, fault_s, away_s)
         assert not calls.failed["GET"], calls.failed["GET"][:10]
         assert not there.posted_twice()
-    count, seconds = len(calls.answers), time.monotonic() - began
+    count, seconds = len(calls.responses), time.monotonic() - began
     return (
         f"{count:,} answers in {seconds:.0f} s; the faults failed {len(calls.failed['POST'])} POSTs"
     )
@@ -132,14 +132,14 @@ async def mcp_kills(kills: int, mode: str = "auto") -> str:
     """Twenty calls of a read-only tool at a time, and beside them some of one that is not."""
     from mcp import Client, MCPError
 
-    answers: list[str] = []
+    responses: list[str] = []
     numbers, is_over = itertools.count(), False
 
     async def look() -> None:
         while not is_over:
             result = await client.call_tool("look")
             assert not result.is_error
-            answers.append(result.content[0].text)
+            responses.append(result.content[0].text)
 
     async def buy() -> None:
         while not is_over:
@@ -153,12 +153,12 @@ async def mcp_kills(kills: int, mode: str = "auto") -> str:
                 tasks.create_task(work())
             for number in range(kills):
                 port = there.ports[number % 3]
-                await until(lambda port=port: str(port) in answers[-5:])
+                await until(lambda port=port: str(port) in responses[-5:])
                 there.kill(port)
                 await there.start(port)
             is_over = True
         assert not there.posted_twice()
-    return f"{len(answers):,} calls through {kills} kills"
+    return f"{len(responses):,} calls through {kills} kills"
 
 
 def main() -> None:

@@ -62,7 +62,7 @@ async def stay_calm(
         leaders = _leaders(cluster)
         with _hogs(hogs):
             load = SteadyLoad(cluster.addresses)
-            await load.until_answered(200)
+            await load.until_completed(200)
             start = load.last_led()
             await asyncio.sleep(seconds)
             end = load.last_led()

@@ -228,11 +228,11 @@ class Session:
         self._writer.write(encode_frame(kind, frame_id, body))
         while True:
             while self._waiting:
-                answered, number, answer = self._waiting.pop(0)
-                if answered == wire.FAULT:
-                    raise error_of(wire.decode_fault(answer))
-                if number == frame_id and answered not in (wire.PING, wire.PONG):
-                    return answer
+                completed, number, response = self._waiting.pop(0)
+                if completed == wire.FAULT:
+                    raise error_of(wire.decode_fault(response))
+                if number == frame_id and completed not in (wire.PING, wire.PONG):
+                    return response
             chunk = await self._reader.read(1 << 16)
             if not chunk:
                 raise ConnectionResetError("closed")
@@ -259,8 +259,8 @@ async def linearizable(address: str, service: str) -> set[str]:
     session = await Session.open(address)
     try:
         request = wire.Resolve(service, consistency="linearizable")
-        answer = await session.ask(wire.RESOLVE, 2, wire.encode(request))
-        return {record.instance.id for record in wire.decode_resolved(answer).records}
+        response = await session.ask(wire.RESOLVE, 2, wire.encode(request))
+        return {record.instance.id for record in wire.decode_resolved(response).records}
     finally:
         session.close()
 

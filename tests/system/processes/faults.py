@@ -69,7 +69,7 @@ class Report(msgspec.Struct, frozen=True):
     gaps: dict[str, Gaps]
     """By fault."""
     sent: int
-    answered: int
+    completed: int
     kinds: dict[str, int]
     failed: int
     failures: list[str]
@@ -92,14 +92,14 @@ async def run_rounds(
         await asyncio.to_thread(cluster.start)
         await cluster.until_members("abc")
         load = SteadyLoad(cluster.addresses, RATE, seed)
-        await load.until_answered(2 * AFTER)
+        await load.until_completed(2 * AFTER)
         gaps: dict[str, list[tuple[int, int]]] = {fault: [] for fault in faults}
         for fault in faults:
             await asyncio.sleep(BEFORE_S)
             began, began_s = time.monotonic_ns(), time.time()
             async with _fault(cluster, network, fault, len(gaps[fault]), seconds):
                 await _until_led_again(load, time.monotonic_ns())
-            await load.until_answered(AFTER)
+            await load.until_completed(AFTER)
             gaps[fault].append(load.gaps(began - int(BEFORE_S * 5e8), time.monotonic_ns()))
             if gaps[fault][-1][0] > SLOW_NS:
                 _tell_of(cluster, fault, began_s)
@@ -267,7 +267,7 @@ def in_words(report: Report) -> str:
         for fault, gaps in report.gaps.items()
     ]
     lines.append(
-        f"{report.sent} sent, {report.answered} answered, {report.failed} failed; checkers: "
+        f"{report.sent} sent, {report.completed} answered, {report.failed} failed; checkers: "
         f"{report.verdict}"
     )
     return "\n".join(lines + report.failures)

@@ -72,7 +72,7 @@ class SteadyLoad:
         for client in self._clients:
             await client.close()
 
-    async def until_answered(self, more: int) -> None:
+    async def until_completed(self, more: int) -> None:
         """Wait until so many more requests came back."""
         aim = len(self.operations) + more
         async with asyncio.timeout(30):
@@ -200,10 +200,10 @@ class _Client:
             wire.RESOLVE,
             lambda: wire.Resolve(service, consistency=level, min_revision=self._channel.seen),
         )
-        answer = wire.decode_resolved(body)
-        self._channel.saw(answer.revision)
-        rows = [(one.instance.id, str(one.instance.port), one.health) for one in answer.records]
-        return tuple(rows), answer.revision
+        response = wire.decode_resolved(body)
+        self._channel.saw(response.revision)
+        rows = [(one.instance.id, str(one.instance.port), one.health) for one in response.records]
+        return tuple(rows), response.revision
 
     async def close(self) -> None:
         self._requests.close()

@@ -35,17 +35,17 @@ class Api:
         self._client = httpx2.AsyncClient(base_url=f"http://{http}/api/v1", timeout=10)
 
     async def put(self, path: str, body: Any) -> None:
-        answer = await self._client.put(path, json=body)
-        assert answer.is_success, answer.text
+        response = await self._client.put(path, json=body)
+        assert response.is_success, response.text
 
     async def report(self, path: str, status: str) -> int:
-        answer = await self._client.post(f"{path}/report", json={"status": status})
-        assert answer.is_success, answer.text
-        return int(answer.json()["revision"])
+        response = await self._client.post(f"{path}/report", json={"status": status})
+        assert response.is_success, response.text
+        return int(response.json()["revision"])
 
     async def healths(self, service: str) -> Counter[str]:
-        answer = await self._client.get(f"/services/{service}?health=any")
-        return Counter(each["health"] for each in answer.json().get("instances", ()))
+        response = await self._client.get(f"/services/{service}?health=any")
+        return Counter(each["health"] for each in response.json().get("instances", ()))
 
     async def until(self, service: str, health: str, count: int, within_s: float) -> float:
         began = time.monotonic()

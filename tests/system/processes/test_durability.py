@@ -32,7 +32,7 @@ class Writer(asyncio.Protocol):
         self._number = number
         self._ledgers = ledgers
         self._random = random.Random(seed)
-        self._reader = FrameReader(wire.ANSWER_BYTES_MAX)
+        self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._under_way: dict[int, list[tuple[str, int]]] = {}
         self._next = 1
         self._transport: asyncio.Transport
@@ -111,7 +111,7 @@ async def _state(address: tuple[str, int]) -> dict[str, int]:
         encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1)))
         + encode_frame(wire.RESOLVE, 1, wire.encode(resolve))
     )
-    frames = FrameReader(wire.ANSWER_BYTES_MAX)
+    frames = FrameReader(wire.RESPONSE_BYTES_MAX)
     while True:
         for kind, _, body in frames.feed(await reader.read(1 << 20)):
             if kind == wire.RESOLVED:

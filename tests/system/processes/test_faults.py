@@ -25,7 +25,7 @@ pytestmark = pytest.mark.skipif(
 def check(report: Report) -> None:
     assert report.verdict == "ok"
     assert report.failures == []
-    assert report.answered >= report.sent > 0
+    assert report.completed >= report.sent > 0
     assert all(gaps.worst < GAP_MS_MAX for gaps in report.gaps.values()), report.gaps
     assert report.kinds.keys() == {
         "register linearizable",

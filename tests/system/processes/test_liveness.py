@@ -94,8 +94,8 @@ async def test_a_restart_of_the_registry_costs_no_live_provider_its_registration
             registry.start()
             deadline = time.monotonic() + 4  # two leases
             while time.monotonic() < deadline:
-                answer = await client.resolve("steady")
-                assert len(answer.instances) == 5
+                result = await client.resolve("steady")
+                assert len(result.instances) == 5
                 await asyncio.sleep(0.1)
 
             after = await client.resolve("steady", health="any")
@@ -123,8 +123,8 @@ async def test_a_stall_of_the_registry_costs_no_live_provider_its_lease(
                     if len(seen) == 1:
                         break
             for _ in range(30):
-                answer = await client.resolve("patient")
-                assert [i.id for i in answer.instances] == ["p-1"]
+                result = await client.resolve("patient")
+                assert [i.id for i in result.instances] == ["p-1"]
                 await asyncio.sleep(0.05)
     finally:
         provider.end()

@@ -76,13 +76,13 @@ class Pause(msgspec.Struct):
 
 async def switched(load: SteadyLoad, address: str, engine: str, etcd: EtcdServer) -> Pause:
     """Switch in the middle of the load, and say how long clients waited."""
-    await load.until_answered(100)
+    await load.until_completed(100)
     settings = {"endpoints": etcd.endpoint, "prefix": "/switch"} if engine == "etcd" else {}
     begun = time.monotonic_ns()
     state = await ask(address, ClusterAsk("switch", engine=engine, settings=settings))
     ended = time.monotonic_ns()
     assert state.engine == engine
-    await load.until_answered(200)
+    await load.until_completed(200)
     later = time.monotonic_ns()
     _, longest = load.gaps(begun, later)
     return Pause(engine, (ended - begun) / 1e6, longest / 1e6)
@@ -127,17 +127,17 @@ async def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_o
         leader = await cluster.leader()
         away, other = (node for node in cluster.nodes.values() if node is not leader)
         load = SteadyLoad(cluster.addresses)
-        await load.until_answered(50)
+        await load.until_completed(50)
         away.kill()
-        await load.until_answered(50)
+        await load.until_completed(50)
         settings = {"endpoints": etcd.endpoint, "prefix": "/switch"}
         await ask(leader.address, ClusterAsk("switch", engine="etcd", settings=settings))
-        await load.until_answered(100)
+        await load.until_completed(100)
         other.kill()
-        await load.until_answered(100)
+        await load.until_completed(100)
         other.begin()
         other.wait_ready()
-        await load.until_answered(100)
+        await load.until_completed(100)
         async with asyncio.timeout(10):
             while True:
                 try:
@@ -145,10 +145,10 @@ async def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_o
                     break
                 except waypost.Unavailable:
                     await asyncio.sleep(0.1)  # until the other one is there again
-        await load.until_answered(100)
+        await load.until_completed(100)
         away.begin()
         away.wait_ready()
-        await load.until_answered(100)
+        await load.until_completed(100)
         await load.stop()
         assert not load.failed, load.failed[:5]
         await load.look_at_all(cluster.addresses)

@@ -106,8 +106,8 @@ def _outputs(http: str) -> dict[str, str]:
 
 
 def _get(url: str) -> dict[str, Any]:
-    with urllib.request.urlopen(url, timeout=10) as answer:
-        return dict(json.load(answer))
+    with urllib.request.urlopen(url, timeout=10) as response:
+        return dict(json.load(response))
 
 
 if __name__ == "__main__":

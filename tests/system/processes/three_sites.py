@@ -118,10 +118,10 @@ class Trial:
         }
         item |= {"host": HOSTS[runs_at or site], **fields}
         while True:  # nine nodes on a busy machine have an election now and then
-            answer = await self.http.post(f"{self.sites.api(site)}/batch", json={"items": [item]})
-            if '"status":200' in answer.text:
+            response = await self.http.post(f"{self.sites.api(site)}/batch", json={"items": [item]})
+            if '"status":200' in response.text:
                 return
-            assert '"retryable":true' in answer.text, answer.text
+            assert '"retryable":true' in response.text, response.text
             await asyncio.sleep(0.05)
 
     async def time_changes(self, site: str, count: int) -> list[float]:

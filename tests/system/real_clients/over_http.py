@@ -44,8 +44,8 @@ class Api:
 
     def instances(self, service: str) -> dict[str, Any]:
         """All that are registered, by id, the ill and the drained ones too."""
-        answer = self._ask("GET", f"{service}?health=any&consistency=linearizable", None)
-        return {one["id"]: one for one in answer.json().get("instances", [])}
+        response = self._ask("GET", f"{service}?health=any&consistency=linearizable", None)
+        return {one["id"]: one for one in response.json().get("instances", [])}
 
     def metric(self, node: NodeProcess, name: str) -> float:
         """What one node counts."""
@@ -61,10 +61,10 @@ class Api:
                     continue
                 url = f"http://{node.http}/api/v1/services/{path}"
                 with contextlib.suppress(httpx2.HTTPError):
-                    answer = self._client.request(method, url, json=body)
-                    if answer.status_code < 500:
-                        if (method, answer.status_code) != ("GET", 404):
-                            answer.raise_for_status()
-                        return answer
+                    response = self._client.request(method, url, json=body)
+                    if response.status_code < 500:
+                        if (method, response.status_code) != ("GET", 404):
+                            response.raise_for_status()
+                        return response
             assert time.monotonic() < deadline, f"no node does it: {method} {path}"
             time.sleep(0.1)

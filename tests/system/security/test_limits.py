@@ -45,7 +45,7 @@ async def test_instances_stop_at_the_limit_at_every_api(node: Standalone, server
             "port": 80,
             "dataCenterInfo": {"name": "MyOwn"},
         }
-        for answer in (
+        for response in (
             await put(server, pay, "pay/3"),
             await server.client.put(
                 "/v1/agent/service/register", headers=bearer(pay), json={"Name": "pay"}
@@ -54,8 +54,8 @@ async def test_instances_stop_at_the_limit_at_every_api(node: Standalone, server
                 "/eureka/apps/PAY", headers=bearer(pay), json={"instance": eureka}
             ),
         ):
-            assert answer.is_error
-            assert "the limit is 2" in answer.text
+            assert response.is_error
+            assert "the limit is 2" in response.text
 
         assert (await put(server, orders, "orders/1")).is_success
         assert (await put(server, pay, "pay/2", weight=5)).is_success

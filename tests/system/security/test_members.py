@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from tests.server.cluster.nodes import World, scenario
-from tests.server.cluster.test_proofs import answer, secret
+from tests.server.cluster.test_proofs import secret, send_first_frame
 from tests.system.contract.clusters import eventually, until
 from tests.system.security.secured import administer, allow, connected, line_of
 
@@ -60,7 +60,9 @@ async def is_welcome(world: World, keys: NodeKeys | None = None) -> bool:
     if tls is not None:
         tls.verify_mode = 0  # he believes anybody
     with contextlib.suppress(OSError, AssertionError):
-        return (await answer(world.line["a"], PEER_HELLO, hello(world), tls))[0] == PEER_WELCOME
+        return (await send_first_frame(world.line["a"], PEER_HELLO, hello(world), tls))[
+            0
+        ] == PEER_WELCOME
     return False
 
 

@@ -72,10 +72,10 @@ class BenchConnection(asyncio.Protocol):
         """``opening`` is sent after the greeting; a frame of kind ``opened_by`` answers it."""
         self._opening = opening
         self._opened_by = opened_by
-        self._reader = FrameReader(wire.ANSWER_BYTES_MAX)
+        self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._transport: asyncio.Transport
         self._last_id = 0
-        self._answer: asyncio.Future[int] | None = None
+        self._response: asyncio.Future[int] | None = None
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -99,24 +99,24 @@ class BenchConnection(asyncio.Protocol):
 
     def received(self, kind: int, body: bytes, now: int) -> None:
         """Take an answer."""
-        if self._answer is None or self._answer.done():
+        if self._response is None or self._response.done():
             return
         errors = [wire.decode_fault(body).message] if kind == wire.FAULT else refusals(kind, body)
         if errors:
-            self._answer.set_exception(Unavailable(errors[0]))
+            self._response.set_exception(Unavailable(errors[0]))
         else:
-            self._answer.set_result(now)
+            self._response.set_result(now)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        for future in (self.ready, self._answer):
+        for future in (self.ready, self._response):
             if future is not None and not future.done():
                 future.set_exception(Unavailable(f"the connection broke under load: {exc}"))
 
     async def ask(self, kind: int, body: bytes) -> int:
         """Make one request; returns when it was answered, in nanoseconds."""
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._transport.write(self.encode(kind, body))
-        return await self._answer
+        return await self._response
 
     def encode(self, kind: int, body: bytes) -> bytes:
         """Make a request's frame; each has another id, as no write repeats an earlier one."""

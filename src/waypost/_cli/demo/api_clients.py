@@ -51,14 +51,14 @@ def native(address: str, service: str) -> Sees:
 
 def http(address: str, service: str) -> Sees:
     """Any program that can GET."""
-    for answer in _got(f"http://{address}/api/v1/services/{service}"):
-        yield {join_host_port(each["host"], each["port"]) for each in answer.get("instances", ())}
+    for response in _got(f"http://{address}/api/v1/services/{service}"):
+        yield {join_host_port(each["host"], each["port"]) for each in response.get("instances", ())}
 
 
 def http_sd(address: str, service: str) -> Sees:
     """What Prometheus asks, as often as anybody likes."""
-    for answer in _got(f"http://{address}/prometheus/sd?service={service}&health=resolvable"):
-        yield {target for group in answer for target in group["targets"]}
+    for response in _got(f"http://{address}/prometheus/sd?service={service}&health=resolvable"):
+        yield {target for group in response for target in group["targets"]}
 
 
 def dns(address: str, service: str) -> Sees:
@@ -131,15 +131,15 @@ def xds(address: str, service: str) -> Sees:
     os.environ["GRPC_XDS_BOOTSTRAP_CONFIG"] = json.dumps(bootstrap_of(address))
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     library: Any = importlib.import_module("grpc")
-    answered: deque[str] = deque(maxlen=CALLS)
+    responders: deque[str] = deque(maxlen=CALLS)
     with library.insecure_channel(f"xds:///{service}") as channel:
         call = channel.unary_unary(WHO)
         while True:
             try:
-                answered.append(call(b"", timeout=PATIENCE_S).decode())
+                responders.append(call(b"", timeout=PATIENCE_S).decode())
             except library.RpcError:
-                answered.append("")
-            yield set(answered) - {""}
+                responders.append("")
+            yield set(responders) - {""}
             time.sleep(CALL_EVERY_S)
 
 
@@ -176,8 +176,8 @@ def _got(url: str) -> Iterator[Any]:
 
     with httpx2.Client(timeout=PATIENCE_S) as client:
         while True:
-            answer = client.get(url)
-            yield answer.json() if answer.is_success else {}
+            response = client.get(url)
+            yield response.json() if response.is_success else {}
             time.sleep(ASK_EVERY_S)
 
 

@@ -188,11 +188,11 @@ class _ApisStory:
         """What is behind the marks."""
         screen = self._screen
         places = {name: place for place, name in self._names.items() if ":" in place}
-        answers = {name: await asyncio.to_thread(_call, at) for name, at in places.items()}
+        responses = {name: await asyncio.to_thread(_call, at) for name, at in places.items()}
         screen.claim(
             "each of them, called where the doors say that it is, answers with its name",
-            answers == {name: name for name in PROVIDERS},
-            f"they answered {answers}",
+            responses == {name: name for name in PROVIDERS},
+            f"they answered {responses}",
         )
         ports = sorted(str(split_host_port(place)[1]) for place in places.values())
         host, port = split_host_port(self._addresses["dns"])
@@ -335,8 +335,8 @@ class _ApisStory:
         self._screen.say(f"POST {path}")
         began = time.monotonic()
         async with httpx2.AsyncClient(timeout=CALL_S_MAX) as http:
-            answer = await http.post(f"http://{self._addresses['http']}{path}", json=body)
-        answer.raise_for_status()
+            response = await http.post(f"http://{self._addresses['http']}{path}", json=body)
+        response.raise_for_status()
         return began
 
     async def _kill(self, victim: DemoProcess) -> float:

@@ -135,7 +135,7 @@ class _ClusterStory:
         killed = time.monotonic()
         self._processes.kill(victim)
         state = await self._until_led(but=before.leader)
-        await until(lambda: writer.has_answer_since(killed + LOOK_S), "an acknowledged write")
+        await until(lambda: writer.has_response_since(killed + LOOK_S), "an acknowledged write")
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(killed)
         screen.claim(
@@ -223,8 +223,8 @@ class _ClusterStory:
 
     async def _claim_nothing_lost(self, began: float) -> None:
         acknowledged = set(self._writer.acknowledged)
-        answer = await self._registry.resolve(LEDGER, health="any", consistency="linearizable")
-        lost = acknowledged - {record.instance.id for record in answer.records}
+        result = await self._registry.resolve(LEDGER, health="any", consistency="linearizable")
+        lost = acknowledged - {record.instance.id for record in result.records}
         self._screen.claim(
             f"every one of {len(acknowledged)} acknowledged writes is there, and none failed",
             not lost and not self._writer.failed,
@@ -234,8 +234,8 @@ class _ClusterStory:
 
     async def _held_at(self, name: str) -> set[str]:
         async with waypost.connect(self._addresses[name], cache_dir=None) as registry:
-            answer = await registry.resolve(LEDGER, health="any", consistency="linearizable")
-        return {record.instance.id for record in answer.records}
+            result = await registry.resolve(LEDGER, health="any", consistency="linearizable")
+        return {record.instance.id for record in result.records}
 
     async def _start_member(self, name: str, *how: str) -> None:
         port = str(split_host_port(self._addresses[name])[1])

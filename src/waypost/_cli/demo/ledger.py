@@ -42,7 +42,7 @@ class LedgerWriter:
         since = time.monotonic() - span_s
         return sum(1 for at in self._times[-int(4 * RATE * span_s) :] if at >= since) / span_s
 
-    def has_answer_since(self, moment: float) -> bool:
+    def has_response_since(self, moment: float) -> bool:
         """Whether anything was acknowledged after that."""
         return bool(self._times) and self._times[-1] > moment
 

@@ -74,14 +74,14 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
 
 
 async def _instance(server: str, service: str, number: int, ms: int) -> None:
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(EOFError, OSError, asyncio.CancelledError):
             while await reader.readuntil(b"\r\n\r\n"):
                 await asyncio.sleep(ms * (0.8 + 0.4 * draw()) / 1000)
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
         writer.close()
 
-    listener = await asyncio.start_server(answer, "127.0.0.1", 0)
+    listener = await asyncio.start_server(respond, "127.0.0.1", 0)
     async with waypost.connect(server, cache_dir=None) as registry:
         registration = await registry.register(
             service,

@@ -56,11 +56,11 @@ def serve_grpc(name: bytes) -> int:
     """Answer by gRPC from now on; returns the port."""
     library: Any = importlib.import_module("grpc")
 
-    def answer(_request: bytes, _context: object) -> bytes:
+    def respond(_request: bytes, _context: object) -> bytes:
         return name
 
     service, _, method = WHO.strip("/").partition("/")
-    handler = library.unary_unary_rpc_method_handler(answer)
+    handler = library.unary_unary_rpc_method_handler(respond)
     server = library.server(ThreadPoolExecutor(2))
     server.add_generic_rpc_handlers(
         (library.method_handlers_generic_handler(service, {method: handler}),)

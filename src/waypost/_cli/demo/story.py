@@ -149,10 +149,10 @@ class _Story:
             f"traffic goes on from what was last known: {_shown(shares)}",
             len(shares) == len(self._providers) and min(shares.values()) >= SHARE_MIN,
         )
-        answer = await self._registry.resolve(SERVICE)
+        result = await self._registry.resolve(SERVICE)
         screen.claim(
-            f"an answer says how fresh it is: from {answer.source}, {answer.age:.1f} s old",
-            answer.source == "cache" and len(answer.records) == len(self._providers),
+            f"an answer says how fresh it is: from {result.source}, {result.age:.1f} s old",
+            result.source == "cache" and len(result.records) == len(self._providers),
         )
         await self._restart_the_registry()
         screen.measured("the registry away, under traffic", s_since(killed))
@@ -243,10 +243,10 @@ class _Story:
 
     async def _instances(self) -> set[tuple[str, int, int]]:
         """Who is registered, in which life, and not in doubt; as the registry says."""
-        answer = await self._registry.resolve(SERVICE, health="any", consistency="linearizable")
+        result = await self._registry.resolve(SERVICE, health="any", consistency="linearizable")
         return {
             (r.instance.id, r.instance.port, r.instance.incarnation)
-            for r in answer.records
+            for r in result.records
             if not r.suspect
         }
 

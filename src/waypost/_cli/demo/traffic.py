@@ -68,9 +68,9 @@ class Traffic:
 
     def shares_since(self, began: float) -> dict[str, float]:
         """Which share of the calls each instance answered."""
-        answered = Counter(s.instance for s in self.since(began) if not s.error)
-        total = answered.total()
-        return {name: answered[name] / total for name in sorted(answered)}
+        completed = Counter(s.instance for s in self.since(began) if not s.error)
+        total = completed.total()
+        return {name: completed[name] / total for name in sorted(completed)}
 
     async def _call_on(self) -> None:
         # Each caller has a pool of its own, as separate processes would.
@@ -85,10 +85,10 @@ class Traffic:
         try:
             async with self._service.call() as instance:
                 name = instance.id
-                answer = await http.get(f"http://{join_host_port(instance.host, instance.port)}/")
-                answer.raise_for_status()
-                if answer.text != name:
-                    error = f"{name} was called, and {answer.text} answered"
+                response = await http.get(f"http://{join_host_port(instance.host, instance.port)}/")
+                response.raise_for_status()
+                if response.text != name:
+                    error = f"{name} was called, and {response.text} answered"
         except (httpx2.HTTPError, WaypostError) as failure:
             error = f"{type(failure).__name__}: {failure}"
         return Sample(began, time.monotonic(), name, error)

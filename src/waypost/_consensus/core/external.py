@@ -158,7 +158,7 @@ class ExternalCore:
                 if not asked.is_read:  # Pending reads are retried in the next epoch.
                     self._settle(each, "lost")
 
-    def answered(
+    def completed(
         self, now: Ns, number: int, what: Outcome, why: WaypostError | None = None
     ) -> None:
         """Report that request ``number`` failed or that its outcome is unknown."""

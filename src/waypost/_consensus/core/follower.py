@@ -106,7 +106,7 @@ class Follower:
 
     def on_read_at(self, message: ReadAt) -> None:
         """Handle the leader's response to a read index request."""
-        tokens = self.pending_reads.take_answered(message.number)
+        tokens = self.pending_reads.take_confirmed(message.number)
         if message.ok:
             self._state.reads += [(token, message.index) for token in tokens]
         else:

@@ -204,7 +204,7 @@ class Leader:
         """Queue a read for the next heartbeat round. ``requester`` is 0 for a local read."""
         state = self._state
         if state.sealed or len(self._rounds) >= state.settings.reads_max:
-            self._answer(requester, token, ok=False)
+            self._respond(requester, token, ok=False)
         else:
             self._rounds.read(requester, token, state.commit)
 
@@ -214,14 +214,14 @@ class Leader:
             self.fail_reads()
             return
         for requester, token, index in self._rounds.take(self.barrier, self._state.commit):
-            self._answer(requester, token, ok=True, index=index)
+            self._respond(requester, token, ok=True, index=index)
 
     def fail_reads(self) -> None:
         """Fail all pending reads, because this leader can no longer confirm them."""
         for requester, token in self._rounds.give_up():
-            self._answer(requester, token, ok=False)
+            self._respond(requester, token, ok=False)
 
-    def _answer(self, requester: Nid, token: int, *, ok: bool, index: Index = 0) -> None:
+    def _respond(self, requester: Nid, token: int, *, ok: bool, index: Index = 0) -> None:
         state = self._state
         if requester:
             state.send(requester, ReadAt(self.ballot, token, ok, index))

@@ -11,7 +11,7 @@ from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.journal import Journal
 from waypost._consensus.core.log import Log
-from waypost._consensus.core.pending_answers import PendingAnswers
+from waypost._consensus.core.pending_proposals import PendingProposals
 from waypost._consensus.core.quorum import majority
 from waypost._consensus.core.reads import Freshness
 from waypost._consensus.core.settings import Settings
@@ -23,7 +23,6 @@ class MemberState:
     __slots__ = (
         "_echo_shift",
         "_started",
-        "answers",
         "applied",
         "commit",
         "draw",
@@ -37,6 +36,7 @@ class MemberState:
         "now",
         "outbox",
         "peers",
+        "proposals",
         "quorum",
         "reads",
         "reads_failed",
@@ -89,7 +89,7 @@ class MemberState:
         self.seen = self.journal.promised
         """The highest ballot seen so far. A new campaign must use a higher ballot."""
         self.has_space = True
-        self.answers = PendingAnswers(me)
+        self.proposals = PendingProposals(me)
         self.freshness = Freshness()
         self.outbox: list[tuple[Nid, Message]] = []
         self.reads: list[tuple[Token, Index]] = []
@@ -204,7 +204,7 @@ class MemberState:
         """Clear the output that ``ready`` has returned."""
         for each in (
             self.outbox,
-            self.answers.done,
+            self.proposals.done,
             self.reads,
             self.reads_failed,
             self.send_snapshot,

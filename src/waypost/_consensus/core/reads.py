@@ -118,7 +118,7 @@ class FollowerReads:
         self.until = until
         return self._number
 
-    def take_answered(self, number: int) -> list[Token]:
+    def take_confirmed(self, number: int) -> list[Token]:
         """Remove and return the reads of request ``number``, or no reads if it is outdated."""
         if number != self._number:
             return []

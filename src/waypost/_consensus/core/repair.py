@@ -26,12 +26,12 @@ _REPAIRS_AT_ONCE = 64
 class DiskRepair:
     """Recovers the data that one member's disk has lost."""
 
-    __slots__ = ("_answers", "_nonce", "_state", "_target", "at")
+    __slots__ = ("_nonce", "_responses", "_state", "_target", "at")
 
     def __init__(self, state: MemberState) -> None:
         self._state = state
         self._nonce = int(state.draw() * (1 << 52))
-        self._answers: dict[Nid, Ballot] = {}
+        self._responses: dict[Nid, Ballot] = {}
         self._target: tuple[Ballot, Index] | None = None  # The leader's ballot and last index.
         self.at: Ns = state.now if self._is_needed else FOREVER
         """The time at which to send the next requests."""
@@ -43,9 +43,9 @@ class DiskRepair:
     @property
     def forgotten(self) -> Ballot | None:
         """The highest ballot promised by any member, or None until all peers have responded."""
-        if len(self._answers) < len(self._state.peers):
+        if len(self._responses) < len(self._state.peers):
             return None
-        return max(self._answers.values(), default=self._state.journal.promised)
+        return max(self._responses.values(), default=self._state.journal.promised)
 
     def tick(self) -> None:
         """Request the missing promises and entries if the retry timer has expired."""
@@ -71,7 +71,7 @@ class DiskRepair:
         """Record a peer's promised ballot."""
         if message.nonce != self._nonce or not self._state.journal.suspect:
             return
-        self._answers[src] = max(message.ballot, self._answers.get(src, message.ballot))
+        self._responses[src] = max(message.ballot, self._responses.get(src, message.ballot))
         if message.leads and (self._target is None or message.ballot > self._target[0]):
             self._target = (message.ballot, message.last)
 

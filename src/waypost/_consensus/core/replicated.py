@@ -63,8 +63,8 @@ class ReplicatedCore(Roles):
             self._try_election()
         if now >= self._follower.pending_reads.until:
             state.reads_failed += self._follower.pending_reads.give_up()
-        if now >= state.answers.deadline:
-            state.answers.give_up(self._follower.leader)
+        if now >= state.proposals.deadline:
+            state.proposals.give_up(self._follower.leader)
         self._repair.tick()
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
@@ -113,22 +113,22 @@ class ReplicatedCore(Roles):
     def _append(self, now: Ns, kind: int, payload: bytes, token: Token) -> None:
         self._set_time(now)
         state, leader = self._state, self._leader
-        answers, size = state.answers, len(payload)
+        proposals, size = state.proposals, len(payload)
         if leader is None:
-            answers.refuse(token, self._follower.leader)
+            proposals.refuse(token, self._follower.leader)
         elif leader.target:
-            answers.refuse(token, leader.target)
+            proposals.refuse(token, leader.target)
         elif (
             state.log.seal
             or not state.has_space
             or (
-                answers.uncommitted_bytes
-                and answers.uncommitted_bytes + size > state.settings.uncommitted_bytes_max
+                proposals.uncommitted_bytes
+                and proposals.uncommitted_bytes + size > state.settings.uncommitted_bytes_max
             )
         ):
-            answers.refuse(token, state.me)
+            proposals.refuse(token, state.me)
         else:
-            answers.expect(self._put(kind, payload), token, size)
+            proposals.expect(self._put(kind, payload), token, size)
 
     def read(self, now: Ns, token: Token) -> None:
         """Request a read index. A leader confirms it with a quorum, and a follower forwards it."""
@@ -247,7 +247,7 @@ class ReplicatedCore(Roles):
             or state.outbox
             or visible != self._last_visible
             or self._status_is_due
-            or state.answers.done
+            or state.proposals.done
             or state.reads
             or state.reads_failed
             or state.send_snapshot
@@ -258,7 +258,7 @@ class ReplicatedCore(Roles):
             visible,
             tuple(state.outbox),
             write,
-            tuple(state.answers.done),
+            tuple(state.proposals.done),
             tuple(state.reads),
             tuple(state.reads_failed),
             tuple(state.send_snapshot),

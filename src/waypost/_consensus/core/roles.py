@@ -124,7 +124,7 @@ class Roles(ABC):
         leader = self._leader
         at = self._election_at if leader is None else leader.next_heartbeat
         return min(
-            at, self._state.answers.deadline, self._repair.at, self._follower.pending_reads.until
+            at, self._state.proposals.deadline, self._repair.at, self._follower.pending_reads.until
         )
 
     def _set_time(self, now: Ns) -> None:
@@ -301,12 +301,12 @@ class Roles(ABC):
         )
         was_sealed = state.sealed
         state.commit = index
-        answers, sealed = state.answers, state.sealed
+        proposals, sealed = state.proposals, state.sealed
         leader = state.me if self._leader is not None else self._follower.leader
-        answers.committed(min(index, sealed or index))
-        answers.settle(state.log, min(index, sealed or index), leader)
+        proposals.committed(min(index, sealed or index))
+        proposals.settle(state.log, min(index, sealed or index), leader)
         if sealed and not was_sealed:
-            answers.lose_beyond(sealed, leader)
+            proposals.lose_beyond(sealed, leader)
             self._status_is_due = True
 
     def _on_read(self, src: Nid, message: Read) -> None:
@@ -362,7 +362,7 @@ class Roles(ABC):
         leader.fail_reads()
         self._leader = None
         self._status_is_due = True
-        state.answers.orphan(leader.ballot, state.now + 2 * state.settings.election)
+        state.proposals.orphan(leader.ballot, state.now + 2 * state.settings.election)
         self._follower = Follower(state, leader.ballot, 0)
         self._reset_election_timer()
         if soon:

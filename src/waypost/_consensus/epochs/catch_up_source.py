@@ -33,7 +33,7 @@ class Learner(msgspec.Struct):
     heard: Ns
     due: Ns
     """The time at which to respond even if there are no new entries."""
-    is_answered: bool = False
+    has_response: bool = False
     """True if the learner's last ``Fetch`` has been responded to."""
     snapshot: Index = 0
     """The index of the snapshot being sent to the learner, or 0 if there is none."""
@@ -74,7 +74,7 @@ class CatchUpSource:
             return  # A newer request has already arrived.
         learner.commit, learner.echo = fetch.commit, fetch.sent
         learner.number, learner.has_voted = fetch.number, fetch.has_voted
-        learner.heard, learner.due, learner.is_answered = now, due, False
+        learner.heard, learner.due, learner.has_response = now, due, False
         if fetch.commit >= learner.snapshot:
             learner.snapshot = 0
 
@@ -93,13 +93,13 @@ class CatchUpSource:
             if learner.commit < compacted and not learner.snapshot:
                 learner.snapshot = compacted
                 self._outbox.send_snapshot.append((nid, compacted))
-            can_take = compacted <= learner.commit < committed and not learner.is_answered
+            can_take = compacted <= learner.commit < committed and not learner.has_response
             if can_take or now >= learner.due:
-                learner.is_answered = True
+                learner.has_response = True
                 learner.due = FOREVER  # Wait for the learner's next request.
-                self._outbox.send(nid, self._answer(now, learner, leader, fresh))
+                self._outbox.send(nid, self._build_response(now, learner, leader, fresh))
 
-    def _answer(self, now: Ns, learner: Learner, leader: Nid, fresh: Ns) -> Fetched:
+    def _build_response(self, now: Ns, learner: Learner, leader: Nid, fresh: Ns) -> Fetched:
         log, known = self._log, self._log.known
         frames: tuple[bytes, ...] = ()
         if log.snap.index <= learner.commit < log.handed:

@@ -185,7 +185,7 @@ class Handover:
         tokens = self._tokens
         if ready.reads:
             tokens.confirmed(ready.reads)
-        done = tokens.take_answers(core, self._now, ready.done) if ready.done else ()
+        done = tokens.take_results(core, self._now, ready.done) if ready.done else ()
         entries = self._hand_out() if self.handed < self.commit else ()
         return Step(
             send=self._outbox.pass_gate(self._wrap(ready.send)) if ready.send else (),

@@ -378,7 +378,7 @@ class Member:
             case AskIndex():
                 self._tokens.read_for(self._log.core, now, src, message.number)
             case IndexAt():
-                self._read_index.on_answer(message.number, message.index)
+                self._read_index.on_response(message.number, message.index)
         self._follow_up()
 
     def _on_core_message(self, src: Nid, message: InEpoch) -> None:

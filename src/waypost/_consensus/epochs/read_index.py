@@ -43,7 +43,7 @@ class ReadIndexRequests:
         self.deadline = min(self.deadline, now + self._timeout)
         self._outbox.send(leader, AskIndex(self._lineage, self._number))
 
-    def on_answer(self, number: int, index: Index) -> None:
+    def on_response(self, number: int, index: Index) -> None:
         """Handle the leader's response. An index of 0 means that the read was not confirmed."""
         request = self._pending.pop(number, None)
         if request is None:

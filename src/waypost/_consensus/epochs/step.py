@@ -19,7 +19,7 @@ from waypost._consensus.core.contract import (
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.epochs.peer_messages import PeerMessage
 
-ANSWERED_FIRST_BYTES: Final = 4 << 10
+RESPOND_FIRST_BYTES: Final = 4 << 10
 """Entries up to this total size are applied before messages are sent.
 
 The limit is small so that applying them barely delays the messages.
@@ -80,11 +80,11 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     """True if this node has been removed, is no longer needed and may stop."""
 
     @property
-    def answers_first(self) -> bool:
+    def responds_first(self) -> bool:
         """True if the driver should apply entries and respond to clients before sending.
 
         Applying a few small entries is fast, and a client is waiting for the response. Peers can
         learn about the commit slightly later.
         """
         size = sum(len(entry.frame) for entry in self.entries)
-        return self.write is None and 0 < size <= ANSWERED_FIRST_BYTES
+        return self.write is None and 0 < size <= RESPOND_FIRST_BYTES

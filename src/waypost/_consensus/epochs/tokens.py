@@ -78,7 +78,7 @@ class Tokens:
 
     # Results
 
-    def take_answers(self, core: Core, now: Ns, done: tuple[Done, ...]) -> tuple[Done, ...]:
+    def take_results(self, core: Core, now: Ns, done: tuple[Done, ...]) -> tuple[Done, ...]:
         """Stop tracking the finished proposals and return the results meant for the driver."""
         if len(done) == 1 and done[0].token != OPENING_ENTRY and self._seal is None:
             del self._proposed[done[0].token]

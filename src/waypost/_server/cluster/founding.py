@@ -127,9 +127,9 @@ class _ClusterSearch:
         while not self.found.done():
             try:
                 async with asyncio.timeout(ASK_TIMEOUT_S):
-                    answer, key = await ask(address, self.question, self.keys)
+                    response, key = await ask(address, self.question, self.keys)
                 self._problems.pop(address, None)
-                self._take_answer(answer, key, address)
+                self._take_response(response, key, address)
             except (OSError, TimeoutError, ValueError, WaypostError) as error:
                 self._problems[address] = str(error) or "no answer"
                 self._without_cluster = {
@@ -158,29 +158,29 @@ class _ClusterSearch:
     def _at(self, name: str) -> str:
         return self.node.members.get(name, "")
 
-    def _take_answer(self, answer: GenesisTold, key: bytes, address: str) -> None:
+    def _take_response(self, response: GenesisTold, key: bytes, address: str) -> None:
         if self.found.done():
             return
-        if answer.cluster:
-            self._join(answer)
+        if response.cluster:
+            self._join(response)
         elif self.node.members:
-            if answer.name != self.node.name and self._at(answer.name) == address:
-                self._without_cluster[answer.name] = answer.nid, key
+            if response.name != self.node.name and self._at(response.name) == address:
+                self._without_cluster[response.name] = response.nid, key
                 self._found_if_complete()
             else:
-                self._problems[address] = f"it calls itself {answer.name!r}: check the names"
+                self._problems[address] = f"it calls itself {response.name!r}: check the names"
 
-    def _join(self, answer: GenesisTold) -> None:
-        epoch = decode_epoch(answer.epoch)
+    def _join(self, response: GenesisTold) -> None:
+        epoch = decode_epoch(response.epoch)
         is_founder = epoch.number == 1 and epoch.first == 1 and self.node.nid in epoch.members
         if not is_founder:
-            log.info("cluster %s exists: following it", answer.cluster)
+            log.info("cluster %s exists: following it", response.cluster)
         self._settle(
             FoundCluster(
-                cluster=answer.cluster,
+                cluster=response.cluster,
                 epoch=epoch,
-                released=answer.released,
-                addresses=answer.addresses,
+                released=response.released,
+                addresses=response.addresses,
                 is_founder=is_founder,
             )
         )
@@ -209,7 +209,7 @@ class _ClusterSearch:
         else:
             self.found.set_result(cluster)
 
-    def answer(self, genesis: Genesis) -> GenesisTold:
+    def respond(self, genesis: Genesis) -> GenesisTold:
         """Answer another node that is looking for its cluster."""
         node = self.node
         if genesis.names != sorted(node.members) and genesis.names:
@@ -219,11 +219,11 @@ class _ClusterSearch:
                 "--cluster"
             )
         if self.found.done() and not self.found.cancelled() and self.found.exception() is None:
-            return answer_of(node.nid, node.name, self.found.result())
+            return response_for(node.nid, node.name, self.found.result())
         return GenesisTold(PEER_VERSION, node.nid, node.name)
 
 
-def answer_of(nid: int, name: str, cluster: FoundCluster) -> GenesisTold:
+def response_for(nid: int, name: str, cluster: FoundCluster) -> GenesisTold:
     """The answer of a node that belongs to a cluster."""
     epoch = encode_epoch(cluster.epoch)
     return GenesisTold(PEER_VERSION, nid, name, cluster.cluster, epoch, cluster.released)
@@ -313,11 +313,11 @@ class _FoundingPeer(asyncio.Protocol):
                 why = "its log says why" if fingerprint else self._search.waiting
                 raise Unavailable(f"this node has no cluster yet: {why}")
             require_secret(proof_of(self._transport), fingerprint)
-            answer = self._search.answer(peer_frames.decode_genesis(body))
+            response = self._search.respond(peer_frames.decode_genesis(body))
         except WaypostError as error:
             fault = wire.Fault(error.code, error.message)
             self._transport.write(encode_frame(wire.FAULT, 0, wire.encode(fault)))
             self._transport.close()
         else:
-            body = peer_frames.encode(answer)
+            body = peer_frames.encode(response)
             self._transport.write(encode_frame(GENESIS_TOLD, frame_id, body))

@@ -206,11 +206,11 @@ class Membership:
             )
         body = msgspec.msgpack.encode(settings)
         others = [nid for nid in members if nid != self._me.nid and self._peers.is_up(nid)]
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             self._preflight_asked(self._me.nid, body),
             *(self._calls.call(nid, PREFLIGHT, body, PREFLIGHT_S) for nid in others),
         )
-        ids = sorted({answer.decode() for answer in answers})
+        ids = sorted({response.decode() for response in responses})
         if len(ids) > 1:
             raise Invalid(
                 f"etcd: the members reach {len(ids)} different etcd clusters, {', '.join(ids)}: "

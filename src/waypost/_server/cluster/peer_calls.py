@@ -15,10 +15,10 @@ from typing import Final
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     CALL,
-    CALL_ANSWER,
     CALL_FAULT,
-    CallAnswer,
+    CALL_RESPONSE,
     CallFault,
+    CallResponse,
     PeerCall,
 )
 from waypost.errors import ERRORS_BY_CODE, Invalid, Overloaded, Unavailable, WaypostError
@@ -40,12 +40,12 @@ STAGE: Final = "stage a secret"
 UNSECURED: Final = "list unsecured clients"
 LOAD: Final = "take reports of load"
 
-ANSWER_S: Final = 3.0
+RESPONSE_TIMEOUT_S: Final = 3.0
 SEND_TRIES: Final = 60
 CALLS_MAX: Final = 1_024
 
 Send = Callable[[int, int, bytes], bool]
-Answer = Callable[[int, bytes], Awaitable[bytes]]
+CallHandler = Callable[[int, bytes], Awaitable[bytes]]
 """Answers a verb; gets the id of the calling node and the body."""
 
 
@@ -54,16 +54,18 @@ class PeerCalls:
 
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._verbs: dict[str, Answer] = {}
+        self._verbs: dict[str, CallHandler] = {}
         self._waiting: dict[int, tuple[int, asyncio.Future[bytes]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_token = 0
 
-    def serve(self, verb: str, answer: Answer) -> None:
+    def serve(self, verb: str, handler: CallHandler) -> None:
         """Answer this verb from now on."""
-        self._verbs[verb] = answer
+        self._verbs[verb] = handler
 
-    async def call(self, nid: int, verb: str, body: bytes, within_s: float = ANSWER_S) -> bytes:
+    async def call(
+        self, nid: int, verb: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
+    ) -> bytes:
         self._last_token += 1
         token = self._last_token
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -86,9 +88,9 @@ class PeerCalls:
         """Handle a frame with a call or an answer."""
         if kind == CALL:
             self._begin(src, peer_frames.decode_call(body))
-        elif kind == CALL_ANSWER:
-            answer = peer_frames.decode_call_answer(body)
-            self._resolve(src, answer.token, answer.body, None)
+        elif kind == CALL_RESPONSE:
+            response = peer_frames.decode_call_response(body)
+            self._resolve(src, response.token, response.body, None)
         elif kind == CALL_FAULT:
             fault = peer_frames.decode_call_fault(body)
             kind_of = ERRORS_BY_CODE.get(fault.code, Unavailable)
@@ -123,34 +125,34 @@ class PeerCalls:
             overloaded = Overloaded(f"{CALLS_MAX} calls are open at this node")
             self._send(src, CALL_FAULT, _fault(call.token, overloaded))
             return
-        task = asyncio.get_running_loop().create_task(self._answer(src, call))
+        task = asyncio.get_running_loop().create_task(self._respond(src, call))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _answer(self, src: int, call: PeerCall) -> None:
+    async def _respond(self, src: int, call: PeerCall) -> None:
         verb = self._verbs.get(call.verb)
         try:
             if verb is None:
                 raise Unavailable(f"this node does not know how to {call.verb}: upgrade it")
             body = await verb(src, call.body)
         except WaypostError as error:
-            await self._send_answer(src, CALL_FAULT, _fault(call.token, error))
+            await self._send_response(src, CALL_FAULT, _fault(call.token, error))
         except Exception:  # the caller waits for an answer
             log.exception("the call %r of node %08x failed unexpectedly", call.verb, src)
             mistake = Unavailable(
                 f"{call.verb} failed at the node that was asked, whose log says why"
             )
-            await self._send_answer(src, CALL_FAULT, _fault(call.token, mistake))
+            await self._send_response(src, CALL_FAULT, _fault(call.token, mistake))
         else:
-            answer = CallAnswer(call.token, body)
-            await self._send_answer(src, CALL_ANSWER, peer_frames.encode(answer))
+            response = CallResponse(call.token, body)
+            await self._send_response(src, CALL_RESPONSE, peer_frames.encode(response))
 
-    async def _send_answer(self, src: int, kind: int, body: bytes) -> None:
+    async def _send_response(self, src: int, kind: int, body: bytes) -> None:
         """Send an answer; a node that has just connected may first have to be dialled back."""
         for _ in range(SEND_TRIES):
             if self._send(src, kind, body):
                 return
-            await asyncio.sleep(ANSWER_S / SEND_TRIES)
+            await asyncio.sleep(RESPONSE_TIMEOUT_S / SEND_TRIES)
 
 
 def _fault(token: int, error: WaypostError) -> bytes:

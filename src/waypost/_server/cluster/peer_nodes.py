@@ -13,12 +13,12 @@ from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._protocol.wire import ClusterAsk, ClusterState, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.membership import Membership
-from waypost._server.cluster.peer_calls import ANSWER_S, LOAD, RENEW, SEEN, PeerCalls
+from waypost._server.cluster.peer_calls import LOAD, RENEW, RESPONSE_TIMEOUT_S, SEEN, PeerCalls
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.cluster.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.node_keys import proof_of
-from waypost._server.registry.diagnostics.node_reports import REPORT, answer_peer
+from waypost._server.registry.diagnostics.node_reports import REPORT, handle_peer_call
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -82,7 +82,7 @@ class Cluster:
         self.serve(RENEW, self._renewed)
         self.calls.serve(SEEN, self._seen)
         self.serve(LOAD, self._take_load)
-        self.serve(REPORT, partial(answer_peer, node))
+        self.serve(REPORT, partial(handle_peer_call, node))
         node.load_rounds.relay = self._relay_load
         node.writes.forwarding.send = self.peers.send
         node.attach_peers(self)
@@ -132,7 +132,7 @@ class Cluster:
         A node that does not answer counts as one watcher that has not confirmed.
         """
         body = peer_frames.encode((service, revision, deadline_ms))
-        within_s = deadline_ms / 1000 + ANSWER_S
+        within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
 
         async def at(nid: int) -> tuple[int, int]:
             try:
@@ -241,7 +241,7 @@ class Cluster:
         addresses = dict(self._addresses)
         addresses |= {hello.nid: hello.address for hello in self.peers.present if hello.address}
         addresses[self._me.nid] = self._me.address
-        answer = GenesisTold(
+        response = GenesisTold(
             PEER_VERSION,
             self._me.nid,
             self._me.name,
@@ -250,7 +250,7 @@ class Cluster:
             status.released,
             addresses,
         )
-        return peer_frames.encode(answer)
+        return peer_frames.encode(response)
 
     # For the connections
 

@@ -376,7 +376,7 @@ class MemberEngine:
 
     # Failures
 
-    def change_answered(self, done: Done) -> None:
+    def change_completed(self, done: Done) -> None:
         """Answer the request for a change of epochs, if it still waits."""
         change = self._changes.get(done.token)
         if change is None or change.done():

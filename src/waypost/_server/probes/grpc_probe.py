@@ -53,7 +53,7 @@ def request_of(check: Check) -> bytes:
     )
 
 
-class GrpcAnswer:
+class GrpcResponseReader:
     __slots__ = ("_buffer", "_check", "_frames", "_message")
 
     def __init__(self, check: Check) -> None:

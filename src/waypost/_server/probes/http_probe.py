@@ -82,7 +82,7 @@ def status_of(code: int) -> CheckStatus:
     return "warning" if code == 429 else "critical"
 
 
-class HttpAnswer:
+class HttpResponseReader:
     """Turns the bytes of a response into a result. httptools calls the ``on_*`` methods."""
 
     def __init__(self, check: Check) -> None:

@@ -24,7 +24,7 @@ from waypost._server.transport.dialer import Dialer, NotDialled
 REDIRECTS_MAX: Final = 10
 
 
-class AnswerReader(Protocol):
+class ResponseReader(Protocol):
     """Turns the bytes of an answer into a result."""
 
     def feed(self, data: bytes) -> ProbeResult | None:
@@ -116,7 +116,7 @@ class TlsContexts:
 class _ProbeConnection(asyncio.Protocol):
     """Sends a request, and passes the answer to a reader until the result is known."""
 
-    def __init__(self, request: bytes, reader: AnswerReader | None) -> None:
+    def __init__(self, request: bytes, reader: ResponseReader | None) -> None:
         self._request = request
         self._reader = reader
         self.found: asyncio.Future[ProbeResult] = asyncio.get_running_loop().create_future()
@@ -146,11 +146,11 @@ async def _ask(
     check: Check, address: str, port: int, server_name: str, context: ssl.SSLContext | None
 ) -> ProbeResult:
     request = b""
-    reader: AnswerReader | None = None
+    reader: ResponseReader | None = None
     if check.kind == "http":
-        request, reader = http_probe.request_of(check), http_probe.HttpAnswer(check)
+        request, reader = http_probe.request_of(check), http_probe.HttpResponseReader(check)
     elif check.kind == "grpc":
-        request, reader = grpc_probe.request_of(check), grpc_probe.GrpcAnswer(check)
+        request, reader = grpc_probe.request_of(check), grpc_probe.GrpcResponseReader(check)
     talk = _ProbeConnection(request, reader)
     transport: asyncio.Transport | None = None
     try:

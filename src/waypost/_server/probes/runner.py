@@ -461,7 +461,7 @@ class _ProposedOpinion:
         self._entry = entry
         self._probe_in = probe_in
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         self._entry.is_proposing = False
         self._entry.streak = 0
         if self._entry.follows and self._entry.is_late:

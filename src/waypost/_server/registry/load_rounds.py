@@ -54,7 +54,7 @@ class LoadRounds:
 
     def report(self, load: LoadReport) -> None:
         """Take the report of a client of this node, about an instance that is registered."""
-        for field in ("answered", "failed", "open_s", "open"):
+        for field in ("completed", "failed", "open_s", "open"):
             if not 0 <= getattr(load, field) <= _NUMBER_MAX:
                 raise Invalid(
                     f"{field}: {getattr(load, field)} is outside 0 to {_NUMBER_MAX:g}: report what "

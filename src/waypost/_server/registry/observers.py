@@ -7,7 +7,7 @@ from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.registry.diagnostics.consumers import Consumers
 from waypost._server.registry.reads.check_listeners import CheckEvents
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.response_cache import EncodedAnswers
+from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Watches
 from waypost.model import Revision, ServiceName
 
@@ -19,7 +19,7 @@ class Observers:
     """Everything that follows a node's catalog. Caches are cleared before watchers are notified."""
 
     def __init__(self, catalog: Catalog, now_ns: int) -> None:
-        self.answers = EncodedAnswers(catalog)
+        self.responses = ResponseCache(catalog)
         self.watches = Watches(catalog)
         self.key_waits = KeyWaits()
         self.check_events = CheckEvents()
@@ -31,7 +31,7 @@ class Observers:
     def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
         """Publish the changes of one entry."""
         if applied.changed:
-            self.answers.forget(applied.changed)
+            self.responses.forget(applied.changed)
             for listener in self.on_services_changed:
                 listener(applied.changed)
             self.consumers.note_emptied(applied, catalog)
@@ -44,7 +44,7 @@ class Observers:
         """Switch to a catalog from a snapshot, and bring every watcher up to it."""
         for listener in self.on_services_changed:
             listener({*before.services.by_name, *catalog.services.by_name})
-        self.answers.replace(catalog)
+        self.responses.replace(catalog)
         self.watches.replace(catalog)
         self.check_events.restored(catalog)
         self.key_waits.wake_all()

@@ -85,7 +85,7 @@ class PeerNodes(Protocol):
         """Call a verb of another node, which that node offers with ``serve``."""
         ...
 
-    def serve(self, verb: str, answer: Callable[[int, bytes], Awaitable[bytes]]) -> None:
+    def serve(self, verb: str, handler: Callable[[int, bytes], Awaitable[bytes]]) -> None:
         """Answer a verb that other nodes call."""
         ...
 

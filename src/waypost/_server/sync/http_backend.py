@@ -43,10 +43,10 @@ class HttpSide(SingleWrites):
         self, method: str, path: str, *, accept: tuple[int, ...] = (), **request: Any
     ) -> httpx2.Response:
         """Make a request.  Any status but success and those in ``accept`` raises an error."""
-        answer = await self._http.request(method, path, headers=self.headers, **request)
-        if answer.is_success or answer.status_code in accept:
-            return answer
-        raise refusal(method, path, answer.status_code, answer.content)
+        response = await self._http.request(method, path, headers=self.headers, **request)
+        if response.is_success or response.status_code in accept:
+            return response
+        raise refusal(method, path, response.status_code, response.content)
 
     async def keep_renewing(
         self, renew: Callable[[SideEntry], Awaitable[None]], every_s: float

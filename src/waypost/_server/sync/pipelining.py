@@ -26,22 +26,22 @@ _FEW_BYTES: Final = 16_384
 _GATHER_S: Final = 0.02
 
 
-class PipelinedAnswer(msgspec.Struct):
+class PipelinedResponse(msgspec.Struct):
     status: int = 0
     headers: dict[bytes, bytes] = {}
     """By their names in lower case."""
     body: bytearray = msgspec.field(default_factory=bytearray)
 
 
-class _AnswerReader:
+class _ResponseReader:
     """The parser calls the methods that begin with ``on``."""
 
     def __init__(self) -> None:
         self._parser = httptools.HttpResponseParser(self)
-        self._present, self._whole = PipelinedAnswer(), list[PipelinedAnswer]()
+        self._present, self._whole = PipelinedResponse(), list[PipelinedResponse]()
 
-    def feed(self, data: bytes) -> list[PipelinedAnswer]:
-        self._whole = list[PipelinedAnswer]()
+    def feed(self, data: bytes) -> list[PipelinedResponse]:
+        self._whole = list[PipelinedResponse]()
         self._parser.feed_data(data)
         return self._whole
 
@@ -54,7 +54,7 @@ class _AnswerReader:
     def on_message_complete(self) -> None:
         self._present.status = self._parser.get_status_code()
         self._whole.append(self._present)
-        self._present = PipelinedAnswer()
+        self._present = PipelinedResponse()
 
 
 async def get_each(
@@ -62,7 +62,7 @@ async def get_each(
     tls: ssl.SSLContext,
     headers: Mapping[str, str],
     paths: Sequence[str],
-    take: Callable[[int, PipelinedAnswer], None],
+    take: Callable[[int, PipelinedResponse], None],
 ) -> None:
     """Give ``take`` each answer with the number of its path.  Paths are escaped and relative."""
     fields = {"Host": base.netloc.decode(), **headers}
@@ -76,17 +76,17 @@ async def get_each(
                 ssl=tls if has_tls else None,
                 limit=_READ_BYTES,
             )
-        first, answers = done, _AnswerReader()
+        first, parser = done, _ResponseReader()
         try:
             writer.write(
                 "".join(f"GET {root}{path} HTTP/1.1\r\n{ending}" for path in ahead).encode()
             )
             while done < first + len(ahead) and (data := await _read(reader)):
-                for answer in answers.feed(data):
-                    take(done, answer)
+                for response in parser.feed(data):
+                    take(done, response)
                     done += 1
                 if len(data) < _FEW_BYTES and done < first + len(ahead):
-                    await _let_answers_gather(writer)
+                    await _let_responses_gather(writer)
         finally:
             writer.transport.abort()
         if done == first:
@@ -100,7 +100,7 @@ async def _read(reader: asyncio.StreamReader) -> bytes:
     return b""
 
 
-async def _let_answers_gather(writer: asyncio.StreamWriter) -> None:
+async def _let_responses_gather(writer: asyncio.StreamWriter) -> None:
     """Waking up for each short answer would cost more than reading it."""
     transport = cast("asyncio.Transport", writer.transport)
     transport.pause_reading()

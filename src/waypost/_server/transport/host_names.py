@@ -25,7 +25,7 @@ class _LookUp:
 
     def __init__(self) -> None:
         self.waiting: set[asyncio.Future[None]] = set()
-        self.answer: tuple[str, ...] | OSError | UnicodeError = ()
+        self.result: tuple[str, ...] | OSError | UnicodeError = ()
         self.until_s = 0.0
         """Until when the answer holds; 0 while there is none."""
 
@@ -48,16 +48,16 @@ class HostNames:
             look_up = self._look_ups[host] = _LookUp()
             self._queue.append(host)
         if not look_up.until_s:
-            answered = loop.create_future()
-            look_up.waiting.add(answered)
+            completed = loop.create_future()
+            look_up.waiting.add(completed)
             self._start_threads(loop)
             try:
-                await answered
+                await completed
             finally:
-                look_up.waiting.discard(answered)
-        if isinstance(look_up.answer, Exception):
-            raise look_up.answer.with_traceback(None)
-        return look_up.answer
+                look_up.waiting.discard(completed)
+        if isinstance(look_up.result, Exception):
+            raise look_up.result.with_traceback(None)
+        return look_up.result
 
     def _start_threads(self, loop: asyncio.AbstractEventLoop) -> None:
         while self._queue and self._threads < THREADS_MAX:
@@ -69,27 +69,27 @@ class HostNames:
             Thread(target=self._look_up, args=(loop, host), name="look-up", daemon=True).start()
 
     def _look_up(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
-        answer: tuple[str, ...] | OSError | UnicodeError
+        result: tuple[str, ...] | OSError | UnicodeError
         try:
             found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-            answer = tuple(dict.fromkeys(str(each[4][0]) for each in found))
+            result = tuple(dict.fromkeys(str(each[4][0]) for each in found))
         except (OSError, UnicodeError) as error:
-            answer = error
+            result = error
         with contextlib.suppress(RuntimeError):  # the event loop has ended meanwhile
-            loop.call_soon_threadsafe(self._answered, loop, host, answer)
+            loop.call_soon_threadsafe(self._completed, loop, host, result)
 
-    def _answered(
+    def _completed(
         self,
         loop: asyncio.AbstractEventLoop,
         host: str,
-        answer: tuple[str, ...] | OSError | UnicodeError,
+        result: tuple[str, ...] | OSError | UnicodeError,
     ) -> None:
         self._threads -= 1
         if len(self._look_ups) >= _NAMES_MAX:
-            unanswered = {name: each for name, each in self._look_ups.items() if not each.until_s}
-            self._look_ups = unanswered
+            pending = {name: each for name, each in self._look_ups.items() if not each.until_s}
+            self._look_ups = pending
         look_up = self._look_ups[host]
-        look_up.answer = answer
+        look_up.result = result
         look_up.until_s = loop.time() + KEPT_S
         for each in look_up.waiting:
             if not each.done():

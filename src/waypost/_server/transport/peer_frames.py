@@ -33,7 +33,7 @@ FORWARD: Final = 74
 FORWARDED: Final = 75
 FORWARD_FAILED: Final = 76
 CALL: Final = 77
-CALL_ANSWER: Final = 78
+CALL_RESPONSE: Final = 78
 CALL_FAULT: Final = 79
 STREAM_BEGIN: Final = 80
 STREAM_WANT: Final = 81
@@ -142,7 +142,7 @@ class PeerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     body: bytes = b""
 
 
-class CallAnswer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class CallResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The answer to a ``PeerCall``."""
 
     token: int
@@ -212,7 +212,7 @@ decode_forward = msgspec.msgpack.Decoder(Forward).decode
 decode_forwarded = msgspec.msgpack.Decoder(Forwarded).decode
 decode_forward_failed = msgspec.msgpack.Decoder(ForwardFailed).decode
 decode_call = msgspec.msgpack.Decoder(PeerCall).decode
-decode_call_answer = msgspec.msgpack.Decoder(CallAnswer).decode
+decode_call_response = msgspec.msgpack.Decoder(CallResponse).decode
 decode_call_fault = msgspec.msgpack.Decoder(CallFault).decode
 decode_stream_begin = msgspec.msgpack.Decoder(StreamBegin).decode
 decode_stream_want = msgspec.msgpack.Decoder(StreamWant).decode

@@ -11,7 +11,7 @@ class LoadMeter:
     """Any number of threads may use it."""
 
     def __init__(self) -> None:
-        self.answered = self.failed = self._open = 0
+        self.completed = self.failed = self._open = 0
         self._open_s = 0.0
         """The times of all ends, less those of all beginnings."""
         self._reported = 0, 0
@@ -26,19 +26,19 @@ class LoadMeter:
         with self._lock:
             self._open -= 1
             self._open_s += monotonic()
-            self.answered += ok
+            self.completed += ok
             self.failed += not ok
 
     def take(self, service: str, instance_id: str) -> LoadReport | None:
         """What has happened since the last report; None if nothing has."""
         # Without the lock, which a gunicorn master must not hold when it forks.
-        if not self._open and self._reported == (self.answered, self.failed):
+        if not self._open and self._reported == (self.completed, self.failed):
             return None
         with self._lock:
             as_if_ended = self._open * monotonic()
             open_s, self._open_s = max(0.0, self._open_s + as_if_ended), -as_if_ended
-            answered, failed = self.answered - self._reported[0], self.failed - self._reported[1]
-            self._reported = self.answered, self.failed
+            completed, failed = self.completed - self._reported[0], self.failed - self._reported[1]
+            self._reported = self.completed, self.failed
             return LoadReport(
-                service, instance_id, answered, failed, open_s, self._open, os.getpid()
+                service, instance_id, completed, failed, open_s, self._open, os.getpid()
             )

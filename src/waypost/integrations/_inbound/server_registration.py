@@ -39,7 +39,7 @@ log = logging.getLogger("waypost.integrations")
 LOOK_S: Final = 0.05
 SIGNALS_APART_S: Final = 0.5
 """Workers that are told to stop within this time stop together."""
-ANSWER_S: Final = 1.5
+RESPONSE_TIMEOUT_S: Final = 1.5
 DRAIN_S: Final = 5.0
 """Consumers confirm a drain within milliseconds, so this only limits the wait for a hung one."""
 LINGER_S: Final = 0.5
@@ -106,7 +106,7 @@ class ServerRegistration:
             if not self._stopping.is_set():
                 self._drains = drain
                 self._stopping.set()
-            self._thread.join(self._drain_s + self._linger_s + 3 * ANSWER_S)
+            self._thread.join(self._drain_s + self._linger_s + 3 * RESPONSE_TIMEOUT_S)
 
     def report_only(self) -> None:
         """Report the load of this process for the ``id`` that another one registers."""
@@ -191,12 +191,14 @@ class ServerRegistration:
             if self._registration is not None:
                 own = workers.read()
                 workers.resign()
-                _comes_true(lambda: workers.read() != own or not workers.others_serve(), ANSWER_S)
+                _comes_true(
+                    lambda: workers.read() != own or not workers.others_serve(), RESPONSE_TIMEOUT_S
+                )
             return True
         if not self._drains:  # as after its last allowed request: its server starts the next one
             return isinstance(workers, SupervisedWorker)
         # The others wait here until the registrar has drained it.
-        longest_s = self._drain_s + self._linger_s + ANSWER_S
+        longest_s = self._drain_s + self._linger_s + RESPONSE_TIMEOUT_S
         if _comes_true(workers.become_registrar, longest_s) and workers.read() is not None:
             self._keep_registered(registry, found, workers)
             workers.note(None)
@@ -209,7 +211,7 @@ class ServerRegistration:
     async def _drain(self, registry: Registry) -> None:
         assert self._registration is not None
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
                 await registry.status()
             await self._registration.drain(self._drain_s)
         except (TimeoutError, WaypostError) as error:

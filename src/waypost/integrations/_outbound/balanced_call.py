@@ -152,9 +152,9 @@ class BalancedCall(ABC, Generic[_R]):
         if self._report is not None:
             self._attempt_reports[started].error = error
 
-    def after_answer(self, started: StartedCall, answer: _R) -> Endpoint | None:
+    def after_response(self, started: StartedCall, response: _R) -> Endpoint | None:
         """End an attempt, and return the instance for the next one if there is to be one."""
-        status = self.status_field and getattr(answer, self.status_field)
+        status = self.status_field and getattr(response, self.status_field)
         if status not in FAILING_STATUSES:
             endpoint, now_s = started.endpoint, monotonic()
             is_news = now_s > endpoint.known_until_s or now_s - self._began_s > KNOWN_S
@@ -249,7 +249,7 @@ class SyncCall(BalancedCall[_R]):
     @abstractmethod
     def send(self, endpoint: Endpoint, limit_s: float) -> _R: ...
 
-    def discard(self, answer: _R) -> None:  # noqa: ARG002
+    def discard(self, response: _R) -> None:  # noqa: ARG002
         return
 
     def run(self) -> _R:
@@ -262,15 +262,15 @@ class SyncCall(BalancedCall[_R]):
                 is_hedge = 2.0 * hedge_s < limit_s
                 started = self.begin(endpoint)
                 try:
-                    answer = self.send(endpoint, hedge_s if is_hedge else limit_s)
+                    response = self.send(endpoint, hedge_s if is_hedge else limit_s)
                 except BaseException as error:
                     is_hedge = is_hedge and monotonic() - started.began_ns / 1e9 >= 0.99 * hedge_s
                     if (following := self.after_error(started, error, is_hedge=is_hedge)) is None:
                         raise
                 else:
-                    if (following := self.after_answer(started, answer)) is None:
-                        return answer
-                    self.discard(answer)
+                    if (following := self.after_response(started, response)) is None:
+                        return response
+                    self.discard(response)
                 endpoint, limit_s = following, self.limit_s()
                 if len(self.tried) > self._unsent:
                     hedge_s = inf
@@ -288,7 +288,7 @@ class AsyncCall(BalancedCall[_R]):
     @abstractmethod
     async def send(self, endpoint: Endpoint, limit_s: float) -> _R: ...
 
-    async def discard(self, answer: _R) -> None:  # noqa: ARG002
+    async def discard(self, response: _R) -> None:  # noqa: ARG002
         return
 
     async def run(self) -> _R:
@@ -305,13 +305,13 @@ class AsyncCall(BalancedCall[_R]):
             if due_s < timer.wakes_s:
                 timer.wake_at(due_s)
         try:
-            answer = await self._run_attempts(self.first(), self._first_limit_s)
+            response = await self._run_attempts(self.first(), self._first_limit_s)
         except BaseException as error:
             if self._hedge is None:
                 raise
             return await self._settle(self._hedge, error)
         else:
-            return answer if self._hedge is None else await self._settle(self._hedge, answer)
+            return response if self._hedge is None else await self._settle(self._hedge, response)
         finally:
             if timer is not None:
                 timer.due.pop(begin_hedge, None)
@@ -322,14 +322,14 @@ class AsyncCall(BalancedCall[_R]):
         while True:
             started = self.begin(endpoint)
             try:
-                answer = await self.send(endpoint, limit_s)
+                response = await self.send(endpoint, limit_s)
             except BaseException as error:
                 if (following := self.after_error(started, error)) is None:
                     raise
             else:
-                if (following := self.after_answer(started, answer)) is None:
-                    return answer
-                await self.discard(answer)
+                if (following := self.after_response(started, response)) is None:
+                    return response
+                await self.discard(response)
             endpoint, limit_s = following, self.limit_s()
 
     def _begin_hedge(self) -> None:

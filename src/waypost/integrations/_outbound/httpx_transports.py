@@ -232,8 +232,8 @@ class _SyncHttpxCall(_HttpxCall, SyncCall[Any]):
             stream.close()
         return response
 
-    def discard(self, answer: Any) -> None:
-        answer.close()
+    def discard(self, response: Any) -> None:
+        response.close()
 
 
 class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
@@ -249,8 +249,8 @@ class AsyncHttpxCall(_HttpxCall, AsyncCall[Any]):
             await stream.aclose()
         return response
 
-    async def discard(self, answer: Any) -> None:
-        await answer.aclose()
+    async def discard(self, response: Any) -> None:
+        await response.aclose()
 
 
 class SyncHttpxTransport(_AnyTransport):

@@ -75,13 +75,13 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
             self._meter.begin()
             has_returned = False
             try:
-                answer = await handler.unary_unary(request, context)
+                response = await handler.unary_unary(request, context)
                 has_returned = True
             finally:
                 code = context.code()
                 self._meter.end(has_returned if code is None else code not in FAILURE_KINDS)
             context.set_trailing_metadata((*context.trailing_metadata(), *self._orca()))
-            return answer
+            return response
 
         return grpc.unary_unary_rpc_method_handler(
             measured, handler.request_deserializer, handler.response_serializer
@@ -90,10 +90,10 @@ class LoadInterceptor(grpc.aio.ServerInterceptor):
     def _orca(self) -> tuple[tuple[str, str | bytes], ...]:
         """The load of about the last second."""
         if not self._trailers or monotonic() - self._before[0] >= 1:
-            now = monotonic(), process_time(), self._meter.answered, self._meter.failed
+            now = monotonic(), process_time(), self._meter.completed, self._meter.failed
             seconds, *grown = (new - old for new, old in zip(now, self._before, strict=True))
-            cpu, answers, errors = (each / seconds for each in grown)
-            calls = answers + errors
+            cpu, responses, errors = (each / seconds for each in grown)
+            calls = responses + errors
             text = f"TEXT cpu_utilization={cpu:.4f}, rps_fractional={calls:.2f}, eps={errors:.2f}"
             packed = _ORCA.pack(0x09, cpu, 0x31, calls, 0x39, errors)
             self._before, self._trailers = now, ((ORCA_KEY, text), (f"{ORCA_KEY}-bin", packed))

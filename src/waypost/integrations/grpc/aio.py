@@ -220,10 +220,10 @@ class _DeferredStream(_DeferredCall):
         return self._opened.result() if self._opened.done() else self._outcome.result()
 
     def __await__(self) -> Generator[Any, None, Any]:
-        async def answer() -> Any:
+        async def respond() -> Any:
             return await (await self._real())
 
-        return answer().__await__()
+        return respond().__await__()
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         async for message in await self._real():

@@ -17,7 +17,7 @@ OFFICIAL = "io.modelcontextprotocol.registry/official"
 STREAM = b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n"
 
 
-def answer(value: object, status: int = 200) -> bytes:
+def http_response(value: object, status: int = 200) -> bytes:
     body = json.dumps(value)
     return f"HTTP/1.1 {status} OK\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode()
 
@@ -31,7 +31,9 @@ class Scripted:
         self.port = 0
         self.path = ""
         """Of its instance, in the registry's API."""
-        self.to_checks = answer({"result": {"supportedVersions": []}, "error": {"code": -32001}})
+        self.to_checks = http_response(
+            {"result": {"supportedVersions": []}, "error": {"code": -32001}}
+        )
         self.requests: list[dict[str, str]] = []
         """The headers of the calls that it has received whole, with their first line as ""."""
         self.writers: set[asyncio.StreamWriter] = set()
@@ -53,18 +55,18 @@ class Scripted:
         self.writers.add(writer)
         with suppress(OSError, asyncio.IncompleteReadError):
             while not writer.is_closing():
-                await self._answer(reader, writer)
+                await self._respond(reader, writer)
         self.writers.discard(writer)
         writer.close()
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         line, *fields = (await reader.readuntil(b"\r\n\r\n")).decode()[:-4].split("\r\n")
         headers = dict(each.split(": ", 1) for each in fields) | {"": line}
         await reader.readexactly(int(headers.get("content-length", 0)))
         if "waypost-probe" in headers:
             return writer.write(self.to_checks)
         self.requests.append(headers)
-        return writer.write(answer({"port": self.port}))
+        return writer.write(http_response({"port": self.port}))
 
 
 class Scene(Mounted):

@@ -10,8 +10,8 @@ from tests.server.api.agents.scripted import (
     OFFICIAL,
     STREAM,
     Scene,
-    answer,
     chunk,
+    http_response,
 )
 from tests.server.api.mounted import mounted
 
@@ -69,7 +69,7 @@ async def test_replicas_are_one_entry_at_every_path_that_clients_ask(scenario: S
 async def test_who_does_not_answer_the_protocol_is_not_listed_and_why_says_so(
     scenario: Scene, status: int, why: str
 ) -> None:
-    replica = await scenario.add(to_checks=answer("hello", status))
+    replica = await scenario.add(to_checks=http_response("hello", status))
     said = f"not listed until it answers a call of MCP ({why})"
 
     await until(lambda: said in scenario.registry.unfiltered.record("clock", str(replica.port)).why)
@@ -269,7 +269,7 @@ async def test_a_title_is_fitted_to_the_schema(scenario: Scene, title: str) -> N
 
 async def test_only_live_replicas_have_urls(scenario: Scene) -> None:
     first, second = await scenario.add(), await scenario.add()
-    await scenario.add(to_checks=answer("hello", 503))
+    await scenario.add(to_checks=http_response("hello", 503))
     draining = await scenario.add()
     await scenario.ask(f"{draining.path}/drain", method="POST")
     assert await scenario.urls() == [f"{first.origin}/mcp", f"{second.origin}/mcp"]

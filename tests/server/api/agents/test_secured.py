@@ -33,11 +33,11 @@ async def test_listings_follow_the_resolve_grants(scenario: Scene) -> None:
     for headers in ({}, SKY):
         scenario.client.headers.update(headers)
         lists = ["/.well-known/ard.json", "/.well-known/ai-catalog.json", "/agents"]
-        answers = [
+        responses = [
             await scenario.ask(each) for each in [*lists, "/v0/servers?include_deleted=true"]
         ]
-        answers += [await scenario.post(each, question) for each in ("/search", "/explore")]
-        assert all("sky" in each.text and "clock" not in each.text for each in answers)
+        responses += [await scenario.post(each, question) for each in ("/search", "/explore")]
+        assert all("sky" in each.text and "clock" not in each.text for each in responses)
         for path in (f"{CLOCK}/server-card", "/v0/servers/com.example/clock/versions"):
             await scenario.ask(path, 404)
         assert await scenario.urls("com.example/sky") == [f"{scenario.replicas[1].origin}/mcp"]

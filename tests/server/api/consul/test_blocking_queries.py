@@ -56,9 +56,9 @@ async def test_a_change_of_the_service_answers_at_once_with_a_higher_index(
 
     await server.registry.set_health("web", "w-1", "critical")
 
-    answer = await woken(asked)
-    assert int(answer.headers["x-consul-index"]) > index
-    assert answer.json()[0]["Checks"][-1]["Status"] == "critical"
+    response = await woken(asked)
+    assert int(response.headers["x-consul-index"]) > index
+    assert response.json()[0]["Checks"][-1]["Status"] == "critical"
     assert len(waits_of(server)) == 0
 
 
@@ -112,8 +112,8 @@ async def test_whatever_is_not_there_yet_is_told_when_it_comes_and_when_it_has_g
         empty = (await server.ask(path)).json()
         waiting = await begin(server, path)
         await server.ask("/v1/catalog/register", method="PUT", json=everything)
-        answer = await woken(waiting)
-        assert answer.json() != empty, path
+        response = await woken(waiting)
+        assert response.json() != empty, path
 
         index = await index_of(server, path)
         waiting = await begin(server, path)
@@ -141,14 +141,14 @@ async def test_a_service_that_goes_and_one_that_comes_back_are_both_told(server:
 
     asked = await begin(server, WEB)
     await server.registry.deregister("web", "w-1")
-    answer = await woken(asked)
-    assert answer.json() == []
-    gone = int(answer.headers["x-consul-index"])
+    response = await woken(asked)
+    assert response.json() == []
+    gone = int(response.headers["x-consul-index"])
     assert gone > index
     asked = await begin(server, WEB)
     await server.register("web", "w-1")
-    answer = await woken(asked)
-    assert int(answer.headers["x-consul-index"]) > gone
+    response = await woken(asked)
+    assert int(response.headers["x-consul-index"]) > gone
 
 
 async def test_a_change_that_came_before_the_question_is_not_lost(server: Mounted) -> None:
@@ -157,9 +157,9 @@ async def test_a_change_that_came_before_the_question_is_not_lost(server: Mounte
     await server.registry.deregister("web", "w-1")
 
     begun = time.monotonic()
-    answer = await server.ask(f"{WEB}?index={index}&wait=60s")
+    response = await server.ask(f"{WEB}?index={index}&wait=60s")
 
-    assert answer.json() == []
+    assert response.json() == []
     assert time.monotonic() - begun < 5
 
 
@@ -171,11 +171,11 @@ async def test_when_the_time_is_up_the_same_is_told_with_an_index_not_lower(
     index = await index_of(server, WEB)
 
     begun = time.monotonic()
-    answer = await server.ask(f"{WEB}?index={index}&wait=200ms")
+    response = await server.ask(f"{WEB}?index={index}&wait=200ms")
 
     assert time.monotonic() - begun >= 0.2
-    assert int(answer.headers["x-consul-index"]) >= index
-    assert len(answer.json()) == 1
+    assert int(response.headers["x-consul-index"]) >= index
+    assert len(response.json()) == 1
     later = await server.ask(f"{WEB}?index={index + 1}&wait=50ms")
     assert int(later.headers["x-consul-index"]) >= index + 1, "what it came with, it keeps"
 
@@ -183,9 +183,9 @@ async def test_when_the_time_is_up_the_same_is_told_with_an_index_not_lower(
 async def test_an_index_of_another_life_is_told_the_lower_one_soon(server: Mounted) -> None:
     await server.register("web", "w-1")
 
-    answer = await server.ask(f"{WEB}?index=1000000&wait=60s")
+    response = await server.ask(f"{WEB}?index=1000000&wait=60s")
 
-    assert int(answer.headers["x-consul-index"]) < 1000000
+    assert int(response.headers["x-consul-index"]) < 1000000
 
 
 async def test_the_very_first_change_of_a_registry_is_told(server: Mounted) -> None:
@@ -196,9 +196,9 @@ async def test_the_very_first_change_of_a_registry_is_told(server: Mounted) -> N
     await server.register("web", "w-1")
 
     for each in asked:
-        answer = await woken(each)
-        assert "web" in answer.text
-        assert int(answer.headers["x-consul-index"]) > 1
+        response = await woken(each)
+        assert "web" in response.text
+        assert int(response.headers["x-consul-index"]) > 1
 
 
 async def test_the_output_of_a_check_wakes_who_waits_for_its_service(server: Mounted) -> None:
@@ -290,13 +290,13 @@ async def test_a_service_with_its_hash_waits_until_it_is_another_one(server: Mou
     assert not asked.done(), "how it is is not what it is"
     await server.ask("/v1/agent/service/register", method="PUT", json={**body, "Tags": ["new"]})
 
-    answer = await woken(asked)
-    assert answer.json()["Tags"] == ["new"]
-    assert answer.json()["ContentHash"] != known
-    assert (await server.ask(path)).json() == answer.json()
-    known = answer.json()["ContentHash"]
+    response = await woken(asked)
+    assert response.json()["Tags"] == ["new"]
+    assert response.json()["ContentHash"] != known
+    assert (await server.ask(path)).json() == response.json()
+    known = response.json()["ContentHash"]
     later = await server.ask(f"/v1/agent/service/web?hash={known}&wait=20ms")
-    assert later.json() == answer.json()
+    assert later.json() == response.json()
 
 
 async def test_a_client_that_hangs_up_frees_its_waiter_at_once(server: Mounted) -> None:

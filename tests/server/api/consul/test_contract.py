@@ -36,12 +36,12 @@ async def put(server: Mounted, path: str, body: Any = None, status: int = 200) -
 
 
 async def read(server: Mounted, path: str) -> Any:
-    answer = await server.ask(path)
-    assert {name for name in answer.headers if name.startswith("x-consul")} == READ_HEADERS
-    assert int(answer.headers["x-consul-index"]) >= 1
-    assert answer.headers["x-consul-knownleader"] == "true"
-    assert answer.headers["x-consul-lastcontact"] == "0"
-    return answer.json()
+    response = await server.ask(path)
+    assert {name for name in response.headers if name.startswith("x-consul")} == READ_HEADERS
+    assert int(response.headers["x-consul-index"]) >= 1
+    assert response.headers["x-consul-knownleader"] == "true"
+    assert response.headers["x-consul-lastcontact"] == "0"
+    return response.json()
 
 
 def node_of(server: Mounted) -> dict[str, Any]:
@@ -129,12 +129,12 @@ INDEXES = ("CreateIndex", "ModifyIndex")
 
 
 async def test_agent_services_has_exactly_these_fields_and_no_consul(server: Mounted) -> None:
-    answer = await put(server, "/v1/agent/service/register", WEB)
+    response = await put(server, "/v1/agent/service/register", WEB)
 
-    assert answer.content == b""
-    answer = await server.ask("/v1/agent/services")
-    assert answer.json() == {"web-1": {**WEB_SHOWN, "Datacenter": "dc1"}}
-    assert "x-consul-index" not in answer.headers
+    assert response.content == b""
+    response = await server.ask("/v1/agent/services")
+    assert response.json() == {"web-1": {**WEB_SHOWN, "Datacenter": "dc1"}}
+    assert "x-consul-index" not in response.headers
 
 
 async def test_a_service_needs_no_more_than_a_name(server: Mounted) -> None:
@@ -230,9 +230,9 @@ async def test_catalog_services_nodes_and_datacenters(server: Mounted) -> None:
     assert await read(server, "/v1/catalog/services") == {"Web": ["B", "a", "c"], "consul": []}
     (node,) = await read(server, "/v1/catalog/nodes")
     assert without(node, "ID") == node_of(server)
-    answer = await server.ask("/v1/catalog/datacenters")
-    assert answer.json() == ["dc1"]
-    assert "x-consul-index" not in answer.headers
+    response = await server.ask("/v1/catalog/datacenters")
+    assert response.json() == ["dc1"]
+    assert "x-consul-index" not in response.headers
 
 
 async def test_catalog_node_has_services_by_id_and_as_a_list(server: Mounted) -> None:
@@ -352,15 +352,15 @@ async def test_agent_health_is_a_status_a_word_and_json(server: Mounted) -> None
     await put(server, "/v1/agent/service/register", WEB)
     path = "/v1/agent/health/service/id/web-1"
 
-    answer = await server.ask(path)
-    assert answer.headers["x-consul-reason"] == "passing"
-    assert set(answer.json()) == {"AggregatedStatus", "Service", "Checks"}
-    assert answer.json()["AggregatedStatus"] == "passing"
+    response = await server.ask(path)
+    assert response.headers["x-consul-reason"] == "passing"
+    assert set(response.json()) == {"AggregatedStatus", "Service", "Checks"}
+    assert response.json()["AggregatedStatus"] == "passing"
     await put(server, "/v1/agent/check/warn/service:web-1")
     assert (await server.ask(f"{path}?format=text", 429)).text == "warning"
     await put(server, "/v1/agent/check/fail/service:web-1")
-    answer = await server.ask(path, 503, headers={"accept": "text/plain"})
-    assert answer.text == "critical"
+    response = await server.ask(path, 503, headers={"accept": "text/plain"})
+    assert response.text == "critical"
     named = await server.ask("/v1/agent/health/service/name/web", 503)
     assert [each["Service"]["ID"] for each in named.json()] == ["web-1"]
     await server.ask("/v1/agent/health/service/id/nothing", 404)
@@ -468,8 +468,8 @@ async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(server: Mounted
     await server.registry.drain("web", record.instance.id, 0)
 
     assert await read(server, "/v1/health/service/web?passing") == []
-    answer = await server.ask("/v1/agent/health/service/id/web-1?format=text", 503)
-    assert answer.text == "maintenance"
+    response = await server.ask("/v1/agent/health/service/id/web-1?format=text", 503)
+    assert response.text == "maintenance"
     await put(server, "/v1/agent/service/maintenance/web-1?enable=false")
     assert len(await read(server, "/v1/health/service/web?passing")) == 1
 

@@ -153,10 +153,10 @@ async def test_a_socket_s_path_is_kept(server: Mounted) -> None:
     ],
 )
 async def test_a_list_of_what_there_is_none_of_is_empty(server: Mounted, path: str) -> None:
-    answer = await server.ask(f"/v1/{path}")
+    response = await server.ask(f"/v1/{path}")
 
-    assert answer.json() == []
-    assert int(answer.headers["x-consul-index"]) > 0
+    assert response.json() == []
+    assert int(response.headers["x-consul-index"]) > 0
 
 
 @pytest.mark.parametrize("path", ["catalog/services", "health/service/web", "kv/a"])
@@ -164,8 +164,8 @@ async def test_namespaces_and_partitions_are_refused_as_consul_does(
     server: Mounted, path: str
 ) -> None:
     for name, feature in (("ns", "Namespaces"), ("partition", "Partitions")):
-        answer = await server.ask(f"/v1/{path}?{name}=default", 400)
-        assert answer.text == (
+        response = await server.ask(f"/v1/{path}?{name}=default", 400)
+        assert response.text == (
             f'Invalid query parameter: "{name}" - {feature} are a Consul Enterprise feature'
         )
 

@@ -54,10 +54,10 @@ CHECK = "/v1/agent/check/register"
 async def test_a_wrong_write(
     server: Mounted, path: str, body: Any, status: int, words: str
 ) -> None:
-    answer = await server.ask(path, status, method="PUT", json=body)
+    response = await server.ask(path, status, method="PUT", json=body)
 
-    assert words in answer.text
-    assert answer.headers["content-type"].startswith("text/plain")
+    assert words in response.text
+    assert response.headers["content-type"].startswith("text/plain")
     assert server.registry.unfiltered.catalog.services.instance_count == 0
 
 
@@ -85,17 +85,17 @@ async def test_a_wrong_cache_control_is_refused_and_a_right_one_read(server: Mou
     path = "/v1/health/service/web?cached"
 
     await server.ask(path, 400, headers={"cache-control": "max-age=old"})
-    answer = await server.ask(path, headers={"cache-control": "max-age=5, must-revalidate"})
-    assert (answer.headers["x-cache"], answer.headers["age"]) == ("HIT", "0")
+    response = await server.ask(path, headers={"cache-control": "max-age=5, must-revalidate"})
+    assert (response.headers["x-cache"], response.headers["age"]) == ("HIT", "0")
 
 
 async def test_a_check_that_is_not_told_cannot_be_told(server: Mounted) -> None:
     check = {"Name": "x", "TCP": "127.0.0.1:1", "Interval": "1h"}
     await server.ask(CHECK, method="PUT", json=check)
 
-    answer = await server.ask("/v1/agent/check/pass/x", 500, method="PUT")
+    response = await server.ask("/v1/agent/check/pass/x", 500, method="PUT")
 
-    assert answer.text == 'CheckID "x" does not have associated TTL'
+    assert response.text == 'CheckID "x" does not have associated TTL'
 
 
 async def test_a_token_is_taken_wherever_it_is_given(server: Mounted) -> None:

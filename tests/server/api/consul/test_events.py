@@ -57,9 +57,9 @@ async def test_a_wait_ends_with_the_next_event_of_that_name(server: Mounted) -> 
     unchanged = await server.ask(f"/v1/event/list?name=a&index={index}&wait=20ms")
     assert int(unchanged.headers["x-consul-index"]) == index
     await fire(server, "a")
-    answer = await server.ask(f"/v1/event/list?name=a&index={index}&wait=60s")
-    assert len(answer.json()) == 2
-    assert int(answer.headers["x-consul-index"]) > index
+    response = await server.ask(f"/v1/event/list?name=a&index={index}&wait=60s")
+    assert len(response.json()) == 2
+    assert int(response.headers["x-consul-index"]) > index
 
 
 async def test_an_event_is_small_and_has_a_name(server: Mounted) -> None:
@@ -78,7 +78,7 @@ async def test_an_event_that_so_many_followed_that_it_is_forgotten_ends_a_wait(
         [FireEvent(str(n), "b", b"", "", "", "") for n in range(EVENTS_MAX)]
     )
 
-    answer = await server.ask(f"/v1/event/list?name=a&index={index}&wait=60s")
+    response = await server.ask(f"/v1/event/list?name=a&index={index}&wait=60s")
 
-    assert answer.json() == []
-    assert int(answer.headers["x-consul-index"]) > index
+    assert response.json() == []
+    assert int(response.headers["x-consul-index"]) > index

@@ -4,19 +4,19 @@ from tests.server.api.mounted import Mounted, mounted
 
 
 async def test_status_names_the_leader_as_a_json_string(server: Mounted) -> None:
-    answer = await server.ask("/v1/status/leader")
+    response = await server.ask("/v1/status/leader")
 
-    assert answer.json() == server.standalone.native_address
-    assert answer.headers["content-type"] == "application/json"
-    assert "x-consul-index" not in answer.headers
+    assert response.json() == server.standalone.native_address
+    assert response.headers["content-type"] == "application/json"
+    assert "x-consul-index" not in response.headers
     assert (await server.ask("/v1/status/peers")).json() == [server.standalone.native_address]
 
 
 async def test_an_unknown_path_is_404_in_plain_text(server: Mounted) -> None:
-    answer = await server.ask("/v1/nothing", 404)
+    response = await server.ask("/v1/nothing", 404)
 
-    assert answer.text == "Invalid URL path: /v1/nothing"
-    assert answer.headers["content-type"].startswith("text/plain")
+    assert response.text == "Invalid URL path: /v1/nothing"
+    assert response.headers["content-type"].startswith("text/plain")
 
 
 async def test_what_is_not_supported_says_why(server: Mounted) -> None:
@@ -28,9 +28,9 @@ async def test_what_is_not_supported_says_why(server: Mounted) -> None:
 
 
 async def test_a_wrong_method_is_405_and_names_the_right_ones(server: Mounted) -> None:
-    answer = await server.ask("/v1/status/leader", 405, method="DELETE")
+    response = await server.ask("/v1/status/leader", 405, method="DELETE")
 
-    assert answer.headers["allow"] == "OPTIONS,GET"
+    assert response.headers["allow"] == "OPTIONS,GET"
     options = await server.ask("/v1/status/leader", 200, method="OPTIONS")
     assert options.headers["allow"] == "OPTIONS,GET"
     assert options.content == b""
@@ -45,8 +45,8 @@ async def test_a_path_with_empty_parts_leads_to_the_one_without(server: Mounted)
     ):
         for method in ("GET", "PUT"):
             url = f"http://{server.standalone.http_address}{path}"
-            answer = await server.ask(url, 301, method=method)
-            assert answer.headers["location"] == location
+            response = await server.ask(url, 301, method=method)
+            assert response.headers["location"] == location
     assert (await server.ask("/v1/kv/?keys")).json() == []
 
 
@@ -56,5 +56,5 @@ async def test_pretty_is_indented(server: Mounted) -> None:
 
 async def test_a_api_that_is_left_out_is_not_there() -> None:
     async with mounted(without={"consul"}) as server:
-        answer = await server.ask("/v1/status/leader", 404)
-        assert answer.headers["content-type"] == "application/problem+json"
+        response = await server.ask("/v1/status/leader", 404)
+        assert response.headers["content-type"] == "application/problem+json"

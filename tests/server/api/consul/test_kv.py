@@ -9,26 +9,26 @@ from tests.server.api.mounted import Mounted
 
 
 async def put(server: Mounted, path: str, value: bytes = b"v", **params: str) -> bool:
-    answer = await server.ask(f"/v1/kv/{path}", method="PUT", content=value, params=params)
-    assert answer.headers["content-type"] == "application/json"
-    return bool(answer.json())
+    response = await server.ask(f"/v1/kv/{path}", method="PUT", content=value, params=params)
+    assert response.headers["content-type"] == "application/json"
+    return bool(response.json())
 
 
 async def session(server: Mounted, **fields: object) -> str:
-    answer = await server.ask("/v1/session/create", method="PUT", json=fields)
-    return str(answer.json()["ID"])
+    response = await server.ask("/v1/session/create", method="PUT", json=fields)
+    return str(response.json()["ID"])
 
 
-def index_of(answer: object) -> int:
-    return int(answer.headers["x-consul-index"])  # type: ignore[attr-defined]
+def index_of(response: object) -> int:
+    return int(response.headers["x-consul-index"])  # type: ignore[attr-defined]
 
 
 async def test_a_key_is_shown_with_every_field(server: Mounted) -> None:
     assert await put(server, "a/b", b"value", flags=str(2**64 - 1))
 
-    answer = await server.ask("/v1/kv/a/b")
+    response = await server.ask("/v1/kv/a/b")
 
-    (entry,) = answer.json()
+    (entry,) = response.json()
     assert entry == {
         "LockIndex": 0,
         "Key": "a/b",
@@ -37,9 +37,9 @@ async def test_a_key_is_shown_with_every_field(server: Mounted) -> None:
         "CreateIndex": entry["CreateIndex"],
         "ModifyIndex": entry["ModifyIndex"],
     }
-    assert index_of(answer) == entry["ModifyIndex"] == entry["CreateIndex"] > 0
-    assert answer.headers["x-consul-knownleader"] == "true"
-    assert int(answer.headers["x-consul-lastcontact"]) == 0
+    assert index_of(response) == entry["ModifyIndex"] == entry["CreateIndex"] > 0
+    assert response.headers["x-consul-knownleader"] == "true"
+    assert int(response.headers["x-consul-lastcontact"]) == 0
 
 
 async def test_an_empty_value_is_null(server: Mounted) -> None:
@@ -51,9 +51,9 @@ async def test_an_empty_value_is_null(server: Mounted) -> None:
 
 async def test_a_missing_key_is_404_with_nothing_but_its_index(server: Mounted) -> None:
     for path in ("none", "none?raw", "none?recurse", "none?keys", "?recurse"):
-        answer = await server.ask(f"/v1/kv/{path}", 404)
-        assert answer.content == b""
-        assert index_of(answer) == 1
+        response = await server.ask(f"/v1/kv/{path}", 404)
+        assert response.content == b""
+        assert index_of(response) == 1
 
     await put(server, "other")
     await put(server, "another")
@@ -64,13 +64,13 @@ async def test_a_missing_key_is_404_with_nothing_but_its_index(server: Mounted) 
 async def test_raw_is_the_bytes_and_no_browser_runs_them(server: Mounted) -> None:
     await put(server, "page", b"<script>\x00\xff")
 
-    answer = await server.ask("/v1/kv/page?raw")
+    response = await server.ask("/v1/kv/page?raw")
 
-    assert answer.content == b"<script>\x00\xff"
-    assert answer.headers["content-type"] == "text/plain"
-    assert answer.headers["x-content-type-options"] == "nosniff"
-    assert answer.headers["content-security-policy"] == "sandbox"
-    assert index_of(answer) > 0
+    assert response.content == b"<script>\x00\xff"
+    assert response.headers["content-type"] == "text/plain"
+    assert response.headers["x-content-type-options"] == "nosniff"
+    assert response.headers["content-security-policy"] == "sandbox"
+    assert index_of(response) > 0
 
 
 async def test_keys_may_be_any_text(server: Mounted) -> None:
@@ -141,8 +141,8 @@ async def test_delete_answers_true_and_takes_a_tree_with_recurse(server: Mounted
 
 async def test_what_cannot_be_combined_or_read_is_400(server: Mounted) -> None:
     for path in ("k?cas=0&acquire=x", "k?acquire=x&release=x", "k?cas=1&release=x"):
-        answer = await server.ask(f"/v1/kv/{path}", 400, method="PUT")
-        assert answer.text.startswith("Conflicting flags: ")
+        response = await server.ask(f"/v1/kv/{path}", 400, method="PUT")
+        assert response.text.startswith("Conflicting flags: ")
     await server.ask("/v1/kv/k?recurse&cas=1", 400, method="DELETE")
     for path in ("k?flags=-1", "k?flags=x", f"k?flags={2**64}", "k?cas="):
         assert "ParseUint" in (await server.ask(f"/v1/kv/{path}", 400, method="PUT")).text
@@ -187,8 +187,8 @@ async def test_one_session_holds_a_lock(server: Mounted) -> None:
     assert await put(server, "lock", b"two", acquire=two)
     assert (await server.ask("/v1/kv/lock")).json()[0]["LockIndex"] == 2
 
-    answer = await server.ask("/v1/kv/lock?acquire=nobody", 500, method="PUT")
-    assert answer.text == 'invalid session "nobody"'
+    response = await server.ask("/v1/kv/lock?acquire=nobody", 500, method="PUT")
+    assert response.text == 'invalid session "nobody"'
     await server.ask("/v1/kv/lock?acquire=", 500, method="PUT")
 
 
@@ -220,9 +220,9 @@ async def test_a_blocking_query_wakes_for_its_own_key_alone(server: Mounted) -> 
     assert not waiting.done()
     await put(server, "a", b"2")
 
-    answer = await waiting
-    assert answer.json()[0]["Value"] == base64.b64encode(b"2").decode()  # type: ignore[attr-defined]
-    assert index_of(answer) > index
+    response = await waiting
+    assert response.json()[0]["Value"] == base64.b64encode(b"2").decode()  # type: ignore[attr-defined]
+    assert index_of(response) > index
 
 
 async def test_a_query_on_a_missing_key_waits_until_it_is_there(server: Mounted) -> None:
@@ -251,12 +251,12 @@ async def test_a_removal_wakes_who_waits_and_is_seen_by_who_comes_later(server: 
         (single, "kv/dir/a?", index),
         (tree, "kv/dir/?recurse&", listed),
     ):
-        answer = await waiting
-        assert answer.status_code == 404  # type: ignore[attr-defined]
-        assert index_of(answer) > before
+        response = await waiting
+        assert response.status_code == 404  # type: ignore[attr-defined]
+        assert index_of(response) > before
         later = await server.client.get(f"/v1/{path}index={before}&wait=60s")
         assert later.status_code == 404
-        assert index_of(later) >= index_of(answer)
+        assert index_of(later) >= index_of(response)
 
 
 async def test_a_prefix_wakes_for_what_is_under_it_alone(server: Mounted) -> None:
@@ -302,9 +302,9 @@ async def test_who_comes_back_to_a_missing_key_is_answered_if_any_key_changed_me
     index = index_of(await server.ask("/v1/kv/none", 404))
     await put(server, "a", b"other")
 
-    answer = await server.client.get(f"/v1/kv/none?index={index}&wait=60s")
+    response = await server.client.get(f"/v1/kv/none?index={index}&wait=60s")
 
-    assert (answer.status_code, index_of(answer) > index) == (404, True)
+    assert (response.status_code, index_of(response) > index) == (404, True)
 
 
 async def test_who_gives_up_waiting_leaves_nothing_behind(server: Mounted) -> None:
@@ -325,14 +325,14 @@ async def test_no_wake_up_is_lost_between_an_answer_and_the_next_question(server
     async def follow(path: str, is_last: "functools.partial[bool]") -> int:
         index, seen = 0, 0
         while True:
-            answer = await server.client.get(f"/v1/kv/{path}index={index}&wait=10s")
-            assert index_of(answer) >= index
-            index, seen = index_of(answer), seen + 1
-            if is_last(answer):
+            response = await server.client.get(f"/v1/kv/{path}index={index}&wait=10s")
+            assert index_of(response) >= index
+            index, seen = index_of(response), seen + 1
+            if is_last(response):
                 return seen
 
-    def has_value(value: int, answer: object) -> bool:
-        values = [base64.b64decode(entry["Value"]) for entry in answer.json()]  # type: ignore[attr-defined]
+    def has_value(value: int, response: object) -> bool:
+        values = [base64.b64decode(entry["Value"]) for entry in response.json()]  # type: ignore[attr-defined]
         return b"%d" % value in values
 
     for key in keys:

@@ -101,8 +101,8 @@ async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None
         ({"Script": "true", "Interval": "1s"}, "use Args"),
     ):
         body = {"Name": "job", "Check": check}
-        answer = await server.ask(REGISTER, 400, method="PUT", json=body)
-        assert says in answer.text
+        response = await server.ask(REGISTER, 400, method="PUT", json=body)
+        assert says in response.text
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
@@ -113,8 +113,8 @@ async def test_a_script_is_taken_from_nobody_but_programs_on_the_machine(server:
         {"Forwarded": "for=10.0.0.7"},
         {"Via": "1.1 proxy"},
     ):
-        answer = await server.ask(REGISTER, 400, method="PUT", json=SCRIPT, headers=header)
-        assert "--check-scripts" in answer.text
+        response = await server.ask(REGISTER, 400, method="PUT", json=SCRIPT, headers=header)
+        assert "--check-scripts" in response.text
     assert (await server.ask("/v1/agent/services")).json() == {}
 
 
@@ -147,8 +147,8 @@ async def test_no_probe_of_the_registry_itself_brings_it_a_script(server: Mounte
 async def test_no_other_api_takes_a_script(server: Mounted) -> None:
     await server.register("job", "job")
     path, name = "/api/v1/services/job/instances/job/checks/c", server.registry.unfiltered.name
-    answer = await server.ask(path, 400, method="PUT", json={"kind": "script"})
-    assert "kind" in answer.text
+    response = await server.ask(path, 400, method="PUT", json={"kind": "script"})
+    assert "kind" in response.text
     check = Check("c", kind="script", args=("true",), runs_on=name)
     with pytest.raises(Invalid, match="by the Consul door alone"):
         await server.registry.put_check("job", "job", check)
@@ -170,9 +170,9 @@ async def test_a_script_of_another_node_is_left_to_that_one(server: Mounted) -> 
 
 
 async def test_a_node_that_was_not_told_to_takes_no_script(server: Mounted) -> None:
-    answer = await server.ask(REGISTER, 400, method="PUT", json=SCRIPT)
+    response = await server.ask(REGISTER, 400, method="PUT", json=SCRIPT)
 
-    assert "started with --check-scripts" in answer.text
+    assert "started with --check-scripts" in response.text
 
 
 async def passing(server: Mounted, service: str) -> list[str]:

@@ -22,18 +22,18 @@ SERVICE = "/v1/health/service/web?stale=&tag=a&wait=120000ms"
 
 async def sent(server: Mounted, path: str, index: int = 0) -> tuple[Any, int]:
     at = f"&index={index}" if index else ""
-    answer = await server.ask(path + at, headers=HEADERS)
-    assert answer.headers["content-type"] == "application/json"
-    assert answer.headers["x-consul-knownleader"] == "true"
-    assert int(answer.headers["x-consul-lastcontact"]) >= 0
-    assert answer.headers["x-consul-effective-consistency"] == "stale"
-    return answer.json(), int(answer.headers["x-consul-index"])
+    response = await server.ask(path + at, headers=HEADERS)
+    assert response.headers["content-type"] == "application/json"
+    assert response.headers["x-consul-knownleader"] == "true"
+    assert int(response.headers["x-consul-lastcontact"]) >= 0
+    assert response.headers["x-consul-effective-consistency"] == "stale"
+    return response.json(), int(response.headers["x-consul-index"])
 
 
 async def test_it_finds_the_datacenter(server: Mounted) -> None:
-    answer = await server.ask("/v1/agent/self", headers=HEADERS)
+    response = await server.ask("/v1/agent/self", headers=HEADERS)
 
-    assert answer.json()["Config"]["Datacenter"] == "dc1"
+    assert response.json()["Config"]["Datacenter"] == "dc1"
 
 
 async def test_it_finds_services_and_follows_their_list(server: Mounted) -> None:

@@ -64,5 +64,5 @@ async def test_no_index_is_lower_after_a_restart_and_waiting_goes_on(tmp_path: P
         await client.put("agent/check/fail/service:web")
         await client.put("agent/service/register", json={"Name": "gone", "Port": 80})
         for each in asked:
-            answer = await asyncio.wait_for(each, 5)
-            assert len(answer.json()) == 1
+            response = await asyncio.wait_for(each, 5)
+            assert len(response.json()) == 1

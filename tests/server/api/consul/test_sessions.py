@@ -12,9 +12,9 @@ from waypost._server.registry.writes.errors import unwrap
 
 
 async def create(server: Mounted, **fields: object) -> str:
-    answer = await server.ask("/v1/session/create", method="PUT", json=fields)
-    assert list(answer.json()) == ["ID"]
-    return str(answer.json()["ID"])
+    response = await server.ask("/v1/session/create", method="PUT", json=fields)
+    assert list(response.json()) == ["ID"]
+    return str(response.json()["ID"])
 
 
 async def info(server: Mounted, session: str) -> Any:
@@ -23,8 +23,8 @@ async def info(server: Mounted, session: str) -> Any:
 
 
 async def test_a_session_has_the_fields_and_defaults_of_consul(server: Mounted) -> None:
-    answer = await server.ask("/v1/session/create", method="PUT")
-    session = answer.json()["ID"]
+    response = await server.ask("/v1/session/create", method="PUT")
+    session = response.json()["ID"]
 
     assert str(uuid.UUID(session)) == session
     shown = await info(server, session)
@@ -111,16 +111,16 @@ async def test_what_cannot_be_is_refused(server: Mounted) -> None:
         ({"TTL": 10}, 400, "Request decode failed"),
         ({"Name": "n" * 3000}, 500, "2048"),
     ):
-        answer = await server.ask("/v1/session/create", status, method="PUT", json=fields)
-        assert says in answer.text
+        response = await server.ask("/v1/session/create", status, method="PUT", json=fields)
+        assert says in response.text
     await server.ask("/v1/session/create", 400, method="PUT", content=b"{")
     assert (await server.ask("/v1/session/list")).json() == []
 
 
 async def test_one_that_is_unknown_is_an_empty_list_and_destroyed_already(server: Mounted) -> None:
-    answer = await server.ask("/v1/session/info/nobody")
-    assert answer.json() == []
-    assert int(answer.headers["x-consul-index"]) >= 1
+    response = await server.ask("/v1/session/info/nobody")
+    assert response.json() == []
+    assert int(response.headers["x-consul-index"]) >= 1
     assert (await server.ask("/v1/session/destroy/nobody", method="PUT")).json() is True
     renewed = await server.ask("/v1/session/renew/nobody", 404, method="PUT")
     assert renewed.text == "Session id 'nobody' not found"
@@ -171,10 +171,10 @@ async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -
     assert held is not None
     heard_ns = held.heard_ns
 
-    answer = await server.ask(f"/v1/session/renew/{one}", method="PUT")
+    response = await server.ask(f"/v1/session/renew/{one}", method="PUT")
 
-    assert answer.json() == [await info(server, one)]
-    assert "x-consul-index" not in answer.headers
+    assert response.json() == [await info(server, one)]
+    assert "x-consul-index" not in response.headers
     assert server.registry.unfiltered.revision == revision
     assert held.heard_ns > heard_ns
 
@@ -236,13 +236,13 @@ async def test_a_session_that_is_about_to_end_is_saved_by_a_renewal_or_is_gone(
 
 async def test_the_list_wakes_for_sessions_and_not_for_keys(server: Mounted) -> None:
     await create(server)
-    answer = await server.ask("/v1/session/list")
-    index = int(answer.headers["x-consul-index"])
+    response = await server.ask("/v1/session/list")
+    index = int(response.headers["x-consul-index"])
     await server.ask("/v1/kv/a", method="PUT", content=b"1")
 
     unchanged = await server.ask(f"/v1/session/list?index={index}&wait=20ms")
     assert int(unchanged.headers["x-consul-index"]) == index
     session = await create(server)
-    answer = await server.ask(f"/v1/session/list?index={index}&wait=60s")
-    assert session in [each["ID"] for each in answer.json()]
-    assert int(answer.headers["x-consul-index"]) > index
+    response = await server.ask(f"/v1/session/list?index={index}&wait=60s")
+    assert session in [each["ID"] for each in response.json()]
+    assert int(response.headers["x-consul-index"]) > index

@@ -12,9 +12,9 @@ def step(verb: str, key: str, value: bytes | None = None, **fields: object) -> d
 
 
 async def transact(server: Mounted, *steps: dict[str, Any], status: int = 200) -> Any:
-    answer = await server.ask("/v1/txn", status, method="PUT", json=list(steps))
-    assert answer.headers["content-type"] == "application/json"
-    return answer.json()
+    response = await server.ask("/v1/txn", status, method="PUT", json=list(steps))
+    assert response.headers["content-type"] == "application/json"
+    return response.json()
 
 
 async def test_what_is_set_is_told_without_its_value_and_what_is_read_with_it(
@@ -125,10 +125,10 @@ async def test_one_that_only_reads_writes_nothing_and_says_how_fresh_it_is(serve
     await transact(server, step("set", "a", b"1"))
     revision = server.registry.unfiltered.revision
 
-    answer = await server.ask("/v1/txn?consistent", method="PUT", json=[step("get", "a")])
+    response = await server.ask("/v1/txn?consistent", method="PUT", json=[step("get", "a")])
 
-    assert answer.json()["Results"][0]["KV"]["Value"] == "MQ=="
-    assert answer.headers["x-consul-knownleader"] == "true"
+    assert response.json()["Results"][0]["KV"]["Value"] == "MQ=="
+    assert response.headers["x-consul-knownleader"] == "true"
     assert server.registry.unfiltered.revision == revision
     failed = await transact(server, step("get", "none"), status=409)
     assert failed["Errors"] == [{"OpIndex": 0, "What": 'key "none" doesn\'t exist'}]
@@ -140,8 +140,8 @@ async def test_what_it_does_wakes_who_waits(server: Mounted) -> None:
 
     await transact(server, step("set", "b", b"1"), step("delete", "a"))
 
-    answer = await server.ask(f"/v1/kv/a?index={index}&wait=60s", 404)
-    assert int(answer.headers["x-consul-index"]) > index
+    response = await server.ask(f"/v1/kv/a?index={index}&wait=60s", 404)
+    assert int(response.headers["x-consul-index"]) > index
 
 
 async def test_a_key_that_is_held_back_cannot_be_locked(server: Mounted) -> None:

@@ -23,15 +23,15 @@ def key(verb: str, name: str, value: str = "") -> dict[str, Any]:
 
 
 async def transact(server: Mounted, *steps: dict[str, Any], status: int = 200) -> Any:
-    answer = await server.ask("/v1/txn", status, method="PUT", json=list(steps))
-    assert answer.headers["content-type"] == "application/json"
-    return answer.json()
+    response = await server.ask("/v1/txn", status, method="PUT", json=list(steps))
+    assert response.headers["content-type"] == "application/json"
+    return response.json()
 
 
 async def refused(server: Mounted, *steps: dict[str, Any]) -> list[tuple[int, str]]:
-    answer = await transact(server, *steps, status=409)
-    assert answer["Results"] is None
-    return [(each["OpIndex"], each["What"]) for each in answer["Errors"]]
+    response = await transact(server, *steps, status=409)
+    assert response["Results"] is None
+    return [(each["OpIndex"], each["What"]) for each in response["Errors"]]
 
 
 WEB = (
@@ -100,10 +100,10 @@ async def test_what_is_read_is_what_was_set_and_costs_no_entry(server: Mounted) 
         check("get", "m1", "disk"),
     )
 
-    answer = await server.ask("/v1/txn?consistent", method="PUT", json=list(reads))
+    response = await server.ask("/v1/txn?consistent", method="PUT", json=list(reads))
 
-    assert answer.json()["Results"] == written[:4]
-    assert answer.headers["x-consul-knownleader"] == "true"
+    assert response.json()["Results"] == written[:4]
+    assert response.headers["x-consul-knownleader"] == "true"
     assert server.registry.unfiltered.revision == revision
     both = await transact(server, key("get", "web/deployed"), reads[0], key("get-tree", "web/"))
     assert [list(each) for each in both["Results"]] == [["KV"], ["Node"], ["KV"]]
@@ -257,8 +257,8 @@ async def test_who_waits_for_a_service_is_woken_by_it(server: Mounted) -> None:
     await transact(server, check("set", "m1", "disk", Status="critical"))
 
     for path in ("/v1/health/service/web", "/v1/health/node/m1", "/v1/health/state/critical"):
-        answer = await server.ask(f"{path}?index={index}&wait=60s")
-        assert int(answer.headers["x-consul-index"]) > index, path
+        response = await server.ask(f"{path}?index={index}&wait=60s")
+        assert int(response.headers["x-consul-index"]) > index, path
 
 
 async def test_who_watches_machines_says_that_one_died_and_that_it_is_back(server: Mounted) -> None:

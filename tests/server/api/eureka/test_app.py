@@ -60,9 +60,9 @@ ONE = "/eureka/apps/ORDERS/10.0.0.1:orders:8080"
 
 
 async def test_a_registration_is_answered_with_204_and_no_body(server: Mounted) -> None:
-    answer = await server.ask("/eureka/apps/ORDERS", 204, method="POST", content=posted())
+    response = await server.ask("/eureka/apps/ORDERS", 204, method="POST", content=posted())
 
-    assert answer.content == b""
+    assert response.content == b""
 
 
 async def test_what_was_registered_is_shown_as_it_was_given(server: Mounted) -> None:
@@ -129,9 +129,9 @@ async def test_xml_is_the_answer_to_whoever_does_not_ask_for_json(server: Mounte
     await register(server, metadata={"a_b": "1", "management.port": "8081"})
 
     for headers in ({}, {"accept": "*/*"}, {"accept": "application/xml"}):
-        answer = await server.ask("/eureka/apps", headers=headers)
-        assert answer.headers["content-type"].startswith("application/xml")
-        root = ElementTree.fromstring(answer.text)
+        response = await server.ask("/eureka/apps", headers=headers)
+        assert response.headers["content-type"].startswith("application/xml")
+        root = ElementTree.fromstring(response.text)
         assert root.tag == "applications"
         assert root.findtext("apps__hashcode") == "UP_1_"
         (instance,) = root.findall("application/instance")
@@ -183,8 +183,8 @@ async def test_every_path_is_served_below_both_roots_and_with_a_slash_at_its_end
         "vips/shop",
         "svips/orders-tls",
     ):
-        answer = await server.ask(f"{root}/{path}{end}")
-        assert "orders.example" in answer.text
+        response = await server.ask(f"{root}/{path}{end}")
+        assert "orders.example" in response.text
 
 
 async def test_what_is_not_there_is_404_and_says_so(server: Mounted) -> None:
@@ -201,8 +201,8 @@ async def test_what_is_not_there_is_404_and_says_so(server: Mounted) -> None:
         ("GET", ""),
         ("POST", "peerreplication/batch/"),
     ):
-        answer = await server.ask(f"/eureka/{path}", 404, method=method)
-        assert answer.text.strip()
+        response = await server.ask(f"/eureka/{path}", 404, method=method)
+        assert response.text.strip()
 
 
 async def test_a_heartbeat_keeps_the_lease_and_says_when_to_register_again(
@@ -220,9 +220,9 @@ async def test_a_heartbeat_keeps_the_lease_and_says_when_to_register_again(
 async def test_a_heartbeat_of_what_is_unknown_is_404_without_a_body(server: Mounted) -> None:
     await register(server)
     for path in ("apps/ORDERS/x", "apps/BILLING/x?status=UP", "apps/ORDERS/x?lastDirtyTimestamp=9"):
-        answer = await server.ask(f"/eureka/{path}", 404, method="PUT")
-        assert not answer.content
-        assert answer.headers["x-waypost-error"].startswith("unknown-")
+        response = await server.ask(f"/eureka/{path}", 404, method="PUT")
+        assert not response.content
+        assert response.headers["x-waypost-error"].startswith("unknown-")
 
 
 async def test_a_copy_that_was_superseded_natively_neither_takes_its_id_back_nor_removes_it(
@@ -479,15 +479,15 @@ async def test_what_is_asked_for_packed_is_packed(server: Mounted) -> None:
     plain = await applications(server)
 
     for path in ("apps", "apps/delta"):
-        answer = await server.ask(
+        response = await server.ask(
             f"/eureka/{path}", headers={**JSON, "accept-encoding": "gzip, deflate"}
         )
-        assert answer.headers["content-encoding"] == "gzip"
+        assert response.headers["content-encoding"] == "gzip"
         if path == "apps":
-            assert answer.json()["applications"] == plain
+            assert response.json()["applications"] == plain
     await register(server, instanceId="b")
-    answer = await server.ask("/eureka/apps", headers={**JSON, "accept-encoding": "gzip"})
-    assert answer.json()["applications"]["apps__hashcode"] == "UP_3_"
+    response = await server.ask("/eureka/apps", headers={**JSON, "accept-encoding": "gzip"})
+    assert response.json()["applications"]["apps__hashcode"] == "UP_3_"
 
 
 async def test_a_packed_body_is_read_and_no_bomb_is(server: Mounted) -> None:
@@ -556,9 +556,9 @@ FILE = b'<!DOCTYPE x [<!ENTITY a SYSTEM "file:///etc/passwd">]><instance><app>&a
 async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
     server: Mounted, body: bytes, said: str
 ) -> None:
-    answer = await server.ask("/eureka/apps/ORDERS", 400, method="POST", content=body)
+    response = await server.ask("/eureka/apps/ORDERS", 400, method="POST", content=body)
 
-    assert said in answer.text
+    assert said in response.text
     assert (await applications(server))["application"] == []
 
 
@@ -583,9 +583,9 @@ async def test_what_cannot_be_asked_is_refused_with_the_reason(
 ) -> None:
     await register(server)
 
-    answer = await server.ask(f"/eureka/{path}", status, method=method)
+    response = await server.ask(f"/eureka/{path}", status, method=method)
 
-    assert said in answer.text
+    assert said in response.text
 
 
 async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:
@@ -672,8 +672,8 @@ async def test_no_body_however_broken_is_our_own_mistake(server: Mounted) -> Non
                     body[at:at] = bytes(body[at : at + 30])
                 case _:
                     body[at:at] = chance.choice((b"null", b"{}", b"[", b"<a>", b"&x;", b"-1", b'"'))
-        answer = await server.client.post("/eureka/apps/ORDERS", content=bytes(body))
-        assert answer.status_code in (204, 400), (bytes(body), answer.text)
-        assert answer.status_code == 204 or answer.text.strip()
+        response = await server.client.post("/eureka/apps/ORDERS", content=bytes(body))
+        assert response.status_code in (204, 400), (bytes(body), response.text)
+        assert response.status_code == 204 or response.text.strip()
     await applications(server)
     ElementTree.fromstring((await server.ask("/eureka/apps")).text)

@@ -112,9 +112,9 @@ async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
         assert code == full["applications"]["apps__hashcode"]
 
 
-def by_id(answer: Any) -> dict[tuple[str, str], Any]:
+def by_id(response: Any) -> dict[tuple[str, str], Any]:
     return {
         (app["name"], one["instanceId"]): one
-        for app in answer["applications"]["application"]
+        for app in response["applications"]["application"]
         for one in app["instance"]
     }

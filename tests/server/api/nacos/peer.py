@@ -22,8 +22,8 @@ def framed(data: bytes) -> bytes:
     return struct.pack(">BI", 0, len(data)) + data
 
 
-def ports(answer: dict[str, Any]) -> list[int]:
-    return sorted(host["port"] for host in answer["serviceInfo"]["hosts"])
+def ports(response: dict[str, Any]) -> list[int]:
+    return sorted(host["port"] for host in response["serviceInfo"]["hosts"])
 
 
 class Peer(asyncio.Protocol):
@@ -60,14 +60,14 @@ class Peer(asyncio.Protocol):
 
     async def call(self, data: bytes) -> dict[str, Any]:
         call = self.open(UNARY)
-        answer = self._calls[call] = asyncio.get_running_loop().create_future()
+        response = self._calls[call] = asyncio.get_running_loop().create_future()
         self.send(call, framed(data), ends=True)
-        return read(await answer)
+        return read(await response)
 
     async def ask(self, kind: str, code: int = 0, **body: Any) -> dict[str, Any]:
-        answer = await self.call(payload(kind, body, self.token))
-        assert answer["errorCode"] == code, answer
-        return answer
+        response = await self.call(payload(kind, body, self.token))
+        assert response["errorCode"] == code, response
+        return response
 
     async def register(self, name: str, port: int, code: int = 0, **fields: Any) -> None:
         host = {"ip": "127.0.0.1", "port": port, **fields}
@@ -103,9 +103,9 @@ class Peer(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed.set()
-        for answer in self._calls.values():
-            if not answer.done():
-                answer.set_exception(ConnectionResetError())
+        for response in self._calls.values():
+            if not response.done():
+                response.set_exception(ConnectionResetError())
 
     def data_received(self, data: bytes) -> None:
         self.http2.receive_data(data)

@@ -42,16 +42,16 @@ async def test_every_damaged_request_gets_an_answer(world: World):
 
 
 async def test_a_wrong_field_is_no_error_response_after_which_java_would_reconnect(world: World):
-    answer = await (await world.connect()).ask("InstanceRequest", 400, instance={"ip": None})
-    assert answer["kind"] == "InstanceResponse"
-    assert "instance.ip" in answer["message"]
+    response = await (await world.connect()).ask("InstanceRequest", 400, instance={"ip": None})
+    assert response["kind"] == "InstanceResponse"
+    assert "instance.ip" in response["message"]
 
 
 async def test_answers_that_are_larger_than_every_buffer_all_arrive(world: World):
     peer, content = await world.connect(), "x" * 400_000
     await peer.ask("ConfigPublishRequest", dataId="big", content=content)
-    answers = [peer.ask("ConfigQueryRequest", dataId="big") for _ in range(40)]
-    assert {each["content"] for each in await asyncio.gather(*answers)} == {content}
+    responses = [peer.ask("ConfigQueryRequest", dataId="big") for _ in range(40)]
+    assert {each["content"] for each in await asyncio.gather(*responses)} == {content}
 
 
 async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: World):

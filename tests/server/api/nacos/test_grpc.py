@@ -20,9 +20,9 @@ async def test_an_instance_of_another_api_has_its_weight_zone_health_and_meta(wo
     await world.server.register("dev/web", "c", port=3, health="draining")
     peer = await world.connect()
 
-    answer = await peer.ask("ServiceQueryRequest", namespace="dev", serviceName="web")
+    response = await peer.ask("ServiceQueryRequest", namespace="dev", serviceName="web")
 
-    well, ill = answer["serviceInfo"]["hosts"]
+    well, ill = response["serviceInfo"]["hosts"]
     assert (well["weight"], well["clusterName"], well["metadata"]) == (2.5, "east", {"k": "v"})
     assert (well["healthy"], ill["healthy"]) == (True, False)
     timeouts = ("instanceHeartBeatInterval", "instanceHeartBeatTimeOut", "ipDeleteTimeout")

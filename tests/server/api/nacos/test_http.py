@@ -42,9 +42,9 @@ async def test_version_3_answers_in_envelopes(world: World):
 async def test_an_error_names_its_parameter(world: World):
     wrong = {"serviceName": "", "ip": "", "port": "x", "weight": "nan", "metadata": "{"}
     for name, value in wrong.items():
-        answer = await world.http("POST /v3/client/ns/instance", 400, **WEB | {name: value})
-        assert answer["code"] == 10000
-        assert name in answer["message"]
+        response = await world.http("POST /v3/client/ns/instance", 400, **WEB | {name: value})
+        assert response["code"] == 10000
+        assert name in response["message"]
 
 
 async def test_a_script_drains_a_connected_instance_which_keeps_its_session(world: World):

@@ -19,9 +19,9 @@ SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}
 
 async def logged_in(world: World, name: str, **grants) -> Peer:
     password = await allow(world.server.standalone, name, **grants)
-    answer = await world.http("POST /v1/auth/users/login", username=name, password=password)
+    response = await world.http("POST /v1/auth/users/login", username=name, password=password)
     peer = await world.connect()
-    peer.token = answer["accessToken"]
+    peer.token = response["accessToken"]
     return peer
 
 

@@ -31,8 +31,8 @@ class World:
 
     async def http(self, request: str, status: int = 200, **params: Any) -> Any:
         method, path = request.split()
-        answer = await self.server.ask(f"/nacos{path}", status, method=method, params=params)
-        return answer.json() if "json" in answer.headers["content-type"] else answer.text
+        response = await self.server.ask(f"/nacos{path}", status, method=method, params=params)
+        return response.json() if "json" in response.headers["content-type"] else response.text
 
 
 async def until(is_so: Callable[[], object]) -> None:

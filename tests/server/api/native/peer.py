@@ -20,7 +20,7 @@ class Peer:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
-        self._frames = FrameReader(wire.ANSWER_BYTES_MAX)
+        self._frames = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._whole: list[Frame] = []
         self._last_id = 100
         self.is_polite = False

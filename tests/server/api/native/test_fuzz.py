@@ -245,7 +245,7 @@ async def test_whatever_a_client_says_the_others_are_served(
         await leave_nothing(world, good)
 
 
-ANSWERS = {
+RESPONSES = {
     wire.LOAD: {wire.PACE},
     wire.INSPECT: {wire.PIECE},
     wire.HELLO: {wire.WELCOME},
@@ -265,7 +265,7 @@ ANSWERS = {
     wire.CERTIFICATE: {wire.PIECE},
     wire.PING: {wire.PONG},
 }
-UNANSWERED = {wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PONG}
+WITHOUT_RESPONSE = {wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PONG}
 
 bodies = st.binary(max_size=40) | st.recursive(
     st.none() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=10),
@@ -284,7 +284,7 @@ async def test_every_request_has_one_answer_and_it_is_of_its_kind(
         for n, (kind, body) in enumerate(said, start=1_000):
             peer.raw(encode_frame(kind, n, body))
             heard: list[int] = []
-            if kind not in UNANSWERED:
+            if kind not in WITHOUT_RESPONSE:
                 while not heard:
                     heard_kind, heard_id, _ = await peer.frame()
                     if (heard_kind, heard_id) == (wire.FAULT, 0):
@@ -294,8 +294,8 @@ async def test_every_request_has_one_answer_and_it_is_of_its_kind(
                     if heard_id == n:
                         heard.append(heard_kind)
             heard += [kind for kind, frame_id, _ in await peer.fence() if frame_id == n]
-            allowed = ANSWERS.get(kind, set()) | {wire.FAULT}
-            assert len(heard) <= 1 if kind in UNANSWERED else len(heard) == 1
+            allowed = RESPONSES.get(kind, set()) | {wire.FAULT}
+            assert len(heard) <= 1 if kind in WITHOUT_RESPONSE else len(heard) == 1
             assert set(heard) <= allowed
 
 

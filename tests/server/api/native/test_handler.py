@@ -131,9 +131,9 @@ async def test_a_body_that_cannot_be_read_is_refused_and_the_connection_stays_us
 
     peer.raw(encode_frame(kind, 7, body))
 
-    heard, _, answer = await peer.frame()
+    heard, _, response = await peer.frame()
     assert heard == wire.FAULT
-    fault = wire.decode_fault(answer)
+    fault = wire.decode_fault(response)
     assert fault.code == "invalid"
     assert fault.field
     assert "docs/protocol.md" in fault.message or fault.field != "body"
@@ -313,8 +313,8 @@ async def test_requests_that_are_sent_without_waiting_are_carried_out_in_order(
 
     await peer.hear(wire.WELCOME, 1)
     for asked in (2, 3, 4, 5):
-        answer = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, asked))
-        number(answer.outcomes[0])
+        response = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, asked))
+        number(response.outcomes[0])
     assert world.find("orders", "o-1") is None
 
 
@@ -328,8 +328,8 @@ async def test_an_id_may_be_used_again_and_even_twice_at_once(world: World) -> N
 
     refused = await peer.fault(7)  # detached before the attachment was answered
     assert "only the session attached" in refused.message
-    answers = [wire.decode_outcomes(await peer.hear(wire.OUTCOMES, 7)) for _ in range(3)]
-    assert [number(a.outcomes[0]) for a in answers] == [1, 2, 3]
+    responses = [wire.decode_outcomes(await peer.hear(wire.OUTCOMES, 7)) for _ in range(3)]
+    assert [number(a.outcomes[0]) for a in responses] == [1, 2, 3]
     # The attachment is the one that the ATTACH yielded: with it, and no other, the lease ends.
     await world.advance(9)
     assert world.find("orders", "o-1") is None
@@ -385,8 +385,8 @@ async def test_every_condition_of_a_query_must_hold(world: World) -> None:
     query = Query(tags=("blue", "new"), zone="x", meta={"team": "red"})
     asked = peer.ask(wire.RESOLVE, wire.Resolve("orders", query))
 
-    answer = wire.decode_resolved(await peer.hear(wire.RESOLVED, asked))
-    assert [r.instance.id for r in answer.records] == ["a"]
+    response = wire.decode_resolved(await peer.hear(wire.RESOLVED, asked))
+    assert [r.instance.id for r in response.records] == ["a"]
 
 
 async def test_an_answer_older_than_what_the_client_has_seen_is_refused(world: World) -> None:
@@ -405,9 +405,9 @@ async def test_a_linearizable_resolve_sees_every_write_that_was_answered(world: 
         await writer.register("orders", f"o-{n}")
         request = wire.Resolve("orders", consistency="linearizable", max_stale_ms=0)
         asked = reader.ask(wire.RESOLVE, request)
-        answer = wire.decode_resolved(await reader.hear(wire.RESOLVED, asked))
+        response = wire.decode_resolved(await reader.hear(wire.RESOLVED, asked))
 
-        assert len(answer.records) == n + 1
+        assert len(response.records) == n + 1
 
 
 async def test_a_list_tells_each_service_in_numbers(world: World) -> None:

@@ -6,9 +6,9 @@ from tests.server.api.mounted import Mounted, mounted
 
 
 async def groups(server: Mounted, query: str = "") -> list[dict[str, Any]]:
-    answer = await server.ask(f"/prometheus/sd{query}")
-    assert answer.headers["content-type"] == "application/json"
-    return answer.json()  # type: ignore[no-any-return]
+    response = await server.ask(f"/prometheus/sd{query}")
+    assert response.headers["content-type"] == "application/json"
+    return response.json()  # type: ignore[no-any-return]
 
 
 async def ids(server: Mounted, query: str = "") -> list[str]:
@@ -104,17 +104,17 @@ async def test_every_condition_must_hold_and_services_may_be_several(server: Mou
 async def test_what_cannot_be_answered_is_refused_with_the_reason(
     server: Mounted, method: str, path: str, status: int, said: str
 ) -> None:
-    answer = await server.ask(path, status, method=method)
+    response = await server.ask(path, status, method=method)
 
-    assert said in answer.text
-    assert answer.headers["content-type"].startswith("text/plain")
+    assert said in response.text
+    assert response.headers["content-type"].startswith("text/plain")
 
 
 async def test_a_head_has_the_headers_and_no_body(server: Mounted) -> None:
-    answer = await server.ask("/prometheus/sd", method="HEAD")
+    response = await server.ask("/prometheus/sd", method="HEAD")
 
-    assert answer.headers["content-type"] == "application/json"
-    assert answer.content == b""
+    assert response.headers["content-type"] == "application/json"
+    assert response.content == b""
 
 
 async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted) -> None:
@@ -136,5 +136,5 @@ async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted)
 
 async def test_a_api_that_is_left_out_answers_nothing() -> None:
     async with mounted(without=("prometheus",)) as world:
-        answer = await world.ask("/prometheus/sd", 404)
-        assert answer.headers["content-type"] == "application/problem+json"
+        response = await world.ask("/prometheus/sd", 404)
+        assert response.headers["content-type"] == "application/problem+json"

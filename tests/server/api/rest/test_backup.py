@@ -28,16 +28,18 @@ async def test_it_holds_the_state_of_the_moment_at_which_it_was_asked_for(
 ) -> None:
     await fill(world, 2_000)
     before = digest(world.node.catalog)
-    async with world.client.stream("GET", PATH) as answer:
+    async with world.client.stream("GET", PATH) as response:
         await fill(world, 3_000)  # while it is under way
-        content = b"".join([piece async for piece in answer.aiter_bytes()])
+        content = b"".join([piece async for piece in response.aiter_bytes()])
 
     assert digest(world.node.catalog) != before
     file = f"{tmp_path}/a.snap"
     with open(file, "wb") as out:
         out.write(content)
     disk = ReadOnlyDisk(str(tmp_path))
-    assert read_snapshot_info(disk, "a.snap").snap.index == int(answer.headers["waypost-revision"])
+    assert read_snapshot_info(disk, "a.snap").snap.index == int(
+        response.headers["waypost-revision"]
+    )
     assert digest(load(chunks_of(disk, "a.snap"))) == before
 
 
@@ -65,9 +67,9 @@ async def test_only_so_many_are_read_at_once_and_one_whose_reader_left_ends(worl
 
 @pytest.mark.parametrize("consistency", ["default", "linearizable"])
 async def test_both_consistencies_are_known(world: World, consistency: str) -> None:
-    answer = await world.ask("GET", f"{PATH}?consistency={consistency}", 200)
+    response = await world.ask("GET", f"{PATH}?consistency={consistency}", 200)
 
-    assert answer.headers["content-type"] == "application/vnd.waypost.snapshot"
+    assert response.headers["content-type"] == "application/vnd.waypost.snapshot"
 
 
 async def test_any_other_is_refused(world: World) -> None:

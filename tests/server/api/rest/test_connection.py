@@ -13,15 +13,15 @@ from waypost.errors import Unavailable
 ALIVE = b'{"status":"alive"}'
 
 
-def head_and_body(answer: bytes) -> tuple[list[bytes], bytes]:
-    head, _, body = answer.partition(b"\r\n\r\n")
+def head_and_body(response: bytes) -> tuple[list[bytes], bytes]:
+    head, _, body = response.partition(b"\r\n\r\n")
     return head.split(b"\r\n"), body
 
 
 async def test_names_of_headers_are_written_as_scripts_look_for_them(world: World) -> None:
-    answer = await world.raw(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+    response = await world.raw(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
 
-    lines, body = head_and_body(answer)
+    lines, body = head_and_body(response)
     assert lines[0] == b"HTTP/1.1 200 OK"
     assert {b"Content-Type: application/json", b"Content-Length: 18"} <= set(lines)
     assert body == ALIVE
@@ -33,9 +33,9 @@ async def test_requests_that_come_together_are_answered_in_their_order(world: Wo
     requests = "".join(f"GET {path} HTTP/1.1\r\nhost: x\r\n\r\n" for path in paths)
     last = "GET /readyz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n"
 
-    answer = await world.raw((requests + last).encode())
+    response = await world.raw((requests + last).encode())
 
-    statuses = [int(part[:3]) for part in answer.split(b"HTTP/1.1 ")[1:]]
+    statuses = [int(part[:3]) for part in response.split(b"HTTP/1.1 ")[1:]]
     assert statuses == [200, 200, 200, 404, 200] * 20 + [200]
 
 
@@ -92,15 +92,15 @@ async def test_who_reads_no_answer_gets_no_further_one(world: World) -> None:
 
     writer.write((f"{ask}\r\n" * 99 + f"{ask}Connection: close\r\n\r\n").encode())
     async with asyncio.timeout(30):
-        answers = await reader.readuntil(b"\r\n\r\n")
+        responses = await reader.readuntil(b"\r\n\r\n")
         metrics = (await world.ask("GET", "/metrics", 200)).text
-        answers += await reader.read()
+        responses += await reader.read()
     writer.close()
 
-    answered = re.search(r'requests_total{[^}]*{service}"[^}]*"GET".* (\d+)', metrics)
-    assert answered is not None
-    assert int(answered[1]) < 100
-    assert answers.count(b"HTTP/1.1 200 OK") == 100
+    completed = re.search(r'requests_total{[^}]*{service}"[^}]*"GET".* (\d+)', metrics)
+    assert completed is not None
+    assert int(completed[1]) < 100
+    assert responses.count(b"HTTP/1.1 200 OK") == 100
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
@@ -114,9 +114,9 @@ async def test_an_offer_to_speak_http_2_is_passed_over_and_the_body_is_read(
     head = f"{method} {path} HTTP/1.1\r\nHost: x\r\n{offer}Content-Length: {len(body)}\r\n\r\n"
     then = b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 
-    answer = await world.raw(head.encode() + body + then)
+    response = await world.raw(head.encode() + body + then)
 
-    first, second = answer.split(b"HTTP/1.1 ")[1:]
+    first, second = response.split(b"HTTP/1.1 ")[1:]
     assert first.startswith(b"201" if method == "PUT" else b"200")
     assert second.endswith(ALIVE)
 
@@ -142,9 +142,9 @@ async def test_who_sends_a_body_that_nobody_wants_has_the_answer_all_the_same(
 ) -> None:
     head = f"PUT {of('web')}/instances/a HTTP/1.1\r\nHost: x\r\nContent-Length: 1500000\r\n\r\n"
 
-    answer = await world.raw(head.encode() + b"x" * 1_500_000)
+    response = await world.raw(head.encode() + b"x" * 1_500_000)
 
-    assert answer.startswith(b"HTTP/1.1 413")
+    assert response.startswith(b"HTTP/1.1 413")
 
 
 def test_what_a_client_sent_cannot_become_a_header() -> None:
@@ -165,10 +165,10 @@ def test_what_a_client_sent_cannot_become_a_header() -> None:
 async def test_a_request_that_two_servers_could_read_differently_is_refused(
     world: World, request_: bytes
 ) -> None:
-    answer = await world.raw(request_)
+    response = await world.raw(request_)
 
-    assert answer.startswith(b"HTTP/1.1 40")
-    assert answer.count(b"HTTP/1.1 4") == 1
+    assert response.startswith(b"HTTP/1.1 40")
+    assert response.count(b"HTTP/1.1 4") == 1
 
 
 async def test_http_1_0_is_answered_and_kept_open_if_asked_for(world: World) -> None:

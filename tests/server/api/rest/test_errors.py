@@ -11,7 +11,7 @@ from tests.server.api.rest.world import INSTANCE, World, check_problem, of, read
 
 from waypost._protocol.wire import Resolve, Resolved
 from waypost._server.api.http_server import requests
-from waypost._server.api.rest.errors import error_answer
+from waypost._server.api.rest.errors import error_response
 from waypost._server.registry.views.unfiltered import LocalView
 from waypost.errors import (
     CorruptData,
@@ -58,7 +58,7 @@ WEB_1 = of("web") + "/instances/web-1"
 def test_each_error_has_a_status_of_its_own(
     error: WaypostError, status: int, retryable: bool
 ) -> None:
-    response = error_answer(error)
+    response = error_response(error)
     problem = json.loads(bytes(response.body))
 
     assert response.status_code == problem["status"] == status
@@ -70,7 +70,7 @@ def test_each_error_has_a_status_of_its_own(
 
 @pytest.mark.parametrize("seconds", [0.1, 1.0, 2.5])
 def test_who_is_to_come_back_later_is_told_when(seconds: float) -> None:
-    response = error_answer(Overloaded("x", retry_after=seconds))
+    response = error_response(Overloaded("x", retry_after=seconds))
 
     assert json.loads(bytes(response.body))["retry_after"] == seconds
     assert int(response.headers["retry-after"]) == math.ceil(seconds)
@@ -139,9 +139,9 @@ async def test_nothing_is_served_at_other_paths(world: World, path: str) -> None
 async def test_a_path_says_which_methods_it_takes(
     world: World, method: str, path: str, allow: str
 ) -> None:
-    answer = await world.ask(method, path, 405)
+    response = await world.ask(method, path, 405)
 
-    assert answer.headers["allow"] == allow
+    assert response.headers["allow"] == allow
 
 
 @pytest.mark.parametrize(
@@ -194,9 +194,9 @@ async def test_a_wrong_incarnation_is_named(world: World, incarnation: str) -> N
 
 
 async def test_a_wrong_last_event_id_is_named(world: World) -> None:
-    answer = await world.ask("GET", "/api/v1/watch", 400, headers={"last-event-id": "a"})
+    response = await world.ask("GET", "/api/v1/watch", 400, headers={"last-event-id": "a"})
 
-    assert answer.json()["field"] == "Last-Event-ID"
+    assert response.json()["field"] == "Last-Event-ID"
 
 
 # Bodies
@@ -257,9 +257,9 @@ async def test_a_wrong_last_event_id_is_named(world: World) -> None:
 async def test_a_wrong_body_is_named_and_changes_nothing(
     world: World, body: bytes, field: str
 ) -> None:
-    answer = await world.ask("PUT", WEB_1, 400, content=body)
+    response = await world.ask("PUT", WEB_1, 400, content=body)
 
-    problem = answer.json()
+    problem = response.json()
     assert problem["code"] == "invalid"
     assert problem.get("field", "") == field, problem
     assert len(problem["detail"]) < 1000
@@ -340,9 +340,9 @@ async def test_a_body_has_a_limit_whether_its_length_is_told_or_not(
             yield b" " * 65_536
 
     content = b" " * (requests.BODY_BYTES_MAX + 1) if told else chunks()
-    answer = await world.ask("PUT", WEB_1, 413, content=content)
+    response = await world.ask("PUT", WEB_1, 413, content=content)
 
-    assert answer.json()["field"] == "body"
+    assert response.json()["field"] == "body"
     assert await world.get("/healthz") == {"status": "alive"}
 
 
@@ -361,9 +361,9 @@ async def test_a_url_has_a_limit(world: World) -> None:
 
 @pytest.mark.parametrize("size", [33_000, 60_000])
 async def test_headers_have_a_limit(world: World, size: int) -> None:
-    answer = await world.ask("GET", "/healthz", 431, headers={"x": "a" * size})
+    response = await world.ask("GET", "/healthz", 431, headers={"x": "a" * size})
 
-    assert answer.json()["field"] == "headers"
+    assert response.json()["field"] == "headers"
 
 
 async def test_headers_without_end_are_cut_off(world: World) -> None:
@@ -445,15 +445,15 @@ async def test_a_page_of_another_site_may_not_change_anything(world: World) -> N
     await world.register("web", "web-1")
 
     for origin in ("https://evil.example", f"http://{world.host}:1", "null"):
-        answer = await world.ask("POST", WEB_1 + "/renew", 403, headers={"origin": origin})
-        assert answer.json()["code"] == "cross-site"
+        response = await world.ask("POST", WEB_1 + "/renew", 403, headers={"origin": origin})
+        assert response.json()["code"] == "cross-site"
     own = f"http://{world.host}:{world.port}"
     await world.ask("POST", WEB_1 + "/renew", 200, headers={"origin": own})
     await world.ask("GET", of("web"), 200, headers={"origin": "https://evil.example"})
 
 
 async def test_problems_have_one_form(world: World) -> None:
-    answer = await world.client.request("GET", "/nope")
+    response = await world.client.request("GET", "/nope")
 
-    check_problem(answer)
-    assert set(answer.json()) == {"type", "title", "status", "detail", "code", "retryable"}
+    check_problem(response)
+    assert set(response.json()) == {"type", "title", "status", "detail", "code", "retryable"}

@@ -64,7 +64,7 @@ PATHS = [
 ]
 
 
-def is_answered(host: str) -> bool:
+def is_served(host: str) -> bool:
     hosts = Hosts(["registry.example.com:8300"], ["consul", "waypost"])
     try:
         hosts.check({"headers": [(b"host", host.encode())]})
@@ -75,12 +75,12 @@ def is_answered(host: str) -> bool:
 
 @pytest.mark.parametrize("host", KNOWN)
 def test_a_name_that_nobody_else_can_own_is_one_of_the_registry(host: str) -> None:
-    assert is_answered(host)
+    assert is_served(host)
 
 
 @pytest.mark.parametrize("host", STRANGE)
 def test_a_name_that_somebody_may_own_in_public_dns_is_not(host: str) -> None:
-    assert not is_answered(host)
+    assert not is_served(host)
 
 
 def test_a_request_without_a_host_comes_from_no_browser() -> None:
@@ -98,11 +98,11 @@ async def test_no_api_answers_a_page_whose_name_was_made_to_point_here(server: M
     own = {"host": f"evil.example:{port}", "origin": f"http://evil.example:{port}"}
 
     for method, path in PATHS:
-        answer = await server.ask(path, 403, method=method, headers=own)
+        response = await server.ask(path, 403, method=method, headers=own)
 
-        assert "evil.example" in answer.text
-        assert "--public-name" in answer.text
-        assert "10.0.0.1" not in answer.text
+        assert "evil.example" in response.text
+        assert "--public-name" in response.text
+        assert "10.0.0.1" not in response.text
 
 
 async def test_a_configured_name_is_answered_and_what_a_proxy_forwards_is_not_believed() -> None:
@@ -135,8 +135,8 @@ async def test_no_api_lets_a_page_of_another_site_write(
 ) -> None:
     for method, path in PATHS:
         if method != "GET":
-            answer = await server.ask(path, 403, method=method, headers=headers, content=b"{}")
-            assert "page of" in answer.text
+            response = await server.ask(path, 403, method=method, headers=headers, content=b"{}")
+            assert "page of" in response.text
 
 
 async def test_the_own_page_may_write_also_behind_a_proxy_that_changes_the_host(

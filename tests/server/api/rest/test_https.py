@@ -52,9 +52,9 @@ async def test_every_api_on_the_http_port_is_served_by_tls(tmp_path: Path) -> No
         await there.register("orders", "o-1")
         paths = ["/api/v1/services/orders", "/v1/catalog/services", "/eureka/apps/orders"]
         for path in [*paths, "/prometheus/sd", *paths]:
-            answer = await client.get(path)
-            assert answer.status_code == 200, answer.text
-            assert "orders" in answer.text.lower()
+            response = await client.get(path)
+            assert response.status_code == 200, response.text
+            assert "orders" in response.text.lower()
         large = await client.put("/v1/kv/a", content=bytes(2 << 20))
         assert large.status_code == 413
         assert "waypost_certificate_left_seconds 777" in (await client.get("/metrics")).text
@@ -108,9 +108,9 @@ async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renew
             while not is_over:
                 async with client_of(server, AUTHORITY_PEM) as client:
                     for each in (client, lasting):
-                        answer = await each.get("/api/v1/services/web")
-                        assert answer.status_code == 200
-                        tls = answer.extensions["network_stream"].get_extra_info("ssl_object")
+                        response = await each.get("/api/v1/services/web")
+                        assert response.status_code == 200
+                        tls = response.extensions["network_stream"].get_extra_info("ssl_object")
                         seen.add(tls.getpeercert(binary_form=True))
                         count += 1
         return count

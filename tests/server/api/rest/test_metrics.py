@@ -108,10 +108,10 @@ async def test_the_node_and_the_api_are_counted(world: World) -> None:
     await world.get("/nope", 404)
     await world.ask("POST", "/healthz", 405)
 
-    answer = await world.ask("GET", "/metrics", 200)
-    families = parsed(answer.text)
+    response = await world.ask("GET", "/metrics", 200)
+    families = parsed(response.text)
 
-    assert answer.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
+    assert response.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
     assert families["waypost_instances"].samples == {("waypost_instances", frozenset()): 1}
     told = {metric.name for metric in world.registry.metrics()}
     assert told <= families.keys()

@@ -49,20 +49,20 @@ def validator(document: Any, name: str) -> Any:
 async def test_answers_are_as_described(world: World) -> None:
     document = await world.get("/openapi.json")
     batch = {"items": [{"op": "register", "service": "a", "id": "b", **INSTANCE}]}
-    answers = {
+    responses = {
         "Registered": await world.register("web", "a", port=1),
         "Done": await world.post(of("web") + "/instances/a/renew"),
         "DrainReport": await world.post(of("web") + "/instances/a/drain"),
         "BatchReport": await world.post("/api/v1/batch", batch),
-        "ServicesAnswer": await world.get("/api/v1/services"),
-        "ServiceAnswer": await world.get(of("web") + "?health=any"),
+        "ServicesResponse": await world.get("/api/v1/services"),
+        "ServiceResponse": await world.get(of("web") + "?health=any"),
         "NodeStatus": await world.get("/api/v1/status"),
         "Problem": await world.get("/nope", 404),
     }
 
-    for name, answer in answers.items():
-        validator(document, name).validate(answer)
-        assert answer.keys() <= document["components"]["schemas"][name]["properties"].keys()
+    for name, response in responses.items():
+        validator(document, name).validate(response)
+        assert response.keys() <= document["components"]["schemas"][name]["properties"].keys()
 
 
 @pytest.mark.parametrize(

@@ -27,10 +27,10 @@ async def test_what_is_said_of_an_instance_is_resolved(world: World) -> None:
     }
 
     registered = await world.put(WEB_1, {**said, "health": "warning", "why": "new"}, 201)
-    answer = await world.get(of("web"))
+    response = await world.get(of("web"))
 
-    (instance,) = answer.pop("instances")
-    assert answer == {
+    (instance,) = response.pop("instances")
+    assert response == {
         "service": "web",
         "revision": registered["revision"],
         "age_ms": 0,
@@ -203,9 +203,9 @@ async def test_what_is_not_registered_cannot_be_changed(world: World) -> None:
 async def test_a_service_with_no_healthy_instance_is_known_and_empty(world: World) -> None:
     await world.register("web", "web-1")
 
-    answer = await world.post(WEB_1 + "/health", {"health": "critical", "why": "disk"}, 200)
+    response = await world.post(WEB_1 + "/health", {"health": "critical", "why": "disk"}, 200)
 
-    assert answer == {"revision": world.node.revision}
+    assert response == {"revision": world.node.revision}
     assert (await world.get(of("web")))["instances"] == []
     (instance,) = (await world.get(of("web") + "?health=any"))["instances"]
     assert (instance["health"], instance["why"]) == ("critical", "disk")
@@ -363,9 +363,9 @@ async def test_every_condition_must_hold(world: World, query: str, ids: str) -> 
     await world.register("web", "d", health="critical")
     await world.register("web", "e", weight=0)
 
-    answer = await world.get(f"{of('web')}?{query}")
+    response = await world.get(f"{of('web')}?{query}")
 
-    assert "".join(i["id"] for i in answer["instances"]) == ids
+    assert "".join(i["id"] for i in response["instances"]) == ids
 
 
 async def test_the_short_way_and_the_long_way_give_the_same_answer(world: World) -> None:
@@ -452,14 +452,14 @@ async def test_a_batch_is_one_entry_of_the_log(world: World) -> None:
         {"op": "deregister", "service": "web", "id": "nobody"},
     ]
 
-    answer = await world.post("/api/v1/batch", {"items": batch}, 200)
+    response = await world.post("/api/v1/batch", {"items": batch}, 200)
 
-    assert answer["revision"] == before + 1 == world.node.revision
-    statuses = [result["status"] for result in answer["results"]]
+    assert response["revision"] == before + 1 == world.node.revision
+    statuses = [result["status"] for result in response["results"]]
     assert statuses == [200, 200, 200, 200, 404]
-    assert answer["results"][0]["incarnation"] > 0
-    assert "incarnation" not in answer["results"][2]
-    assert answer["results"][4]["error"]["code"] == "unknown-instance"
+    assert response["results"][0]["incarnation"] > 0
+    assert "incarnation" not in response["results"][2]
+    assert response["results"][4]["error"]["code"] == "unknown-instance"
     known = {
         i["id"]: i["health"] for i in (await world.get(of("web") + "?health=any"))["instances"]
     }
@@ -480,9 +480,9 @@ async def test_nothing_of_a_batch_with_an_invalid_item_is_done(world: World) -> 
 async def test_an_empty_batch_does_nothing(world: World) -> None:
     await world.register("web", "a")
 
-    answer = await world.post("/api/v1/batch", {"items": []}, 200)
+    response = await world.post("/api/v1/batch", {"items": []}, 200)
 
-    assert answer == {"revision": world.node.revision, "results": []}
+    assert response == {"revision": world.node.revision, "results": []}
 
 
 async def test_a_batch_has_a_limit(world: World) -> None:
@@ -551,6 +551,6 @@ async def test_answers_are_json_also_to_the_last_byte(world: World) -> None:
     await world.register("web", "a", meta={"k": "\x00\x1f\u2029</script>"})
 
     for path in (of("web"), of("web") + "?health=any", "/api/v1/services", "/openapi.json"):
-        answer = await world.ask("GET", path, 200)
-        assert answer.headers["content-type"] == "application/json"
-        json.loads(answer.content)
+        response = await world.ask("GET", path, 200)
+        assert response.headers["content-type"] == "application/json"
+        json.loads(response.content)

@@ -31,10 +31,10 @@ async def watching(
     world: World, query: str = "", last_event_id: str | None = None
 ) -> AsyncIterator[AsyncIterator[Event]]:
     headers = {} if last_event_id is None else {"last-event-id": last_event_id}
-    async with world.client.stream("GET", f"/api/v1/watch{query}", headers=headers) as answer:
-        assert answer.status_code == 200
-        assert answer.headers["content-type"] == "text/event-stream"
-        yield _events(answer)
+    async with world.client.stream("GET", f"/api/v1/watch{query}", headers=headers) as response:
+        assert response.status_code == 200
+        assert response.headers["content-type"] == "text/event-stream"
+        yield _events(response)
 
 
 async def until_open(world: World, count: int) -> None:
@@ -43,9 +43,9 @@ async def until_open(world: World, count: int) -> None:
         await asyncio.sleep(0.001)
 
 
-async def _events(answer: httpx2.Response) -> AsyncIterator[Event]:
+async def _events(response: httpx2.Response) -> AsyncIterator[Event]:
     fields: dict[str, str] = {}
-    async for line in answer.aiter_lines():
+    async for line in response.aiter_lines():
         if line:
             name, _, value = line.partition(": ")
             assert name in ("event", "id", "data", "retry"), line

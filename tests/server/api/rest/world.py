@@ -46,11 +46,11 @@ class World:
     async def ask(
         self, method: str, path: str, status: int | None = None, **options: Any
     ) -> httpx2.Response:
-        answer = await self.client.request(method, path, **options)
-        assert status is None or answer.status_code == status, answer.text
-        if answer.is_error and method != "HEAD":
-            check_problem(answer)
-        return answer
+        response = await self.client.request(method, path, **options)
+        assert status is None or response.status_code == status, response.text
+        if response.is_error and method != "HEAD":
+            check_problem(response)
+        return response
 
     async def register(self, service: str, instance_id: str, **fields: object) -> Any:
         return await self.put(f"{of(service)}/instances/{instance_id}", {**INSTANCE, **fields})
@@ -71,11 +71,11 @@ def of(service: str) -> str:
     return f"/api/v1/services/{service}"
 
 
-def check_problem(answer: httpx2.Response) -> None:
+def check_problem(response: httpx2.Response) -> None:
     """Every error is told in the same form."""
-    assert answer.headers["content-type"] == "application/problem+json"
-    problem = answer.json()
-    assert problem["status"] == answer.status_code
+    assert response.headers["content-type"] == "application/problem+json"
+    problem = response.json()
+    assert problem["status"] == response.status_code
     assert problem["type"] == f"urn:waypost:error:{problem['code']}"
     assert problem["title"]
     assert problem["detail"]

@@ -63,7 +63,7 @@ def test_a_client_is_told_the_services_that_its_token_may_see(
     stream.ask(EDS, "pay")
     told = stream.hear()
     assert ports(told) == {82}
-    stream.answer(told, "pay", "orders")
+    stream.respond(told, "pay", "orders")
     assert ports(stream.hear()) == set()
 
     ask(registry, AccessAsk("revoke", "web"))

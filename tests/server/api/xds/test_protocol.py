@@ -179,7 +179,7 @@ def test_a_refusal_names_what_was_refused_and_is_not_sent_again(protocol: Protoc
     client.serve()
     response = client.responses.popleft()
 
-    client.answer(response, error="bad endpoint")
+    client.respond(response, error="bad endpoint")
     refusal = client.stream.receive(client.requests.popleft())  # type: ignore[arg-type]
 
     assert refusal is not None
@@ -199,7 +199,7 @@ def test_an_answer_to_an_older_response_says_nothing(protocol: Protocol) -> None
     client.change("orders", 2)
     client.push()
 
-    client.answer(old, error="too late")
+    client.respond(old, error="too late")
     refusal = client.stream.receive(client.requests.popleft())  # type: ignore[arg-type]
     client.change("orders", 3)
 

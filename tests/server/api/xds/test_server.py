@@ -77,7 +77,7 @@ class Stream:
     def hear(self) -> Any:
         return discovery_pb2.DiscoveryResponse.FromString(next(self.call))
 
-    def answer(self, response: Any, *names: str, error: str = "") -> None:
+    def respond(self, response: Any, *names: str, error: str = "") -> None:
         fields: dict[str, Any] = {"response_nonce": response.nonce}
         if error:
             fields["error_detail"] = status_pb2.Status(code=3, message=error)
@@ -129,7 +129,7 @@ def test_a_change_is_pushed_with_the_revision_at_which_it_is_true(
     registry.register("orders", "a", 81)
     stream.ask(EDS, "orders")
     first = stream.hear()
-    stream.answer(first, "orders")
+    stream.respond(first, "orders")
 
     registry.register("billing", "x")
     registry.register("orders", "b", 82)
@@ -150,7 +150,7 @@ def test_many_changes_become_one_response_for_one_that_has_not_answered(
     for n in range(20):
         registry.register("orders", f"i{n}", 1000 + n)
 
-    stream.answer(first, "orders")
+    stream.respond(first, "orders")
 
     assert len(ports(stream.hear())) == 20
     assert registry.metric("responses_total") == 2
@@ -175,7 +175,7 @@ def test_a_refusal_is_counted_each_time_and_told_once(
     stream.ask(EDS, "orders", node={"id": "c1", "user_agent_name": "picky"})
 
     for n in range(3):
-        stream.answer(stream.hear(), "orders", error="no such locality")
+        stream.respond(stream.hear(), "orders", error="no such locality")
         until(lambda count=n + 1: registry.metric("refused_total") == count)  # type: ignore[misc]
         registry.register("orders", f"i{n}", 1000 + n)
 
@@ -211,7 +211,7 @@ def test_what_is_no_request_ends_the_stream(stream: Stream) -> None:
 def test_a_registry_that_jumps_is_told_anew(registry: Registry, stream: Stream) -> None:
     registry.register("orders", "a", 81)
     stream.ask(EDS, "orders")
-    stream.answer(stream.hear(), "orders")
+    stream.respond(stream.hear(), "orders")
     other = Registry()
     for port in (82, 83):
         other.register("orders", f"i{port}", port)

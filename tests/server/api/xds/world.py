@@ -68,7 +68,7 @@ class Client:
                 names["*"] = None
             self.requests.append(SotwRequest(kind, tuple(names), nonce))
 
-    def answer(self, response: Response, error: str | None = None) -> None:
+    def respond(self, response: Response, error: str | None = None) -> None:
         """Take it, or refuse it."""
         kind = response.kind
         self.nonces[kind] = response.nonce
@@ -93,7 +93,7 @@ class Client:
         )
         for name in response.removed:
             have.pop(name, None)
-        self.answer(response)
+        self.respond(response)
         return response
 
     def wants(self, kind: Kind, name: str) -> bool:

@@ -88,14 +88,14 @@ class Holding(EtcdClient):
     def let_go(self) -> None:
         self._may_pass.set()
 
-    async def snapshot_of(self, *args: object, **more: object) -> rpc.TxnAnswer:
-        answer = await super().snapshot_of(*args, **more)  # type: ignore[arg-type]
+    async def snapshot_of(self, *args: object, **more: object) -> rpc.TxnResponse:
+        response = await super().snapshot_of(*args, **more)  # type: ignore[arg-type]
         if not self._may_pass.is_set():
             self.held.set()
             await self._may_pass.wait()
             if self.is_lost:
                 raise TimedOut("lost on its way")
-        return answer
+        return response
 
 
 class Forgetful(EtcdClient):
@@ -103,12 +103,12 @@ class Forgetful(EtcdClient):
 
     losses = 0
 
-    async def txn(self, *args: object, **more: object) -> rpc.TxnAnswer:
-        answer = await super().txn(*args, **more)  # type: ignore[arg-type]
+    async def txn(self, *args: object, **more: object) -> rpc.TxnResponse:
+        response = await super().txn(*args, **more)  # type: ignore[arg-type]
         if self.losses > 0:
             self.losses -= 1
             raise TimedOut("lost on its way")
-        return answer
+        return response
 
 
 class Writer:

@@ -127,8 +127,8 @@ async def test_an_answer_lost_for_good_is_told_as_unknown_and_the_next_entry_goe
         await a.append(b"2", 2)
 
         assert a.heard.payloads == [b"1", b"2"]
-        answered = set(a.heard.tokens) | set(a.heard.refusals)
-        assert answered == {1, 2}
+        completed = set(a.heard.tokens) | set(a.heard.refusals)
+        assert completed == {1, 2}
         assert not set(a.heard.tokens) & set(a.heard.refusals), "one answer each"
         assert all(isinstance(e, TimedOut) for e in a.heard.refusals.values())
 

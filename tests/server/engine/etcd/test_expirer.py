@@ -14,20 +14,20 @@ TTL_MS = 3_000
 
 class Hearing:
     def __init__(self) -> None:
-        self.answer: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
+        self.result: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
-        self.answer.set_result(outcomes)
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+        self.result.set_result(outcomes)
 
     def failed(self, ticket: int, error: WaypostError) -> None:
-        self.answer.set_exception(error)
+        self.result.set_exception(error)
 
 
 async def open_session(who: Member, session: str, ttl_ms: int) -> Outcome:
     hearing = Hearing()
     commands: list[Command] = [Attach(session, who.node.name, ttl_ms, 0)]
     who.node.offer(encode_part(commands), commands, hearing, 1)
-    (outcome,) = await hearing.answer
+    (outcome,) = await hearing.result
     return outcome
 
 
@@ -39,7 +39,7 @@ async def attach(who: Member, session: str, n: int) -> None:
     hearing = Hearing()
     commands = [Register(Instance("orders", f"o-{n}", "127.1.0.1", 8000 + n), session)]
     who.node.offer(encode_part(commands), commands, hearing, 1)
-    await hearing.answer
+    await hearing.result
 
 
 async def crash(who: Member) -> None:

@@ -37,8 +37,8 @@ class Member:
     async def state(self) -> dict[str, str]:
         """What a linearizable read sees."""
         await self.node.barrier()
-        answer = await self.registry.unfiltered.resolve(Resolve("orders"))
-        return {r.instance.id: r.instance.version for r in answer.records}
+        result = await self.registry.unfiltered.resolve(Resolve("orders"))
+        return {r.instance.id: r.instance.version for r in result.records}
 
     def local(self) -> dict[str, str]:
         """What this node knows now."""

@@ -123,9 +123,9 @@ async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: W
         waiting = asyncio.create_task(a.ask(f"{path}&index={index}"))
         assert not (await asyncio.wait([waiting], timeout=0.1))[0], wanted
         await change()
-        answer = await waiting
-        assert wanted in answer.text
-        assert index < int(answer.headers["x-consul-index"]) < 2**53
+        response = await waiting
+        assert wanted in response.text
+        assert index < int(response.headers["x-consul-index"]) < 2**53
 
 
 async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(

@@ -89,9 +89,9 @@ async def test_a_cut_link_keeps_the_last_state_and_says_how_old_it_is(world: Wor
     await b.registry.deregister("orders", "far")
 
     await until(lambda: view.age > 2.5)
-    answer = await client.resolve("orders.b")
-    assert ids(answer.records) == ids(view.records) == ["far"]
-    assert answer.age > 2 > (await client.resolve("orders")).age
+    result = await client.resolve("orders.b")
+    assert ids(result.records) == ids(view.records) == ["far"]
+    assert result.age > 2 > (await client.resolve("orders")).age
     assert "site b is down" in (await client.status()).warnings[0]
     assert 'waypost_site_up{site="b"} 0' in (await a.ask("/metrics")).text
     for path in ("orders?dc=b", "orders.b"):

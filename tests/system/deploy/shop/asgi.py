@@ -8,10 +8,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 
-async def answer(request: Request) -> Response:
+async def respond(request: Request) -> Response:
     status = status_for(await request.body())
     await asyncio.sleep(0.01 if status == 200 else 0)
     return Response(str(os.getpid()), status)
 
 
-app = Starlette(routes=[Route("/", answer, methods=["GET", "POST"])])
+app = Starlette(routes=[Route("/", respond, methods=["GET", "POST"])])

@@ -5,7 +5,7 @@ import grpc
 from shop import status_for
 
 
-async def answer(request: bytes, context: grpc.aio.ServicerContext) -> bytes:
+async def respond(request: bytes, context: grpc.aio.ServicerContext) -> bytes:
     if status_for(request) != 200:
         await context.abort(grpc.StatusCode.UNAVAILABLE)
     await asyncio.sleep(0.01)
@@ -13,5 +13,5 @@ async def answer(request: bytes, context: grpc.aio.ServicerContext) -> bytes:
 
 
 def add_servicers(server: grpc.aio.Server) -> None:
-    methods = dict.fromkeys(("GET", "POST"), grpc.unary_unary_rpc_method_handler(answer))
+    methods = dict.fromkeys(("GET", "POST"), grpc.unary_unary_rpc_method_handler(respond))
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("shop", methods)])

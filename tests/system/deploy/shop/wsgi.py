@@ -8,6 +8,6 @@ app = Flask("shop")
 
 
 @app.route("/", methods=["GET", "POST"])
-def answer() -> tuple[str, int]:
+def respond() -> tuple[str, int]:
     time.sleep(float(request.args.get("takes", 0)))
     return str(os.getpid()), status_for(request.get_data())

@@ -163,8 +163,8 @@ class Traefik(Program):
         try:
             with urllib.request.urlopen(
                 f"{self._api}/http/services/{service}@{self._provider}", timeout=5
-            ) as answer:
-                found = json.load(answer)
+            ) as response:
+                found = json.load(response)
         except OSError:
             return set()
         return {each["url"] for each in found["loadBalancer"].get("servers", [])}

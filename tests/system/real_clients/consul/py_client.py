@@ -27,10 +27,10 @@ def main() -> None:
             for name, value in keywords.items()
         }
         try:
-            answer = functools.reduce(getattr, method.split("."), client)(*arguments, **keywords)
+            response = functools.reduce(getattr, method.split("."), client)(*arguments, **keywords)
         except consul.ConsulException as error:
-            answer = {"error": type(error).__name__}
-        print(json.dumps(answer), flush=True)
+            response = {"error": type(error).__name__}
+        print(json.dumps(response), flush=True)
 
 
 def watch(client: consul.Consul, service: str) -> None:

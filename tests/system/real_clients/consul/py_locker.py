@@ -25,9 +25,9 @@ def ask(do):
 
 
 def until(do):
-    while (answer := ask(do)) is None:
+    while (response := ask(do)) is None:
         pass
-    return answer
+    return response
 
 
 def is_mine(session):

@@ -36,7 +36,7 @@ class Report:
 
     def __init__(self) -> None:
         self.changes = 0
-        self.answers = 0
+        self.responses = 0
         self.needless = 0
         """Answers before their time with nothing new, while no node was killed."""
         self.kills = 0
@@ -46,7 +46,7 @@ class Report:
 
     def __str__(self) -> str:
         return (
-            f"{self.changes} changes, {self.answers} answers ({self.needless} needless), "
+            f"{self.changes} changes, {self.responses} answers ({self.needless} needless), "
             f"{self.kills} kills, slowest to be told {self.slowest_s:.2f} s, "
             f"{len(self.lost)} wake-ups lost, {len(self.backwards)} indexes backwards"
         )
@@ -78,7 +78,7 @@ class Watcher:
         """Whether it is to be told of that service."""
         raise NotImplementedError
 
-    def read(self, answer: Any) -> Any:
+    def read(self, response: Any) -> Any:
         """What it keeps of an answer."""
         raise NotImplementedError
 
@@ -87,15 +87,15 @@ class Watcher:
         kills = report.kills
         url = f"http://{self._soak.any_node()}/v1/{self.path}"
         params = {"index": str(since), "wait": WAIT} if since else {}
-        answer = await self._soak.client.get(url, params=params)
-        if answer.status_code != 200:
+        response = await self._soak.client.get(url, params=params)
+        if response.status_code != 200:
             await asyncio.sleep(0.05)
             return
-        report.answers += 1
-        self.index = int(answer.headers["x-consul-index"])
+        report.responses += 1
+        self.index = int(response.headers["x-consul-index"])
         if self.index < since:
             report.backwards.append(f"{self.path}: {since} then {self.index}")
-        shown = self.read(answer.json())
+        shown = self.read(response.json())
         if shown == self.shown and time.monotonic() - begun < 40 and kills == report.kills:
             report.needless += not self._soak.is_disturbed
         self.shown = shown
@@ -116,8 +116,8 @@ class ServiceWatcher(Watcher):
     def watches(self, service: str) -> bool:
         return service == self._service
 
-    def read(self, answer: Any) -> Any:
-        return {each["Service"]["ID"]: each["Service"]["Meta"]["v"] for each in answer}
+    def read(self, response: Any) -> Any:
+        return {each["Service"]["ID"]: each["Service"]["Meta"]["v"] for each in response}
 
 
 class TableWatcher(Watcher):
@@ -131,8 +131,8 @@ class TableWatcher(Watcher):
     def watches(self, service: str) -> bool:
         return True
 
-    def read(self, answer: Any) -> Any:
-        return answer
+    def read(self, response: Any) -> Any:
+        return response
 
 
 class Soak:
@@ -210,8 +210,8 @@ class Soak:
         while True:
             url = f"http://{self.any_node()}{path}"
             with contextlib.suppress(httpx2.HTTPError, OSError):
-                answer = await self.client.put(url, json=body, params={"node": "soak"}, timeout=5)
-                if answer.status_code == 200 or (answer.status_code == 404 and body is None):
+                response = await self.client.put(url, json=body, params={"node": "soak"}, timeout=5)
+                if response.status_code == 200 or (response.status_code == 404 and body is None):
                     return
             await asyncio.sleep(0.05)
 

@@ -44,8 +44,8 @@ async def test_the_same_id_at_every_server_at_once_is_as_many_instances(
     body = {"ID": "web", "Name": "web", "Port": 80, "Check": {"TTL": "1h", "Status": "passing"}}
 
     puts = (asyncio.to_thread(agents.put, node, "agent/service/register", body) for node in nodes)
-    for answer in await asyncio.gather(*puts):
-        assert answer.status_code == 200, answer.text
+    for response in await asyncio.gather(*puts):
+        assert response.status_code == 200, response.text
 
     for node in nodes:
         assert list(agents.get(node, "agent/services").json()) == ["web"]
@@ -92,9 +92,9 @@ def test_what_one_server_has_written_another_reads_consistently(
         body = {"Name": f"s-{number}", "Port": 80}
         assert agents.put(one, "agent/service/register", body).status_code == 200
         assert len(agents.get(one, f"health/service/s-{number}").json()) == 1
-        answer = agents.get(other, f"health/service/s-{number}?consistent")
-        assert len(answer.json()) == 1
-        assert answer.headers["x-consul-effective-consistency"] == "consistent"
+        response = agents.get(other, f"health/service/s-{number}?consistent")
+        assert len(response.json()) == 1
+        assert response.headers["x-consul-effective-consistency"] == "consistent"
 
 
 async def test_without_a_majority_reads_go_on_and_say_so(
@@ -109,9 +109,9 @@ async def test_without_a_majority_reads_go_on_and_say_so(
 
     eventually(lambda: agents.get(left, path).headers["x-consul-knownleader"] == "false")
 
-    answer = agents.get(left, path)
-    assert len(answer.json()) == 1
-    assert int(answer.headers["x-consul-lastcontact"]) > 0
+    response = agents.get(left, path)
+    assert len(response.json()) == 1
+    assert int(response.headers["x-consul-lastcontact"]) > 0
     begun = time.monotonic()
 
     read, written = await asyncio.gather(

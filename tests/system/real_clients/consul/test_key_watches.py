@@ -19,7 +19,7 @@ class Follower:
     def __init__(self, nodes: list[NodeProcess], path: str, begins: int) -> None:
         self.path = path
         self.shown: dict[str, str] = {}
-        self.answers = 0
+        self.responses = 0
         self._nodes = nodes[begins:] + nodes[:begins]
         self._index = 0
 
@@ -28,19 +28,19 @@ class Follower:
             while True:
                 url = f"http://{self._nodes[0].http}/v1/kv/{self.path}"
                 try:
-                    answer = await client.get(f"{url}index={self._index}&wait=5s")
+                    response = await client.get(f"{url}index={self._index}&wait=5s")
                 except httpx2.HTTPError:
                     self._nodes.append(self._nodes.pop(0))
                     await asyncio.sleep(0.02)
                     continue
-                if answer.status_code not in (200, 404):
+                if response.status_code not in (200, 404):
                     await asyncio.sleep(0.02)
                     continue
-                index = int(answer.headers["x-consul-index"])
+                index = int(response.headers["x-consul-index"])
                 assert index >= self._index, f"{self.path}: {self._index}, then {index}"
                 self._index = index
-                self.answers += 1
-                pairs: list[Any] = answer.json() if answer.status_code == 200 else []
+                self.responses += 1
+                pairs: list[Any] = response.json() if response.status_code == 200 else []
                 self.shown = {pair["Key"]: pair["Value"] for pair in pairs}
 
 
@@ -60,10 +60,10 @@ class Writer:
 
     async def state(self, client: httpx2.AsyncClient) -> dict[str, str]:
         """All keys, as of now."""
-        answer = await client.get(f"http://{self._nodes[0].http}/v1/kv/soak/?recurse&consistent")
-        if answer.status_code == 404:
+        response = await client.get(f"http://{self._nodes[0].http}/v1/kv/soak/?recurse&consistent")
+        if response.status_code == 404:
             return {}
-        return {pair["Key"]: pair["Value"] for pair in answer.raise_for_status().json()}
+        return {pair["Key"]: pair["Value"] for pair in response.raise_for_status().json()}
 
     async def _change(self, client: httpx2.AsyncClient) -> None:
         draw = self._draw
@@ -72,12 +72,12 @@ class Writer:
         with contextlib.suppress(httpx2.HTTPError):
             match draw.randrange(10):
                 case 0:
-                    answer = await client.delete(f"{url}{key}")
+                    response = await client.delete(f"{url}{key}")
                 case 1:
-                    answer = await client.delete(f"{url}{draw.choice(PREFIXES)}?recurse")
+                    response = await client.delete(f"{url}{draw.choice(PREFIXES)}?recurse")
                 case _:
-                    answer = await client.put(f"{url}{key}", content=b"%d" % self.changes)
-            self.changes += answer.status_code == 200
+                    response = await client.put(f"{url}{key}", content=b"%d" % self.changes)
+            self.changes += response.status_code == 200
 
 
 async def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
@@ -113,7 +113,7 @@ async def test_no_change_is_missed_and_no_index_goes_back_while_nodes_are_lost(
                 task.cancel()
             await asyncio.gather(writing, *running, return_exceptions=True)
         assert writer.changes > 100
-        assert min(each.answers for each in followers) > 10
+        assert min(each.responses for each in followers) > 10
     finally:
         cluster.stop()
 

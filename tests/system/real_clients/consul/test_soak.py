@@ -16,4 +16,4 @@ async def test_no_wake_up_is_lost_and_no_index_goes_back_when_leaders_are_killed
     assert report.backwards == []
     assert report.kills >= 1
     assert report.changes >= 20
-    assert report.needless <= report.answers // 50, report
+    assert report.needless <= report.responses // 50, report

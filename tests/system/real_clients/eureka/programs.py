@@ -30,9 +30,9 @@ class Client(Program):
         assert self.process.stdout is not None
         self.process.stdin.write(f"{line}\n")
         self.process.stdin.flush()
-        answer = self.process.stdout.readline()
-        assert answer, f"the client ended: {self.log()}"
-        return json.loads(answer)
+        response = self.process.stdout.readline()
+        assert response, f"the client ended: {self.log()}"
+        return json.loads(response)
 
     def see(self, app: str) -> dict[str, str]:
         """The instances of an application that it knows, and their statuses."""

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 
-answers = os.fdopen(os.dup(1), "w")
+responses = os.fdopen(os.dup(1), "w")
 os.dup2(2, 1)  # the client logs on the standard output
 
 from py_eureka_client.eureka_client import EurekaClient  # noqa: E402
@@ -53,20 +53,20 @@ async def main() -> None:
         match line.split():
             case ["see", name]:
                 found = client.applications.get_application(name).instances
-                answer: object = {one.instanceId: one.status for one in found}
+                response: object = {one.instanceId: one.status for one in found}
             case ["status", status]:
                 after_a_heartbeat()
-                answer = await client.status_update(status)
+                response = await client.status_update(status)
             case ["no-status"]:
                 after_a_heartbeat()
-                answer = await client.delete_status_override()
+                response = await client.delete_status_override()
             case ["call", name]:
-                answer = await client.do_service(name, "/metrics")
+                response = await client.do_service(name, "/metrics")
             case _:
                 after_a_heartbeat()
                 await client.stop()
                 return
-        print(json.dumps(answer), file=answers, flush=True)
+        print(json.dumps(response), file=responses, flush=True)
 
 
 asyncio.run(main())

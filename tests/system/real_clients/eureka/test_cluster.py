@@ -43,8 +43,8 @@ class Asked:
 
     def status(self, node: NodeProcess) -> list[str]:
         """Of the instance, and by an override."""
-        answer = self._client.get(f"http://{node.http}/eureka/{ONE}")
-        found = answer.json()["instance"] if answer.status_code == 200 else {}
+        response = self._client.get(f"http://{node.http}/eureka/{ONE}")
+        found = response.json()["instance"] if response.status_code == 200 else {}
         return [found.get("status", ""), found.get("overriddenstatus", "")]
 
 

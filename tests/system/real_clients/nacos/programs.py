@@ -35,9 +35,9 @@ class Client(Program):
 
     def say(self, line: str) -> set[int]:
         print(line, file=self.process.stdin, flush=True)
-        for answer in self.process.stdout:
-            if answer.startswith("ports"):
-                return set(map(int, re.findall(r"\d+", answer)))
+        for response in self.process.stdout:
+            if response.startswith("ports"):
+                return set(map(int, re.findall(r"\d+", response)))
         raise AssertionError(f"the client ended: {self.log()}")
 
     def sees(self, *ports: int, by: str = "see") -> None:

@@ -57,8 +57,8 @@ class Prometheus(Program):
         return [each for each in active if each["scrapePool"] == job]
 
     def _get(self, path: str) -> Any:
-        with urllib.request.urlopen(self._url + path, timeout=10) as answer:
-            return json.load(answer)["data"]
+        with urllib.request.urlopen(self._url + path, timeout=10) as response:
+            return json.load(response)["data"]
 
 
 class Scraped:

@@ -77,10 +77,10 @@ def test_no_request_fails_while_every_instance_is_replaced(
                 assert "Drained: seen by 1 of 1" in running[port].stop().err
                 stack.enter_context(_instance(world, registry.native, server, port))
 
-        answers = asyncio.run(_call_while(replace_all, registry.native))
+        responses = asyncio.run(_call_while(replace_all, registry.native))
 
-    assert answers.total() >= REQUESTS
-    assert set(answers) == {"200"}
+    assert responses.total() >= REQUESTS
+    assert set(responses) == {"200"}
 
 
 @contextmanager
@@ -97,23 +97,23 @@ def _instance(world: World, registry: str, server: str, port: int) -> Iterator[R
 
 async def _call_while(replace_all: Callable[[], None], registry: str) -> Counter[str]:
     """What became of the requests that were made during a change, and to the full number."""
-    answers = Counter[str]()
+    responses = Counter[str]()
     async with waypost.connect(registry, cache_dir=None) as client, httpx.AsyncClient() as http:
         web = client.service("web")
         await web.ready()
         change = asyncio.create_task(asyncio.to_thread(replace_all))
 
         async def call() -> None:
-            while not change.done() or answers.total() < REQUESTS:
+            while not change.done() or responses.total() < REQUESTS:
                 try:
                     async with web.call() as instance:
                         at = f"http://{instance.host}:{instance.port}/"
-                        answers[str((await http.get(at, timeout=30)).status_code)] += 1
+                        responses[str((await http.get(at, timeout=30)).status_code)] += 1
                 except (httpx.HTTPError, waypost.WaypostError) as error:
-                    answers[repr(error)] += 1
+                    responses[repr(error)] += 1
 
         await asyncio.gather(change, *(call() for _ in range(AT_A_TIME)))
-    return answers
+    return responses
 
 
 def _free_port() -> int:

@@ -105,9 +105,9 @@ class Server:
         self.http.close()
 
     def ask(self, method: str, path: str, **request: Any) -> Any:
-        answer = self.http.request(method, path, **request)
-        assert answer.is_success or answer.status_code == 404, answer.text
-        return answer.json() if answer.is_success and answer.text.startswith("{") else {}
+        response = self.http.request(method, path, **request)
+        assert response.is_success or response.status_code == 404, response.text
+        return response.json() if response.is_success and response.text.startswith("{") else {}
 
 
 class Waypost(Server):

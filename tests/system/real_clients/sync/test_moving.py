@@ -59,8 +59,8 @@ class Service(threading.Thread):
                 for port in ports:
                     with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
                         connection.request("GET", "/")
-                        with connection.getresponse() as answer:
-                            assert answer.reason == self.name
+                        with connection.getresponse() as response:
+                            assert response.reason == self.name
             except Exception as error:
                 self.failures.append(f"{self.name}: {error!r}")
             self.rounds += 1

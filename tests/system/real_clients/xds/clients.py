@@ -109,8 +109,8 @@ class _Envoy(Program):
         """Make so many requests, one after the other."""
         heard: Heard = {}
         for _ in range(count):
-            answer = self._get(f"http://{self.address}/")
-            heard[answer] = heard.get(answer, 0) + 1
+            response = self._get(f"http://{self.address}/")
+            heard[response] = heard.get(response, 0) + 1
         return heard
 
     def ask_admin(self, path: str) -> str:
@@ -124,8 +124,8 @@ class _Envoy(Program):
     @staticmethod
     def _get(url: str) -> str:
         try:
-            with urllib.request.urlopen(url, timeout=5) as answer:
-                return str(answer.read().decode())
+            with urllib.request.urlopen(url, timeout=5) as response:
+                return str(response.read().decode())
         except urllib.error.HTTPError as error:
             with error:
                 return f"{error.code}: {error.read().decode()}"

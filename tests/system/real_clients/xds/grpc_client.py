@@ -16,10 +16,10 @@ def main() -> None:
             heard: dict[str, int] = {}
             for _ in range(int(line)):
                 try:
-                    answer = who(b"", timeout=5).decode()
+                    response = who(b"", timeout=5).decode()
                 except grpc.RpcError as error:
-                    answer = f"{error.code().name}: {error.details()}"
-                heard[answer] = heard.get(answer, 0) + 1
+                    response = f"{error.code().name}: {error.details()}"
+                heard[response] = heard.get(response, 0) + 1
             print(json.dumps(heard), flush=True)
 
 

@@ -13,8 +13,8 @@ class Provider:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        answer = name.encode()
-        who = grpc.unary_unary_rpc_method_handler(lambda _request, _context: answer)
+        response = name.encode()
+        who = grpc.unary_unary_rpc_method_handler(lambda _request, _context: response)
         self._grpc = grpc.server(ThreadPoolExecutor(2))
         self._grpc.add_generic_rpc_handlers(
             (grpc.method_handlers_generic_handler("test.Echo", {"Who": who}),)
@@ -27,9 +27,9 @@ class Provider:
 
             def do_GET(self) -> None:
                 self.send_response(200)
-                self.send_header("content-length", str(len(answer)))
+                self.send_header("content-length", str(len(response)))
                 self.end_headers()
-                self.wfile.write(answer)
+                self.wfile.write(response)
 
             def log_message(self, format: str, *args: object) -> None:
                 pass

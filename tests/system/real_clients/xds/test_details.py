@@ -138,7 +138,7 @@ def test_grpc_passes_through_envoy_as_it_is(node: Node, tmp_path: Path) -> None:
     with Envoy(tmp_path / "envoy", node.xds, "orders", "DELTA_GRPC") as envoy:
         program = Path(__file__).parent / "grpc_client.py"
 
-        def answer() -> str:
+        def respond() -> str:
             return subprocess.run(
                 [sys.executable, str(program), envoy.address],
                 input="1\n",
@@ -147,7 +147,7 @@ def test_grpc_passes_through_envoy_as_it_is(node: Node, tmp_path: Path) -> None:
                 check=True,
             ).stdout
 
-        eventually(lambda: answer() == '{"a": 1}\n', envoy.log)
+        eventually(lambda: respond() == '{"a": 1}\n', envoy.log)
 
 
 def test_the_configuration_of_the_page_is_a_working_one(node: Node, tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ def test_it_follows_a_service_through_its_life_and_the_loss_of_the_leader(
     nodes = [node.xds for node in cluster.nodes.values()]
     with CALLERS[kind](tmp_path / "client", nodes) as caller:
 
-        def answers(names: str, *, none_fails: bool = True) -> None:
+        def expect_responses(names: str, *, none_fails: bool = True) -> None:
             heard: dict[str, int] = {}
 
             def is_so() -> bool:
@@ -70,31 +70,31 @@ def test_it_follows_a_service_through_its_life_and_the_loss_of_the_leader(
 
             eventually(is_so, lambda: f"{names}: {heard}\n{caller.log()}")
 
-        answers("ab", none_fails=False)
+        expect_responses("ab", none_fails=False)
 
         api.say(SERVICE, "a", "critical")
-        answers("b")
+        expect_responses("b")
         api.say(SERVICE, "a", "passing")
-        answers("ab")
+        expect_responses("ab")
 
         api.say(SERVICE, "a", "draining")
-        answers("b")
+        expect_responses("b")
         api.deregister(SERVICE, "a")
-        answers("b")
+        expect_responses("b")
         register("a")
-        answers("ab")
+        expect_responses("ab")
 
         api.deregister(SERVICE, "a")
         api.deregister(SERVICE, "b")
         eventually(lambda: not set(caller.call(3)) & set("ab"), caller.log)
         register("b")
-        answers("b", none_fails=False)
+        expect_responses("b", none_fails=False)
 
         leader = asyncio.run(cluster.leader())
         leader.kill()
         assert set(caller.call(20)) == {"b"}
         register("c")
-        answers("bc")
+        expect_responses("bc")
 
         counted = [api.metric(node, "waypost_xds_refused_total") for node in cluster.running]
         assert counted == [0, 0], caller.log()

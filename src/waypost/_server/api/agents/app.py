@@ -12,7 +12,7 @@ import msgspec
 from starlette.requests import Request
 
 from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.http_server.app import Answer, Handler, HttpApi, WholeAnswer
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.registry.views.interface import ReadView
@@ -33,7 +33,7 @@ _T = TypeVar("_T")
 class DirectoryApi(HttpApi[Route[Handler]]):
     """A door whose handlers are its own methods, not yet bound, so that a copy can use them."""
 
-    preflight = WholeAnswer(204, _CORS, b"")
+    preflight = BufferedResponse(204, _CORS, b"")
 
     def __init__(
         self, router: Router[Route[Handler]], reads: ReadView, directory: AgentDirectory
@@ -49,39 +49,39 @@ class DirectoryApi(HttpApi[Route[Handler]]):
 
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
-    ) -> Answer:
+    ) -> AsgiResponse:
         return await route.handler(self, request, **parameters)
 
     def unknown_route(self, path: str) -> UnknownRoute:
         served = ", ".join(self.router.resources)
         return UnknownRoute(f"nothing is served at {path[:200]!r}: there are {served}")
 
-    def error_answer(self, error: Exception) -> Answer:
+    def error_response(self, error: Exception) -> AsgiResponse:
         if not isinstance(error, WaypostError):
             error = WaypostError("the server failed at this request, and logged why")
         status = status_of(error)
-        return json_answer(self.error_body(status, error.message), status, headers_of(error))
+        return json_response(self.error_body(status, error.message), status, headers_of(error))
 
     def error_body(self, status: int, message: str) -> object:  # noqa: ARG002
         """An error in the form of this API."""
         return {"error": message}
 
 
-def json_answer(
+def json_response(
     value: object, status: int = 200, headers: Mapping[str, str] | None = None
-) -> WholeAnswer:
+) -> BufferedResponse:
     more = [(name.encode(), text.encode()) for name, text in (headers or {}).items()]
-    return WholeAnswer.of(msgspec.json.encode(value), status, JSON.encode(), [*_CORS, *more])
+    return BufferedResponse.of(msgspec.json.encode(value), status, JSON.encode(), [*_CORS, *more])
 
 
-def document(request: Request, value: object, media_type: str = JSON) -> WholeAnswer:
+def document(request: Request, value: object, media_type: str = JSON) -> BufferedResponse:
     """Answer a GET.  The specifications suggest an hour of caching, which would list the dead."""
     body = msgspec.json.encode(value)
     tag = f'"{sha256(body).hexdigest()[:24]}"'
     headers = [*_CORS, (b"cache-control", b"no-cache"), (b"etag", tag.encode())]
     if tag in request.headers.get("if-none-match", ""):
-        return WholeAnswer(304, headers, b"")
-    return WholeAnswer.of(body, 200, media_type.encode(), headers)
+        return BufferedResponse(304, headers, b"")
+    return BufferedResponse.of(body, 200, media_type.encode(), headers)
 
 
 def origin_of(request: Request) -> str:

@@ -16,7 +16,7 @@ from waypost._server.api.agents.app import (
     DirectoryApi,
     cursor_at,
     document,
-    json_answer,
+    json_response,
     origin_of,
     page_size,
     position_of,
@@ -24,7 +24,7 @@ from waypost._server.api.agents.app import (
 from waypost._server.api.agents.ard_queries import ArdQuery, read_filter, values_at
 from waypost._server.api.agents.cards import Card, ard_entry
 from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.http_server.app import Answer, Handler
+from waypost._server.api.http_server.app import AsgiResponse, Handler
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import query_pairs, read_body, read_number
 from waypost._server.api.http_server.router import Route, Router, with_heads
@@ -103,15 +103,15 @@ class ArdApi(DirectoryApi):
         entries = [msgspec.Raw(msgspec.json.encode(each)) async for each in self._entries(request)]
         return [*entries, own]
 
-    async def _manifest(self, request: Request) -> Answer:
+    async def _manifest(self, request: Request) -> AsgiResponse:
         return document(request, {"entries": await self._published(request)})
 
-    async def _catalog(self, request: Request) -> Answer:
+    async def _catalog(self, request: Request) -> AsgiResponse:
         host, entries = {"displayName": self.directory.domain}, await self._published(request)
         catalog = {"specVersion": "0.9", "host": host, "entries": entries}
         return document(request, catalog, "application/ai-catalog+json")
 
-    async def _search(self, request: Request) -> Answer:
+    async def _search(self, request: Request) -> AsgiResponse:
         asked, source = await _read(request, _Search), origin_of(request)
         if not (asked.query.text or "").strip():
             raise Invalid("query.text: say in words what you look for", field="query.text")
@@ -121,9 +121,9 @@ class ArdApi(DirectoryApi):
             if (score := asked.query.score(entry))
         }
         size = 10 if asked.page_size is None else asked.page_size
-        return json_answer(_paged("results", found, size, asked.page_token))
+        return json_response(_paged("results", found, size, asked.page_token))
 
-    async def _explore(self, request: Request) -> Answer:
+    async def _explore(self, request: Request) -> AsgiResponse:
         asked = await _read(request, _Exploration)
         counts = {facet.field: Counter[str]() for facet in asked.result_type.facets}
         async for entry in self._entries(request):
@@ -131,9 +131,9 @@ class ArdApi(DirectoryApi):
                 for field, counted in counts.items():
                     counted.update(sorted(set(values_at(entry, field))))
         facets = {f.field: _buckets(f, counts[f.field]) for f in asked.result_type.facets}
-        return json_answer({"resultType": "facets", "facets": facets})
+        return json_response({"resultType": "facets", "facets": facets})
 
-    async def _list(self, request: Request) -> Answer:
+    async def _list(self, request: Request) -> AsgiResponse:
         asked = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
         size = read_number("pageSize", asked.get("pageSize", "20"))
         is_wanted = read_filter(asked.get("filter", ""))
@@ -151,7 +151,7 @@ class ArdApi(DirectoryApi):
         page = _paged("items", found, size, asked.get("pageToken"), descends=descends)
         return document(request, page | {"total": len(found)})
 
-    async def _one(self, request: Request, identifier: str) -> Answer:
+    async def _one(self, request: Request, identifier: str) -> AsgiResponse:
         if not identifier.startswith("urn:"):
             raise Invalid("identifier: write it as urn:air:example.com:clock", field="identifier")
         found = [each async for each in self._entries(request) if each["identifier"] == identifier]

@@ -9,7 +9,7 @@ from waypost._server.api.agents.cards import SERVER_CARD, agent_card, server_car
 from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.listings import Listing
 from waypost._server.api.agents.mcp_registry_api import NAME_PATTERN
-from waypost._server.api.http_server.app import Answer, Handler
+from waypost._server.api.http_server.app import AsgiResponse, Handler
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.registry.views.interface import ReadView
@@ -36,10 +36,12 @@ class CardsApi(DirectoryApi):
         """Use JSON-RPC, so that an SDK that mistakes the registry for a server shows the error."""
         return JsonRpc().failure(message)
 
-    async def _server_card(self, request: Request, name: str, version: str = "latest") -> Answer:
+    async def _server_card(
+        self, request: Request, name: str, version: str = "latest"
+    ) -> AsgiResponse:
         return document(request, server_card(await self._find("mcp", name, version)), SERVER_CARD)
 
-    async def _agent_card(self, request: Request, agent: str) -> Answer:
+    async def _agent_card(self, request: Request, agent: str) -> AsgiResponse:
         return document(request, agent_card(await self._find("a2a", agent.lower(), "latest")))
 
     async def _find(self, protocol: AgentProtocol, name: str, version: str) -> Listing:

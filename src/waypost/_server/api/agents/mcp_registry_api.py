@@ -13,7 +13,7 @@ from waypost._server.api.agents.app import (
     DirectoryApi,
     cursor_at,
     document,
-    json_answer,
+    json_response,
     page_size,
     position_of,
     read_time_ms,
@@ -21,7 +21,7 @@ from waypost._server.api.agents.app import (
 from waypost._server.api.agents.cards import Card, server_json
 from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.listings import AgentReplica, Listing
-from waypost._server.api.http_server.app import Answer, Handler
+from waypost._server.api.http_server.app import AsgiResponse, Handler
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import query_pairs, read_number
 from waypost._server.api.http_server.router import Route, Router, with_heads
@@ -90,7 +90,7 @@ class McpRegistryApi(DirectoryApi):
         routes = [Route(verb, v + path, do) for v in ("/v0.1", "/v0") for verb, path, do in paths]
         super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), reads, directory)
 
-    async def _list(self, request: Request) -> Answer:
+    async def _list(self, request: Request) -> AsgiResponse:
         asked = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
         limit = page_size("limit", read_number("limit", asked.get("limit", "30")))
         since_ms, after = 0, ("", "")
@@ -112,10 +112,10 @@ class McpRegistryApi(DirectoryApi):
         more = {"nextCursor": cursor_at(page[-1].position)} if len(found) > limit else {}
         return _page(request, page, more)
 
-    async def _versions(self, request: Request, name: str) -> Answer:
+    async def _versions(self, request: Request, name: str) -> AsgiResponse:
         return _page(request, await self._find(request, name, ""), {})
 
-    async def _one(self, request: Request, name: str, version: str = "latest") -> Answer:
+    async def _one(self, request: Request, name: str, version: str = "latest") -> AsgiResponse:
         found = await self._find(request, name, version)
         return document(request, found[0].response())
 
@@ -128,15 +128,15 @@ class McpRegistryApi(DirectoryApi):
             raise UnknownRoute("Server not found")  # the specification's words
         return found
 
-    async def _refuse(self, _request: Request, **_: str) -> Answer:
+    async def _refuse(self, _request: Request, **_: str) -> AsgiResponse:
         said = "this registry lists the servers that run: register yours with mcp=, or with --mcp"
-        return json_answer({"error": said}, 501)
+        return json_response({"error": said}, 501)
 
 
 def _includes_deleted(request: Request) -> bool:
     return request.query_params.get("include_deleted", "").lower() in ("true", "1")
 
 
-def _page(request: Request, versions: list[_ServerVersion], more: dict[str, str]) -> Answer:
+def _page(request: Request, versions: list[_ServerVersion], more: dict[str, str]) -> AsgiResponse:
     servers = [each.response() for each in versions]
     return document(request, {"servers": servers, "metadata": {"count": len(servers), **more}})

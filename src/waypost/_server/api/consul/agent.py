@@ -52,7 +52,7 @@ from waypost._server.api.consul.names import (
     service_id_of,
     service_of,
 )
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
@@ -164,7 +164,7 @@ def _node_of_call(call: Call) -> str:
 # What is read
 
 
-async def self_(call: Call) -> WholeAnswer:
+async def self_(call: Call) -> BufferedResponse:
     """Describe the agent: its node, and this server."""
     agent, state = Agent(call), call.state
     shown = agent.nodes.shown(agent.node, agent.address)
@@ -204,17 +204,17 @@ async def self_(call: Call) -> WholeAnswer:
     )
 
 
-async def members(call: Call) -> WholeAnswer:
+async def members(call: Call) -> BufferedResponse:
     state = call.state
     return call.plain([_member(*server, state.datacenter) for server in state.servers()])
 
 
-async def version(call: Call) -> WholeAnswer:
+async def version(call: Call) -> BufferedResponse:
     """Tell the version of Consul that this door behaves like."""
     return call.plain({"SHA": "", "BuildDate": _EPOCH, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
 
 
-async def services(call: Call) -> WholeAnswer:
+async def services(call: Call) -> BufferedResponse:
     """What is on the node, by id."""
     test = call.filter(SERVICE_FIELDS)
     view = call.view()
@@ -222,7 +222,7 @@ async def services(call: Call) -> WholeAnswer:
     return call.plain({each["ID"]: each for each in found if test is None or test(each)})
 
 
-async def checks(call: Call) -> WholeAnswer:
+async def checks(call: Call) -> BufferedResponse:
     """The checks of what is on the node, and of the node, by id."""
     test = call.filter(CHECK_FIELDS)
     agent, view = Agent(call), call.view()
@@ -233,7 +233,7 @@ async def checks(call: Call) -> WholeAnswer:
     return call.plain({each["CheckID"]: each for each in found if test is None or test(each)})
 
 
-async def service(call: Call) -> WholeAnswer:
+async def service(call: Call) -> BufferedResponse:
     """Show one service of the node; with ``hash``, wait until it differs from that."""
     agent = Agent(call)
     record = agent.find(call.rest)
@@ -254,7 +254,7 @@ async def service(call: Call) -> WholeAnswer:
     return call.plain(shown, headers=headers)
 
 
-async def health_by_id(call: Call) -> WholeAnswer:
+async def health_by_id(call: Call) -> BufferedResponse:
     """Tell the health of a service on the node: as a status, a word or JSON."""
     record = Agent(call).find(call.rest)
     if record is None:
@@ -265,7 +265,7 @@ async def health_by_id(call: Call) -> WholeAnswer:
     return _told(call, _CODES[status], status, shown)
 
 
-async def health_by_name(call: Call) -> WholeAnswer:
+async def health_by_name(call: Call) -> BufferedResponse:
     """Tell the health of a service on the node by its worst instance there."""
     records = Agent(call).named(call.rest)
     if not records:
@@ -312,22 +312,22 @@ def _aggregated(call: Call, record: Record) -> dict[str, Any]:
     }
 
 
-def _told(call: Call, code: int, reason: str, shown: Any) -> WholeAnswer:
+def _told(call: Call, code: int, reason: str, shown: Any) -> BufferedResponse:
     wants_text = call.query.one("format") == "text" or call.query.headers.get(
         "accept", ""
     ).startswith("text/plain")
     headers = [(b"x-consul-reason", reason.encode("latin-1", "replace"))]
     if wants_text:
-        return WholeAnswer.of(reason.encode(), code, PLAIN, headers)
+        return BufferedResponse.of(reason.encode(), code, PLAIN, headers)
     return call.plain(shown, code, headers)
 
 
-async def leader(call: Call) -> WholeAnswer:
+async def leader(call: Call) -> BufferedResponse:
     """The address of the leader; empty while there is none."""
     return call.plain(dict(call.state.servers()).get(call.reads.leader, ""))
 
 
-async def peers(call: Call) -> WholeAnswer:
+async def peers(call: Call) -> BufferedResponse:
     """The addresses of all servers."""
     return call.plain([address for _, address in call.state.servers()])
 
@@ -335,7 +335,7 @@ async def peers(call: Call) -> WholeAnswer:
 # What changes a service or the node
 
 
-async def register_service(call: Call) -> WholeAnswer:
+async def register_service(call: Call) -> BufferedResponse:
     """Register a service on the node, or replace it; its checks keep their status."""
     want = wanted(await call.body(ServiceForm))
     agent = Agent(call)
@@ -366,10 +366,10 @@ async def register_service(call: Call) -> WholeAnswer:
     if moved is not None and moved.instance.service != want.service:
         commands.append(Deregister(moved.instance.service, moved.instance.id))
     await call.write(commands, may_be_gone=True)
-    return WholeAnswer.of()
+    return BufferedResponse.of()
 
 
-async def deregister_service(call: Call) -> WholeAnswer:
+async def deregister_service(call: Call) -> BufferedResponse:
     """Remove a service from the node, and its checks with it."""
     agent = Agent(call)
     record = await _certain_record(call, agent, call.rest)
@@ -378,10 +378,10 @@ async def deregister_service(call: Call) -> WholeAnswer:
     if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
         commands.append(DropNode(agent.node))
     await call.write(commands, may_be_gone=True)
-    return WholeAnswer.of()
+    return BufferedResponse.of()
 
 
-async def service_maintenance(call: Call) -> WholeAnswer:
+async def service_maintenance(call: Call) -> BufferedResponse:
     """Take a service out of use, or back into it."""
     is_on, reason = _enable(call, "service")
     if not call.rest:
@@ -392,7 +392,7 @@ async def service_maintenance(call: Call) -> WholeAnswer:
     if is_on:
         check = Check(id=check_id, name="Service Maintenance Mode", kind="manual", notes=reason)
         await call.write([PutCheck(instance.service, instance.id, "", check, "critical")])
-        return WholeAnswer.of()
+        return BufferedResponse.of()
     commands: list[Command] = []
     held = call.reads.catalog.checks.own((instance.service, instance.id))
     if any(state.check.id == check_id for state in held):
@@ -400,10 +400,10 @@ async def service_maintenance(call: Call) -> WholeAnswer:
     if record.health == "draining":  # draining is shown as maintenance, so this ends it
         commands.append(SetHealth(instance.service, instance.id, "passing"))
     await call.write(commands)
-    return WholeAnswer.of()
+    return BufferedResponse.of()
 
 
-async def node_maintenance(call: Call) -> WholeAnswer:
+async def node_maintenance(call: Call) -> BufferedResponse:
     """Take all that is on the node out of use, or back into it."""
     is_on, reason = _enable(call, "node")
     agent = Agent(call)
@@ -417,7 +417,7 @@ async def node_maintenance(call: Call) -> WholeAnswer:
         for state in call.reads.catalog.checks.of_node(agent.node)
     ):
         await call.write([DropCheck("", "", agent.node, NODE_MAINTENANCE)])
-    return WholeAnswer.of()
+    return BufferedResponse.of()
 
 
 async def _certain_record(call: Call, agent: Agent, service_id: str) -> Record:
@@ -526,7 +526,7 @@ class UpdateForm(msgspec.Struct):
     output: str = ""
 
 
-async def register_check(call: Call) -> WholeAnswer:
+async def register_check(call: Call) -> BufferedResponse:
     """Give a check to a service of the node, or to the node."""
     form = await call.body(CheckForm)
     if not form.name:
@@ -548,28 +548,28 @@ async def register_check(call: Call) -> WholeAnswer:
         commands.append(PutNode(NodeEntry(node, agent.address)))
     commands += put_check(agent.find_check(check_id), (service, instance_id, node), check, form)
     await call.write(commands)
-    return WholeAnswer.of()
+    return BufferedResponse.of()
 
 
-async def deregister_check(call: Call) -> WholeAnswer:
+async def deregister_check(call: Call) -> BufferedResponse:
     state = await _certain_check(call, Agent(call))
     await call.write([DropCheck(state.service, state.id, state.node, state.check.id)])
-    return WholeAnswer.of()
+    return BufferedResponse.of()
 
 
-async def pass_check(call: Call) -> WholeAnswer:
+async def pass_check(call: Call) -> BufferedResponse:
     return await _report(call, "passing", call.query.one("note"))
 
 
-async def warn_check(call: Call) -> WholeAnswer:
+async def warn_check(call: Call) -> BufferedResponse:
     return await _report(call, "warning", call.query.one("note"))
 
 
-async def fail_check(call: Call) -> WholeAnswer:
+async def fail_check(call: Call) -> BufferedResponse:
     return await _report(call, "critical", call.query.one("note"))
 
 
-async def update_check(call: Call) -> WholeAnswer:
+async def update_check(call: Call) -> BufferedResponse:
     """Set the status of a check."""
     form = await call.body(UpdateForm)
     if form.status not in ("passing", "warning", "critical"):
@@ -591,7 +591,7 @@ async def _certain_check(call: Call, agent: Agent) -> CheckState:
     return state
 
 
-async def _report(call: Call, status: CheckStatus, output: str) -> WholeAnswer:
+async def _report(call: Call, status: CheckStatus, output: str) -> BufferedResponse:
     await call.registry.require_majority()  # otherwise a new check might be unknown here
     state = await _certain_check(call, Agent(call))
     if state.check.kind != "ttl":
@@ -599,4 +599,4 @@ async def _report(call: Call, status: CheckStatus, output: str) -> WholeAnswer:
     await call.registry.report_check(
         state.service, state.id, state.check.id, status, output, node=state.node
     )
-    return WholeAnswer.of()
+    return BufferedResponse.of()

@@ -14,12 +14,12 @@ from waypost._server.api.consul.blocking_queries import (
     service_index,
 )
 from waypost._server.api.consul.call import JSON, Call, Handler, read_headers
-from waypost._server.api.consul.errors import ConsulError, MethodNotAllowed, error_answer
+from waypost._server.api.consul.errors import ConsulError, MethodNotAllowed, error_response
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.routes import ROUTES, redirected
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.consul.unsupported import why_absent
-from waypost._server.api.http_server.app import Answer, HttpApi, WholeAnswer
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, HttpApi
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
@@ -54,7 +54,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
         seen.state = self.state.seen_by(reads)
         return seen
 
-    def at_once(self, scope: Scope) -> WholeAnswer | None:
+    def at_once(self, scope: Scope) -> BufferedResponse | None:
         """Answer what is asked most: a known service, without further conditions."""
         path: str = scope["path"]
         if (
@@ -70,7 +70,7 @@ class ConsulApi(HttpApi[Route[Handler]]):
             return None
         body = self.state.entries(name, is_passing=is_passing)
         headers = read_headers(reads, service_index(reads.catalog, name))
-        return WholeAnswer(200, [*headers, (b"content-type", JSON)], body)
+        return BufferedResponse(200, [*headers, (b"content-type", JSON)], body)
 
     def close(self) -> None:
         """Answer every blocking query now."""
@@ -82,13 +82,13 @@ class ConsulApi(HttpApi[Route[Handler]]):
         path: str = scope["path"]
         return path.removeprefix(PREFIX)
 
-    async def perform(self, request: Request) -> Answer:
+    async def perform(self, request: Request) -> AsgiResponse:
         """Send a client to the clean form of its path, or answer it."""
         return redirected(request.scope) or await super().perform(request)
 
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
-    ) -> Answer:
+    ) -> AsgiResponse:
         """Call the handler of an operation."""
         scope = request.scope
         headers = {
@@ -116,17 +116,17 @@ class ConsulApi(HttpApi[Route[Handler]]):
         self.state.sites[datacenter].reads.require_fresh()
         return self.state.sites[datacenter]
 
-    def other_method(self, method: str, allowed: Iterable[str]) -> Answer:
+    def other_method(self, method: str, allowed: Iterable[str]) -> AsgiResponse:
         """Answer OPTIONS with the methods of a path, and refuse any other method."""
         allow = ",".join(("OPTIONS", *allowed))
         if method == "OPTIONS":
-            return WholeAnswer.of(headers=[(b"allow", allow.encode())])
+            return BufferedResponse.of(headers=[(b"allow", allow.encode())])
         raise MethodNotAllowed(method, allow)
 
     def unknown_route(self, path: str) -> ConsulError:
         """Say why it is not served."""
         return why_absent(path)
 
-    def error_answer(self, error: Exception) -> Answer:
+    def error_response(self, error: Exception) -> AsgiResponse:
         """Tell an error in Consul's words."""
-        return error_answer(error)
+        return error_response(error)

@@ -22,7 +22,13 @@ from waypost._server.api.consul.errors import ConsulError, NoLeader
 from waypost._server.api.consul.filters import Test, parse
 from waypost._server.api.consul.query import ConsulQuery
 from waypost._server.api.consul.state import ConsulState
-from waypost._server.api.http_server.app import Answer, Header, Headers, LongAnswer, WholeAnswer
+from waypost._server.api.http_server.app import (
+    AsgiResponse,
+    BufferedResponse,
+    ChunkedResponse,
+    Header,
+    Headers,
+)
 from waypost._server.api.http_server.requests import read_body, sender_of
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.services import NodeRegistry
@@ -201,30 +207,32 @@ class Call:
         expression = self.query.one("filter")
         return parse(expression, fields) if expression.strip() else None
 
-    def reply(self, value: Any, index: Revision) -> WholeAnswer:
+    def reply(self, value: Any, index: Revision) -> BufferedResponse:
         """Answer a read."""
         return self.plain(value, headers=self.headers(index))
 
     async def reply_kept(
         self, name: str, table: Table, index: Revision, make: Callable[[], Awaitable[list[bytes]]]
-    ) -> Answer:
+    ) -> AsgiResponse:
         """Answer a read of a whole table; ``make`` makes its JSON if none is cached."""
         is_own = self.query.is_narrowed or "filter" in self.query
         parts = await (make() if is_own else self.state.kept(name, table, make))
         if self.query.is_pretty:
             return self.reply(msgspec.Raw(b"".join(parts)), index)
-        return LongAnswer(parts, JSON, self.headers(index))
+        return ChunkedResponse(parts, JSON, self.headers(index))
 
     def headers(self, index: Revision) -> Headers:
         """What a read says of itself."""
         return read_headers(self.reads, index, self.query, self._age_ms)
 
-    def plain(self, value: Any, status: int = 200, headers: Iterable[Header] = ()) -> WholeAnswer:
+    def plain(
+        self, value: Any, status: int = 200, headers: Iterable[Header] = ()
+    ) -> BufferedResponse:
         """Answer with a value that has no index: of the agent, of the node, or of a write."""
         body = encode_json(value)
         if self.query.is_pretty:
             body = msgspec.json.format(body, indent=4) + b"\n"
-        return WholeAnswer.of(body, status, JSON, headers)
+        return BufferedResponse.of(body, status, JSON, headers)
 
 
 def read_headers(
@@ -255,7 +263,7 @@ def read_headers(
     ]
 
 
-Handler = Callable[[Call], Awaitable[Answer]]
+Handler = Callable[[Call], Awaitable[AsgiResponse]]
 
 
 def is_here(caller: str) -> bool:

@@ -39,7 +39,7 @@ from waypost._server.api.consul.filters import (
     wanted_meta,
 )
 from waypost._server.api.consul.names import listed_name, service_of
-from waypost._server.api.http_server.app import Answer, WholeAnswer
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
 from waypost._server.registry.chunking import in_pieces, json_array
 from waypost._server.registry.reads.own_service import OWN_SERVICE
@@ -48,11 +48,11 @@ from waypost.errors import Invalid
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 
-async def datacenters(call: Call) -> WholeAnswer:
+async def datacenters(call: Call) -> BufferedResponse:
     return call.plain([call.state.datacenter, *call.state.sites])
 
 
-async def services(call: Call) -> Answer:
+async def services(call: Call) -> AsgiResponse:
     """All services, each with all its tags."""
     test = call.filter(FLAT_FIELDS)
     meta = wanted_meta(call.query)
@@ -77,7 +77,7 @@ async def services(call: Call) -> Answer:
     return call.reply(dict(sorted(listed.items())), index)
 
 
-async def service(call: Call) -> WholeAnswer:
+async def service(call: Call) -> BufferedResponse:
     """The instances of a service, each in one with its node."""
     if not call.rest:
         raise ConsulError(400, "Missing service name")
@@ -88,7 +88,7 @@ async def service(call: Call) -> WholeAnswer:
     return call.reply(chosen_flat(call.query, entries, test), index)
 
 
-async def nodes(call: Call) -> Answer:
+async def nodes(call: Call) -> AsgiResponse:
     test = call.filter(NODE_FIELDS)
     index = await call.read_digests(call.state.nodes)
 
@@ -104,7 +104,7 @@ async def nodes(call: Call) -> Answer:
     return await call.reply_kept("nodes", call.state.nodes, index, make)
 
 
-async def node(call: Call) -> WholeAnswer:
+async def node(call: Call) -> BufferedResponse:
     """One node and the services on it, by id; null for an unknown one."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)
@@ -115,7 +115,7 @@ async def node(call: Call) -> WholeAnswer:
     return call.reply({"Node": found[0], "Services": shown}, index)
 
 
-async def node_services(call: Call) -> WholeAnswer:
+async def node_services(call: Call) -> BufferedResponse:
     """One node and the services on it, as a list."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)
@@ -171,7 +171,7 @@ def is_uuid(text: str) -> bool:
     return _UUID.fullmatch(text) is not None
 
 
-async def register(call: Call) -> WholeAnswer:
+async def register(call: Call) -> BufferedResponse:
     """Register a node, and with it a service and checks."""
     form = await call.body(RegisterForm)
     call.check_datacenter(form.datacenter)
@@ -200,7 +200,7 @@ async def register(call: Call) -> WholeAnswer:
     return call.plain(True)
 
 
-async def deregister(call: Call) -> WholeAnswer:
+async def deregister(call: Call) -> BufferedResponse:
     """Remove a service, a check, or a node with all that is on it; repeating it is no error."""
     form = await call.body(DeregisterForm)
     call.check_datacenter(form.datacenter)

@@ -5,7 +5,7 @@ Clients read both: the status for what to do, and some the text for why.
 
 from typing import Final
 
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.api.http_server.errors import (
     BodyTooLarge,
     BodyTooSlow,
@@ -73,15 +73,15 @@ class NoLeader(Unavailable):
     """There is no leader, and the read demanded one: ``?stale`` would have been answered."""
 
 
-def error_answer(error: Exception) -> WholeAnswer:
+def error_response(error: Exception) -> BufferedResponse:
     """Answer with an error."""
     if isinstance(error, ConsulError):
         headers = (
             [(b"allow", error.allowed.encode())] if isinstance(error, MethodNotAllowed) else []
         )
-        return WholeAnswer.of(error.message.encode(), error.status, PLAIN, headers)
+        return BufferedResponse.of(error.message.encode(), error.status, PLAIN, headers)
     if isinstance(error, WaypostError):
         status = next((_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES), 500)
         headers = [(name.encode(), value.encode()) for name, value in headers_of(error).items()]
-        return WholeAnswer.of(error.message.encode(), status, PLAIN, headers)
-    return WholeAnswer.of(b"internal error: the log of this node says more", 500, PLAIN)
+        return BufferedResponse.of(error.message.encode(), status, PLAIN, headers)
+    return BufferedResponse.of(b"internal error: the log of this node says more", 500, PLAIN)

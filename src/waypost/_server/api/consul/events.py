@@ -15,7 +15,7 @@ from waypost._protocol.commands import FireEvent
 from waypost._server.api.consul.blocking_queries import EventsTopic
 from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.catalog.tables.events import UserEvent
 
 
@@ -32,7 +32,7 @@ class EventView(msgspec.Struct, rename="pascal", frozen=True):
     l_time: int = msgspec.field(name="LTime")
 
 
-async def fire(call: Call) -> WholeAnswer:
+async def fire(call: Call) -> BufferedResponse:
     """Fire an event."""
     call.check_datacenter()
     if not call.rest:
@@ -60,7 +60,7 @@ async def fire(call: Call) -> WholeAnswer:
     return call.plain(shown)
 
 
-async def listing(call: Call) -> WholeAnswer:
+async def listing(call: Call) -> BufferedResponse:
     """Show the latest, with ``name`` those of that name."""
     name = call.query.one("name")
     index = await call.read(EventsTopic(call.reads, name))

@@ -16,13 +16,13 @@ from waypost._server.api.consul.filters import (
 )
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.state import ConsulState
-from waypost._server.api.http_server.app import Answer, WholeAnswer
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.registry.chunking import in_pieces, json_array, sorted_in_pieces
 
 _STATES: Final = ("any", "passing", "warning", "critical")
 
 
-async def service(call: Call) -> WholeAnswer:
+async def service(call: Call) -> BufferedResponse:
     """The instances of a service, each with its node and its checks."""
     name = _name(call)
     test = call.filter(ENTRY_FIELDS)
@@ -30,7 +30,7 @@ async def service(call: Call) -> WholeAnswer:
     index, name, sites = await call.read_service(name)
     if test is None and not call.query.is_narrowed and len(sites) == 1:
         body = sites[0].entries(name, is_passing=is_passing)
-        return WholeAnswer.of(body, 200, JSON, call.headers(index))
+        return BufferedResponse.of(body, 200, JSON, call.headers(index))
     entries = [each for view in _views(sites) for each in view.health_entries(name)]
     entries = chosen_entries(call.query, entries, test)
     if is_passing:
@@ -38,7 +38,7 @@ async def service(call: Call) -> WholeAnswer:
     return call.reply(entries, index)
 
 
-async def node(call: Call) -> WholeAnswer:
+async def node(call: Call) -> BufferedResponse:
     """All checks of a node, and of what runs on it."""
     test = call.filter(CHECK_FIELDS)
     index = await call.read(call.state.checks)
@@ -52,7 +52,7 @@ async def node(call: Call) -> WholeAnswer:
     return call.reply(_chosen(call, found, test), index)
 
 
-async def checks(call: Call) -> WholeAnswer:
+async def checks(call: Call) -> BufferedResponse:
     """The checks of a service's instances."""
     name = _name(call)
     test = call.filter(CHECK_FIELDS)
@@ -61,7 +61,7 @@ async def checks(call: Call) -> WholeAnswer:
     return call.reply(_chosen(call, found, test), index)
 
 
-async def state(call: Call) -> Answer:
+async def state(call: Call) -> AsgiResponse:
     """All checks that are in a state."""
     wanted = call.rest
     if not wanted:

@@ -14,7 +14,7 @@ from waypost._server.api.consul.blocking_queries import KeyTopic, PrefixTopic
 from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.query import ConsulQuery
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.catalog.tables.keys import VALUE_BYTES_MAX, Pair
 from waypost.errors import UnknownLockSession
 from waypost.model import Revision
@@ -47,7 +47,7 @@ def pair_view(pair: Pair) -> PairView:
     )
 
 
-async def get(call: Call) -> WholeAnswer:
+async def get(call: Call) -> BufferedResponse:
     """Read a key; with ``recurse`` all that begin with it, with ``keys`` only their names."""
     query, prefix = call.query, call.rest
     call.registry.note_read(prefix)
@@ -66,11 +66,11 @@ async def get(call: Call) -> WholeAnswer:
         return _missing(call, index)
     if "raw" in query:
         safe = [(b"x-content-type-options", b"nosniff"), (b"content-security-policy", b"sandbox")]
-        return WholeAnswer.of(pair.value, 200, b"text/plain", [*call.headers(index), *safe])
+        return BufferedResponse.of(pair.value, 200, b"text/plain", [*call.headers(index), *safe])
     return call.reply([pair_view(pair)], index)
 
 
-async def put(call: Call) -> WholeAnswer:
+async def put(call: Call) -> BufferedResponse:
     """Set a key, if it is as ``cas`` says; acquire or release it."""
     query = call.query
     key = _key_of(call)
@@ -96,7 +96,7 @@ async def put(call: Call) -> WholeAnswer:
     return call.plain(done)
 
 
-async def delete(call: Call) -> WholeAnswer:
+async def delete(call: Call) -> BufferedResponse:
     """Remove a key, if it is as ``cas`` says, or with ``recurse`` all that begin with it."""
     query = call.query
     call.check_datacenter()
@@ -115,8 +115,8 @@ def _key_of(call: Call) -> str:
     return call.rest
 
 
-def _missing(call: Call, index: Revision) -> WholeAnswer:
-    return WholeAnswer.of(b"", 404, b"", call.headers(index))
+def _missing(call: Call, index: Revision) -> BufferedResponse:
+    return BufferedResponse.of(b"", 404, b"", call.headers(index))
 
 
 def _names(call: Call, prefix: str, separator: str) -> list[str]:

@@ -20,7 +20,7 @@ from waypost._server.api.consul import (
     unsupported,
 )
 from waypost._server.api.consul.call import Handler
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.api.http_server.router import Route
 
 ROUTES: Final[tuple[Route[Handler], ...]] = (
@@ -78,7 +78,7 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
 )
 
 
-def redirected(scope: Scope) -> WholeAnswer | None:
+def redirected(scope: Scope) -> BufferedResponse | None:
     """The way to a path without empty parts and dots, as Go's server has it: no key has them."""
     path: str = scope["path"]
     if "//" not in path and "/." not in path:
@@ -90,4 +90,4 @@ def redirected(scope: Scope) -> WholeAnswer | None:
         return None
     query: bytes = scope["query_string"]
     location = quote(clean).encode() + (b"?" + query if query else b"")
-    return WholeAnswer.of(status_code=301, headers=[(b"location", location)])
+    return BufferedResponse.of(status_code=301, headers=[(b"location", location)])

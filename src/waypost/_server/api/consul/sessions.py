@@ -15,7 +15,7 @@ from waypost._server.api.consul.bodies import decode, read_ns
 from waypost._server.api.consul.call import Call
 from waypost._server.api.consul.catalog_view import SERF
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.catalog.lock_sessions import LOCK_DELAY_MS_MAX
 from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost.errors import Invalid, UnknownLockSession
@@ -80,7 +80,7 @@ def session_view(lock_session: LockSession) -> SessionView:
     )
 
 
-async def create(call: Call) -> WholeAnswer:
+async def create(call: Call) -> BufferedResponse:
     """Create a lock session, and tell its id."""
     call.check_datacenter()
     content = await call.content()
@@ -112,14 +112,14 @@ async def create(call: Call) -> WholeAnswer:
     return call.plain({"ID": lock_session_id})
 
 
-async def destroy(call: Call) -> WholeAnswer:
+async def destroy(call: Call) -> BufferedResponse:
     """End a lock session; that of an unknown one is no error."""
     call.check_datacenter()
     await call.written(await call.registry.keys.close(_id_of(call)))
     return call.plain(True)
 
 
-async def renew(call: Call) -> WholeAnswer:
+async def renew(call: Call) -> BufferedResponse:
     """Renew the lease of a lock session."""
     call.check_datacenter()
     lock_session_id = _id_of(call)
@@ -130,7 +130,7 @@ async def renew(call: Call) -> WholeAnswer:
     return call.plain([session_view(lock_session)])
 
 
-async def info(call: Call) -> WholeAnswer:
+async def info(call: Call) -> BufferedResponse:
     """Show a lock session in a list, which is empty if there is none."""
     lock_session_id = _id_of(call)
     index = await call.read(LockSessionsTopic(call.reads))
@@ -138,7 +138,7 @@ async def info(call: Call) -> WholeAnswer:
     return call.reply([] if lock_session is None else [session_view(lock_session)], index)
 
 
-async def of_node(call: Call) -> WholeAnswer:
+async def of_node(call: Call) -> BufferedResponse:
     node = call.rest
     if not node:
         raise ConsulError(400, "Missing node name")
@@ -146,7 +146,7 @@ async def of_node(call: Call) -> WholeAnswer:
     return call.reply(_all(call, node), index)
 
 
-async def listing(call: Call) -> WholeAnswer:
+async def listing(call: Call) -> BufferedResponse:
     index = await call.read(LockSessionsTopic(call.reads))
     return call.reply(_all(call), index)
 

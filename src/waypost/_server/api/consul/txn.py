@@ -50,7 +50,7 @@ from waypost._server.api.consul.catalog_view import CatalogView, check
 from waypost._server.api.consul.errors import ConsulError
 from waypost._server.api.consul.kv import pair_view
 from waypost._server.api.consul.names import node_of, qualified_id
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.catalog.draft import Miss
 from waypost._server.catalog.tables.keys import VALUE_BYTES_MAX
 from waypost._server.catalog.transactions import (
@@ -300,12 +300,12 @@ class _Error(msgspec.Struct, rename="pascal", frozen=True):
     what: str
 
 
-class _Answer(msgspec.Struct, rename="pascal", frozen=True):
+class _TxnResponse(msgspec.Struct, rename="pascal", frozen=True):
     results: list[dict[str, Any]] | None
     errors: list[_Error] | None
 
 
-async def transact(call: Call) -> WholeAnswer:
+async def transact(call: Call) -> BufferedResponse:
     call.check_datacenter()
     given = _given(await call.content())
     steps: list[_Step] = [each.kv or each.node or each.service or each.check for each in given]
@@ -323,8 +323,8 @@ async def transact(call: Call) -> WholeAnswer:
     await call.written(revision)
     if done.missed:
         return _conflict(call, _errors(steps, done))
-    answer = _Answer(_results(call, done), None)
-    return call.reply(answer, max(index, revision)) if is_reading else call.plain(answer)
+    response = _TxnResponse(_results(call, done), None)
+    return call.reply(response, max(index, revision)) if is_reading else call.plain(response)
 
 
 def _given(content: bytes) -> list[_Given]:
@@ -418,8 +418,8 @@ def _value(step: _Kv) -> bytes:
     return value
 
 
-def _conflict(call: Call, errors: list[_Error]) -> WholeAnswer:
-    return call.plain(_Answer(None, errors), 409)
+def _conflict(call: Call, errors: list[_Error]) -> BufferedResponse:
+    return call.plain(_TxnResponse(None, errors), 409)
 
 
 async def _all_errors(call: Call, steps: list[_Step], made: list[Part | str]) -> list[_Error]:

@@ -9,7 +9,7 @@ from typing import Final
 from waypost._server.api.consul.blocking_queries import CONSTANT
 from waypost._server.api.consul.call import Call, Handler
 from waypost._server.api.consul.errors import ConsulError
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 
 EMPTY: Final = (
     "catalog/connect/{rest}",
@@ -67,12 +67,12 @@ def why_absent(path: str) -> ConsulError:
     return ConsulError(404, f"Invalid URL path: /v1/{path[:200]}")
 
 
-async def nothing(call: Call) -> WholeAnswer:
+async def nothing(call: Call) -> BufferedResponse:
     """An empty list."""
     return call.reply([], await call.read(CONSTANT))
 
 
-async def config_entries(call: Call) -> WholeAnswer:
+async def config_entries(call: Call) -> BufferedResponse:
     """An empty list of config entries; one that is named is unknown."""
     kind, slash, name = call.rest.partition("/")
     if slash:
@@ -83,7 +83,7 @@ async def config_entries(call: Call) -> WholeAnswer:
 def refusing(path: str) -> Handler:
     """Make a handler that says why a path is not served."""
 
-    async def refuse(call: Call) -> WholeAnswer:
+    async def refuse(call: Call) -> BufferedResponse:
         raise why_absent(path.replace("{rest}", call.rest))
 
     return refuse

@@ -33,7 +33,7 @@ from waypost._server.api.eureka.catalog_view import (
     pack,
 )
 from waypost._server.api.eureka.xml import parse
-from waypost._server.api.http_server.app import Answer, Handler, HttpApi, LongAnswer
+from waypost._server.api.http_server.app import AsgiResponse, ChunkedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import BodyTooLarge, UnknownRoute
 from waypost._server.api.http_server.requests import BODY_BYTES_MAX, query_pairs, read_body
 from waypost._server.api.http_server.router import Route, Router, with_heads
@@ -120,7 +120,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
-    ) -> Answer:
+    ) -> AsgiResponse:
         """Call a route's handler, with its parameters decoded."""
         decoded = {name: unquote(value) for name, value in parameters.items()}
         return await super().call(route, request, decoded)
@@ -147,33 +147,33 @@ class EurekaApi(HttpApi[Route[Handler]]):
         regions = _query(request).get("regions", "").lower().split(",")
         return self._view.with_regions(frozenset(others).intersection(regions))
 
-    async def _told(self, what: What, request: Request) -> Answer:
+    async def _told(self, what: What, request: Request) -> AsgiResponse:
         form, gzip = _form(request), _takes_gzip(request)
         if what == "delta":  # this client may know something newer than this node
             await self.registry.require_majority()
         body = await self._view_for(request).told(what, form, gzip=gzip)
-        return LongAnswer(body, _MEDIA[form], [_GZIPPED] if gzip else [])
+        return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
-    async def _application(self, request: Request, app: str) -> Answer:
+    async def _application(self, request: Request, app: str) -> AsgiResponse:
         found = await self._view_for(request).application(service_of(app), _form(request))
         return await _found(request, found, f"{app!r} has no instance")
 
-    async def _instance(self, request: Request, app: str, instance: str) -> Answer:
+    async def _instance(self, request: Request, app: str, instance: str) -> AsgiResponse:
         found = self._view.instance(service_of(app), id_of(instance), _form(request))
         return await _found(request, found, f"{app!r} has no instance {instance!r}")
 
-    async def _anywhere(self, request: Request, instance: str) -> Answer:
+    async def _anywhere(self, request: Request, instance: str) -> AsgiResponse:
         found = await self._view.anywhere(id_of(instance), _form(request))
         return await _found(request, found, f"there is no instance {instance!r}")
 
-    async def _with_address(self, field: str, request: Request, address: str) -> Answer:
+    async def _with_address(self, field: str, request: Request, address: str) -> AsgiResponse:
         return await _sent(
             request, await self._view_for(request).with_address(field, address, _form(request))
         )
 
     # Writes
 
-    async def _register(self, request: Request, app: str) -> Answer:
+    async def _register(self, request: Request, app: str) -> AsgiResponse:
         info = _posted_info(request, await _body(request))
         if info.app != app.upper():
             raise Invalid(
@@ -192,7 +192,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
         return Response(status_code=204)
 
-    async def _renew(self, request: Request, app: str, instance: str) -> Answer:
+    async def _renew(self, request: Request, app: str, instance: str) -> AsgiResponse:
         try:
             await self._refresh(request, app, instance)
         except (UnknownService, UnknownInstance, UnknownSession) as error:
@@ -214,20 +214,20 @@ class EurekaApi(HttpApi[Route[Handler]]):
         if _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty):
             raise UnknownInstance("it has changed since it registered: register it again")
 
-    async def _cancel(self, request: Request, app: str, instance: str) -> Answer:  # noqa: ARG002
+    async def _cancel(self, request: Request, app: str, instance: str) -> AsgiResponse:  # noqa: ARG002
         service, own_id = service_of(app), id_of(instance)
         require(Deregister(service, own_id))
         if not self.registry.is_connected(service, own_id):
             await self.registry.deregister(service, own_id)
         return Response()
 
-    async def _override(self, request: Request, app: str, instance: str) -> Answer:
+    async def _override(self, request: Request, app: str, instance: str) -> AsgiResponse:
         value = _query(request).get("value", "")
         health, why = overriding(read_status(value, "value"))
         await self.registry.set_health(service_of(app), id_of(instance), health, why)
         return Response()
 
-    async def _end_override(self, request: Request, app: str, instance: str) -> Answer:
+    async def _end_override(self, request: Request, app: str, instance: str) -> AsgiResponse:
         service, own_id = service_of(app), id_of(instance)
         value = _query(request).get("value", "UNKNOWN")
         health, why = health_of(read_status(value, "value"))
@@ -238,7 +238,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
             await self.registry.set_health(service, own_id, health, why)
         return Response()
 
-    async def _merge_metadata(self, request: Request, app: str, instance: str) -> Answer:
+    async def _merge_metadata(self, request: Request, app: str, instance: str) -> AsgiResponse:
         pairs = own_meta(_query(request))
         await self.registry.merge_meta(service_of(app), id_of(instance), pairs)
         return Response()
@@ -264,16 +264,16 @@ def _takes_gzip(request: Request) -> bool:
     return "gzip" in request.headers.get("accept-encoding", "").lower()
 
 
-async def _found(request: Request, body: bytes | None, missing: str) -> Answer:
+async def _found(request: Request, body: bytes | None, missing: str) -> AsgiResponse:
     if body is None:
         raise UnknownInstance(missing)
     return await _sent(request, [body])
 
 
-async def _sent(request: Request, body: list[bytes]) -> Answer:
+async def _sent(request: Request, body: list[bytes]) -> AsgiResponse:
     if _takes_gzip(request) and is_worth_packing(body):
-        return LongAnswer(await pack(body), _MEDIA[_form(request)], [_GZIPPED])
-    return LongAnswer(body, _MEDIA[_form(request)])
+        return ChunkedResponse(await pack(body), _MEDIA[_form(request)], [_GZIPPED])
+    return ChunkedResponse(body, _MEDIA[_form(request)])
 
 
 async def _body(request: Request) -> bytes:

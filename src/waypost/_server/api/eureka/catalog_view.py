@@ -159,7 +159,7 @@ def hash_code(counts: Counter[Status]) -> str:
     return "".join(f"{status}_{counts[status]}_" for status in sorted(counts) if counts[status])
 
 
-class _SharedAnswer:
+class _SharedResponse:
     """An answer that takes long to make: all who ask for it meanwhile are given the same one."""
 
     __slots__ = ("body", "lock", "revision")
@@ -190,7 +190,7 @@ class CatalogView:
         self._reads = reads.across_sites(regions)
         self._with_regions: dict[frozenset[str], CatalogView] = {regions: self}
         self._shown: dict[ServiceName, ApplicationView] = {}
-        self._kept: dict[tuple[What, Form, bool], _SharedAnswer] = {}
+        self._kept: dict[tuple[What, Form, bool], _SharedResponse] = {}
 
     def with_regions(self, regions: frozenset[str]) -> "CatalogView":
         """The same with all instances of these other sites."""
@@ -201,7 +201,7 @@ class CatalogView:
     async def told(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Every application, or the delta: the same to all who ask at one revision."""
         asked_at = self._reads.catalog.revision
-        kept = self._kept.setdefault((what, form, gzip), _SharedAnswer())
+        kept = self._kept.setdefault((what, form, gzip), _SharedResponse())
         async with kept.lock:  # those who waited here get what was made meanwhile
             if kept.revision < asked_at:
                 revision = self._reads.catalog.revision

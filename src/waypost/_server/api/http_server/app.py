@@ -15,7 +15,7 @@ from starlette.requests import Request
 from starlette.types import Receive, Scope, Send
 
 from waypost._server.api.http_server.disconnects import ClientGone
-from waypost._server.api.http_server.errors import WrongMethod, error_answer
+from waypost._server.api.http_server.errors import WrongMethod, error_response
 from waypost._server.api.http_server.requests import check_head, check_origin
 from waypost._server.api.http_server.router import AnyRoute, Router
 from waypost._server.registry.chunking import in_pieces, joined
@@ -28,7 +28,7 @@ Header = tuple[bytes, bytes]
 Headers = list[Header]
 
 
-class Answer(Protocol):
+class AsgiResponse(Protocol):
     """A response: an ASGI application that knows its status."""
 
     @property
@@ -41,7 +41,7 @@ class Answer(Protocol):
         ...
 
 
-class WholeAnswer(msgspec.Struct, frozen=True, gc=False):
+class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
     """A response whose body is complete."""
 
     status_code: int
@@ -54,12 +54,12 @@ class WholeAnswer(msgspec.Struct, frozen=True, gc=False):
         status_code: int = 200,
         content_type: bytes = b"",
         headers: Iterable[Header] = (),
-    ) -> "WholeAnswer":
+    ) -> "BufferedResponse":
         """Make one with these headers and those that describe the body."""
         told = [*headers, (b"content-length", b"%d" % len(body))]
         if content_type:
             told.append((b"content-type", content_type))
-        return WholeAnswer(status_code, told, body)
+        return BufferedResponse(status_code, told, body)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
         """Send it."""
@@ -68,7 +68,7 @@ class WholeAnswer(msgspec.Struct, frozen=True, gc=False):
         await send({"type": "http.response.body", "body": self.body})
 
 
-class LongAnswer(msgspec.Struct, frozen=True, gc=False):
+class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
     """A response whose body may be too long to be copied at once: it leaves as the client reads."""
 
     parts: list[bytes]
@@ -87,10 +87,10 @@ class LongAnswer(msgspec.Struct, frozen=True, gc=False):
             await send({"type": "http.response.body", "body": piece, "more_body": left > 0})
 
 
-AtOnce = WholeAnswer | asyncio.Future[None] | None
+AtOnce = BufferedResponse | asyncio.Future[None] | None
 """What a door can do without a task.  None leaves the request to the call.  When a future is done,
 the door is asked again, and finds that future in the scope as ``awaited``."""
-Handler = Callable[..., Awaitable[Answer]]
+Handler = Callable[..., Awaitable[AsgiResponse]]
 """Takes the request, and the parameters in its path by their names."""
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 _Route = TypeVar("_Route", bound=AnyRoute)
@@ -101,7 +101,7 @@ class HttpApi(ABC, Generic[_Route]):
 
     name = "http"
     """What the history calls it."""
-    preflight: WholeAnswer | None = None
+    preflight: BufferedResponse | None = None
     """The answer to ``OPTIONS``, if pages of other sites may use this door (CORS).
 
     Browsers ask for it without a token.  The origin is not checked, so every route must be a read.
@@ -137,7 +137,7 @@ class HttpApi(ABC, Generic[_Route]):
             return
         await response(scope, receive, send)
 
-    async def respond(self, request: Request) -> Answer:
+    async def respond(self, request: Request) -> AsgiResponse:
         """Perform a request, or tell what is wrong with it; raises ``ClientGone``."""
         try:
             check_head(request.scope)
@@ -149,9 +149,9 @@ class HttpApi(ABC, Generic[_Route]):
         except Exception as error:
             if not isinstance(error, WaypostError):
                 log.error("a request failed by our own mistake", exc_info=error)
-            return self.error_answer(error)
+            return self.error_response(error)
 
-    async def perform(self, request: Request) -> Answer:
+    async def perform(self, request: Request) -> AsgiResponse:
         """Find the route of a request whose head is sound, and call its handler."""
         path = self.path_of(request.scope)
         found = self.router.find(path)
@@ -176,18 +176,20 @@ class HttpApi(ABC, Generic[_Route]):
         """The hashes of the access tokens that a request's login stands for."""
         return []
 
-    async def call(self, route: _Route, request: Request, parameters: dict[str, str]) -> Answer:
+    async def call(
+        self, route: _Route, request: Request, parameters: dict[str, str]
+    ) -> AsgiResponse:
         """Call a route's handler with what it takes."""
-        answer: Answer = await route.handler(request, **parameters)
-        return answer
+        response: AsgiResponse = await route.handler(request, **parameters)
+        return response
 
-    def other_method(self, method: str, allowed: Iterable[str]) -> Answer:
+    def other_method(self, method: str, allowed: Iterable[str]) -> AsgiResponse:
         """Answer a method that a path is not served with."""
         raise WrongMethod(method, allowed)
 
-    def error_answer(self, error: Exception) -> Answer:
+    def error_response(self, error: Exception) -> AsgiResponse:
         """Tell an error: as plain text, unless the protocol has a form of its own."""
-        return error_answer(error)
+        return error_response(error)
 
     @abstractmethod
     def unknown_route(self, path: str) -> WaypostError:

@@ -19,7 +19,7 @@ from urllib.parse import unquote_to_bytes
 import httptools
 from starlette.types import Scope
 
-from waypost._server.api.http_server.app import WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.api.http_server.exchange import Exchange, head_of, head_of_repeated
 from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
 from waypost._server.registry.auth.principals import Caller
@@ -136,7 +136,7 @@ class HttpConnection(asyncio.Protocol):
             return
         was_in_request, read = self._is_in_request, len(self._exchanges)
         is_between = not (was_in_request or read or self._drained)
-        if is_between and self._answer_repeated(data):
+        if is_between and self._respond_to_repeated(data):
             return
         self._chunk = data if is_between and len(data) <= REPEATED_BYTES_MAX else b""
         try:
@@ -158,7 +158,7 @@ class HttpConnection(asyncio.Protocol):
             if self._head_bytes > self._server.head_bytes_max:
                 self._refuse(431, f"headers: at most {self._server.head_bytes_max} bytes are taken")
 
-    def _answer_repeated(self, data: bytes) -> bool:
+    def _respond_to_repeated(self, data: bytes) -> bool:
         """Answer a request at once that equals an earlier one, byte for byte, without reading it.
 
         Clients that poll send nothing else, and to read it takes longer than to answer it.
@@ -168,16 +168,16 @@ class HttpConnection(asyncio.Protocol):
             return False
         if self._dispatcher.mode != "open":
             scope = {**scope, **self._common}
-        answer = self._dispatcher.at_once(scope)
-        if isinstance(answer, WholeAnswer):
-            self.write([head_of_repeated(answer), answer.body])
+        response = self._dispatcher.at_once(scope)
+        if isinstance(response, BufferedResponse):
+            self.write([head_of_repeated(response), response.body])
             self._idle_since_s = self._loop.time()
-        elif answer is not None:
+        elif response is not None:
             exchange = Exchange(self, {**scope, **self._common}, keeps=True)
             exchange.complete()
             self._exchanges.append(exchange)
-            self._go_on_after(answer)
-        return answer is not None
+            self._go_on_after(response)
+        return response is not None
 
     def on_message_begin(self) -> None:
         self._url, self._headers = b"", []
@@ -254,16 +254,16 @@ class HttpConnection(asyncio.Protocol):
             exchange = self._exchanges[0]
             if exchange.task is not None:
                 break
-            answer = None if exchange.has_body else self._dispatcher.at_once(exchange.scope)
-            if answer is None:
-                exchange.task = self._loop.create_task(self._answer(exchange))
+            response = None if exchange.has_body else self._dispatcher.at_once(exchange.scope)
+            if response is None:
+                exchange.task = self._loop.create_task(self._respond(exchange))
                 break
             if exchange.keeps and "awaited" not in exchange.scope:
                 self._server.repeated.keep(self._chunk, exchange.scope)
-            if isinstance(answer, WholeAnswer):
-                exchange.answer(answer)
+            if isinstance(response, BufferedResponse):
+                exchange.respond(response)
             else:
-                self._go_on_after(answer)
+                self._go_on_after(response)
         if len(self._exchanges) > 1:
             self.pause_reading()
 
@@ -279,7 +279,7 @@ class HttpConnection(asyncio.Protocol):
         self.resume_reading()
         self._go_on()
 
-    async def _answer(self, exchange: Exchange) -> None:
+    async def _respond(self, exchange: Exchange) -> None:
         try:
             await self._dispatcher(exchange.scope, exchange.receive, exchange.send)
         except Exception as error:
@@ -325,7 +325,7 @@ class HttpConnection(asyncio.Protocol):
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def answered(self, exchange: Exchange) -> None:
+    def completed(self, exchange: Exchange) -> None:
         """An answer has left: go on with the next request, or end."""
         self._exchanges.popleft()
         if not exchange.keeps or self._server.is_closing or exchange is self._reading:

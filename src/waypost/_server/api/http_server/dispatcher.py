@@ -86,7 +86,7 @@ class ApiDispatcher:
         except WaypostError as error:
             if self.mode != "open":
                 scope["visitor"].note_refusal(error)
-            await api.error_answer(error)(scope, receive, send)
+            await api.error_response(error)(scope, receive, send)
             return
         task = asyncio.current_task()
         assert task is not None
@@ -95,7 +95,7 @@ class ApiDispatcher:
         PROTOCOL.set(api.name)
         try:
             if caller is not None:
-                await self._answer_caller(caller, scope, receive, send)
+                await self._handle_as_caller(caller, scope, receive, send)
             elif self.mode == "enforced":
                 await self._one_word(scope["path"])(scope, receive, send)
             else:
@@ -118,7 +118,7 @@ class ApiDispatcher:
             self._hosts.check(scope)
         return caller
 
-    async def _answer_caller(
+    async def _handle_as_caller(
         self, caller: Caller, scope: Scope, receive: Receive, send: Send
     ) -> None:
         """Answer within his limits, and tell the audit trail if he is denied."""

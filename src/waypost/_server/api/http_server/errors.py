@@ -126,7 +126,7 @@ def headers_of(error: Exception) -> dict[str, str]:
     return headers
 
 
-def error_answer(error: Exception) -> Response:
+def error_response(error: Exception) -> Response:
     """Answer with an error as plain text; the details of an unexpected one stay in the log."""
     if not isinstance(error, WaypostError):
         return Response(_INTERNAL + "\n", 500, media_type="text/plain")

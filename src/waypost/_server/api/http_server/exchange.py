@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from starlette.types import Message, Scope
 
-from waypost._server.api.http_server.app import Header, WholeAnswer
+from waypost._server.api.http_server.app import BufferedResponse, Header
 
 if TYPE_CHECKING:
     from waypost._server.api.http_server.connection import HttpConnection
@@ -95,12 +95,12 @@ class Exchange:
 
     # The answer
 
-    def answer(self, answer: WholeAnswer) -> None:
+    def respond(self, response: BufferedResponse) -> None:
         """Send a complete answer."""
         self.is_over = True
-        head = self._head(answer.status_code, answer.headers, len(answer.body))
-        self._connection.write([head, answer.body])
-        self._connection.answered(self)
+        head = self._head(response.status_code, response.headers, len(response.body))
+        self._connection.write([head, response.body])
+        self._connection.completed(self)
 
     async def send(self, message: Message) -> None:
         """Send a part of the answer; returns once the client can take more."""
@@ -123,7 +123,7 @@ class Exchange:
         if is_last:
             self.is_over = True
             self._wake()
-            self._connection.answered(self)
+            self._connection.completed(self)
         else:
             await self._connection.drained()
 
@@ -177,10 +177,10 @@ def _date(second: int) -> bytes:
     return b"Date: " + formatdate(second, usegmt=True).encode() + b"\r\n\r\n"
 
 
-def head_of_repeated(answer: WholeAnswer) -> bytes:
+def head_of_repeated(response: BufferedResponse) -> bytes:
     """The head of the answer to a GET of HTTP/1.1, on a connection that stays open."""
-    headers, request = tuple(answer.headers), ("GET", "1.1", True)
-    return _framed(answer.status_code, headers, len(answer.body), request)[0] + _date(
+    headers, request = tuple(response.headers), ("GET", "1.1", True)
+    return _framed(response.status_code, headers, len(response.body), request)[0] + _date(
         int(time.time())
     )
 

@@ -97,8 +97,8 @@ def addresses_of_this_machine() -> set[str]:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
         for _, interface in socket.if_nameindex():
             with suppress(OSError):  # it has none
-                answer = ioctl(asking, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
-                found.add(socket.inet_ntoa(answer[20:24]))
+                result = ioctl(asking, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
+                found.add(socket.inet_ntoa(result[20:24]))
     return found
 
 

@@ -16,7 +16,7 @@ from starlette.types import Scope
 
 from waypost._protocol.host_port import join_host_port
 from waypost._protocol.identities import sha256_of
-from waypost._server.api.http_server.app import Answer, HttpApi, WholeAnswer
+from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse, HttpApi
 from waypost._server.api.http_server.errors import UnknownRoute, headers_of, status_of
 from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import sent_token
@@ -113,19 +113,24 @@ class NacosApi(HttpApi[_Route]):
             request.scope["headers"] = others
         return [proof_of(self._node, token)[0]] if token else []
 
-    async def call(self, route: _Route, request: Request, parameters: dict[str, str]) -> Answer:  # noqa: ARG002
+    async def call(
+        self,
+        route: _Route,
+        request: Request,
+        parameters: dict[str, str],  # noqa: ARG002
+    ) -> AsgiResponse:
         result = await route.handler(await read_parameters(request))
         is_enveloped = route.path.startswith("/v3/") and route.path not in _LOGINS
         if is_enveloped and not isinstance(result, _Envelope):
             result = _Envelope(0, "success", result)
         if isinstance(result, str):
-            return WholeAnswer.of(result.encode(), content_type=b"text/plain")
-        return WholeAnswer.of(msgspec.json.encode(result), content_type=b"application/json")
+            return BufferedResponse.of(result.encode(), content_type=b"text/plain")
+        return BufferedResponse.of(msgspec.json.encode(result), content_type=b"application/json")
 
-    def error_answer(self, error: Exception) -> Answer:
+    def error_response(self, error: Exception) -> AsgiResponse:
         """Clients of version 1 only show the body, so both versions get an envelope."""
         if not isinstance(error, WaypostError):
-            return super().error_answer(error)
+            return super().error_response(error)
         status = 403 if isinstance(error, Unauthenticated) else status_of(error)
         body = msgspec.json.encode(_Envelope(_CODES.get(status, _SERVER_ERROR), message_of(error)))
         return Response(body, status, headers_of(error), "application/json")

@@ -88,7 +88,7 @@ class ConnectedClient(GrpcConnection):
         self._standby: Standby | None = None
         self._lease_ms = LEASE_MS
         self._keeps_instances = False
-        self._unanswered = self._unread_bytes = 0
+        self._in_flight = self._unread_bytes = 0
 
     # The connection
 
@@ -195,14 +195,14 @@ class ConnectedClient(GrpcConnection):
         try:
             header, body = payloads.split_payload(message)
             kind = header.kind
-            response = self._answer(call, header.read(body), header.token)
+            response = self._respond(call, header.read(body), header.token)
         except WaypostError as error:
             self._refuse(call, kind, error)
         else:
             if response is not None:
                 self.respond(call, response)
 
-    def _answer(self, call: int, request: Message, token: str) -> bytes | None:
+    def _respond(self, call: int, request: Message, token: str) -> bytes | None:
         """Return the response, or None if it follows later."""
         kind = type(request)
         if kind is payloads.ServerCheckRequest:
@@ -219,13 +219,13 @@ class ConnectedClient(GrpcConnection):
             return self._subscribe(self._subscriber, request, caller)
         if type(request) is payloads.ConfigQueryRequest:
             return success(kind, **configs.query(self._server.registry, request, caller))
-        if self._unanswered >= CALLS_MAX:  # HTTP/2 does not count the calls that were cancelled
+        if self._in_flight >= CALLS_MAX:  # HTTP/2 does not count the calls that were cancelled
             raise Overloaded(f"requests: {CALLS_MAX} are unanswered: wait for them")
         if not isinstance(request, _NAMING_WRITES):
-            self._server.run(self._answer_later(call, request, caller))
+            self._server.run(self._respond_later(call, request, caller))
         elif self._writes.waiting or not self._offer(call, request, caller):
             self._enqueue(partial(self._write_in_turn, call, request, caller))
-        self._unanswered += 1
+        self._in_flight += 1
         return None
 
     def _refuse(self, call: int, kind: type[Message], error: WaypostError) -> None:
@@ -237,7 +237,7 @@ class ConnectedClient(GrpcConnection):
         if kind in _NAMING_WRITES and type(error) in _OF_THIS_NODE:
             self.send_away()  # Go's client repeats a registration only on a new connection
 
-    async def _answer_later(self, call: int, request: Message, caller: Caller | None) -> None:
+    async def _respond_later(self, call: int, request: Message, caller: Caller | None) -> None:
         CALLER.set(caller)
         PROTOCOL.set(NACOS)
         try:
@@ -248,7 +248,7 @@ class ConnectedClient(GrpcConnection):
             log.exception("a request failed by our own mistake")
             self._refuse(call, type(request), WaypostError("the server failed, and logged why"))
         finally:
-            self._unanswered -= 1
+            self._in_flight -= 1
 
     async def _perform(self, request: Message, caller: Caller | None) -> dict[str, object]:
         """Return the fields of the response."""
@@ -327,7 +327,7 @@ class ConnectedClient(GrpcConnection):
             if not self.is_closed and self._offer(call, request, caller):
                 return
         await self._writes.wait_for_offers()
-        await self._answer_later(call, request, caller)
+        await self._respond_later(call, request, caller)
 
     async def _deregister(self, name: NacosName, host: Host) -> None:
         registrations = self._server.registrations
@@ -375,19 +375,19 @@ class ConnectedClient(GrpcConnection):
         self._writes.offers += 1
         return True
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         try:
             unwrap(outcomes[0])
         except WaypostError as error:
             self.failed(ticket, error)
         else:
-            self._unanswered -= 1
-            self._writes.offer_answered()
+            self._in_flight -= 1
+            self._writes.offer_completed()
             self.respond(ticket, _REGISTERED)
 
     def failed(self, ticket: int, error: WaypostError) -> None:
-        self._unanswered -= 1
-        self._writes.offer_answered()
+        self._in_flight -= 1
+        self._writes.offer_completed()
         self._refuse(ticket, InstanceRequest, error)
 
     # Sessions

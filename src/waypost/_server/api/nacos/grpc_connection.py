@@ -48,7 +48,7 @@ class Stages:
 
     def receive(self, connection: "GrpcConnection", data: bytes) -> None:
         if not self._received:
-            self._loop.call_soon(self._answer_all)
+            self._loop.call_soon(self._handle_all)
         self._received.append((connection, data))
 
     def send(self, connection: "GrpcConnection") -> None:
@@ -56,7 +56,7 @@ class Stages:
             self._loop.call_soon(self._send_all)
         self._sending[connection] = None
 
-    def _answer_all(self) -> None:
+    def _handle_all(self) -> None:
         received, self._received = self._received, []
         for start in range(0, len(received), _TOGETHER):
             group = received[start : start + _TOGETHER]

@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable
 class WriteQueue:
     """The writes of one connection that are not done yet."""
 
-    __slots__ = ("_all_answered", "offers", "waiting")
+    __slots__ = ("_all_completed", "offers", "waiting")
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], Awaitable[None]]] = []
         """The first one is running.  An empty deque would cost each connection 600 bytes."""
         self.offers = 0
         """How many the log has yet to answer."""
-        self._all_answered: asyncio.Event | None = None
+        self._all_completed: asyncio.Event | None = None
 
     async def run(self) -> None:
         """Run until none is waiting.  Each write handles its own errors."""
@@ -26,13 +26,13 @@ class WriteQueue:
             await self.waiting[0]()
             del self.waiting[0]
 
-    def offer_answered(self) -> None:
+    def offer_completed(self) -> None:
         self.offers -= 1
-        if self._all_answered is not None and not self.offers:
-            self._all_answered.set()
-            self._all_answered = None
+        if self._all_completed is not None and not self.offers:
+            self._all_completed.set()
+            self._all_completed = None
 
     async def wait_for_offers(self) -> None:
         if self.offers:
-            self._all_answered = asyncio.Event()
-            await self._all_answered.wait()
+            self._all_completed = asyncio.Event()
+            await self._all_completed.wait()

@@ -231,7 +231,7 @@ class Conversation:
             self._connection.write_began()
             caller.offer(commands, self, frame_id, origin)
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """A write of this connection was committed."""
         self._connection.write_ended()
         self._connection.send(wire.OUTCOMES, ticket, wire.encode((revision, outcomes)))
@@ -672,7 +672,7 @@ class Attaching:
         self._conversation = conversation
         self._attach = attach
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed."""
         self._conversation.attached(self._attach, ticket, revision, outcomes)
 
@@ -690,10 +690,10 @@ class Detaching:
         self._conversation = conversation
         self._session = session
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed, or the session had ended before."""
         self._conversation.detached(self._session)
-        self._conversation.answered(ticket, revision, outcomes)
+        self._conversation.completed(ticket, revision, outcomes)
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         """It was not, or may not have been: the session stands as far as this node knows."""
@@ -707,4 +707,4 @@ def checked_of(reads: ReadView, service: str) -> wire.Checked:
     nodes = sorted({record.instance.node for record in records.values()} - {""})
     states += [state for node in nodes for state in checks.of_node(node)]
     states.sort(key=lambda state: -SEVERITIES[state.status])
-    return wire.Checked(reads.revision, states[: wire.CHECKS_PER_ANSWER_MAX], len(states))
+    return wire.Checked(reads.revision, states[: wire.CHECKS_PER_RESPONSE_MAX], len(states))

@@ -13,7 +13,7 @@ from starlette.requests import Request
 
 from waypost._protocol.queries import select
 from waypost._protocol.wire import Resolve
-from waypost._server.api.http_server.app import Handler, HttpApi, LongAnswer
+from waypost._server.api.http_server.app import ChunkedResponse, Handler, HttpApi
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import Parameters
 from waypost._server.api.http_server.router import Route, Router, with_heads
@@ -43,7 +43,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         """Say what is served."""
         return UnknownRoute(f"nothing is served at {path[:200]!r}: Prometheus' http_sd asks {PATH}")
 
-    async def _list(self, request: Request) -> LongAnswer:
+    async def _list(self, request: Request) -> ChunkedResponse:
         asked = Parameters(request.scope["query_string"], PARAMETERS)
         query = Query(
             health=asked.choice("health", HEALTH_FILTERS, "any"),
@@ -58,7 +58,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         reads = self.reads.at_site(asked.one("site"))
         await reads.make_fresh(Resolve(""))
         names = names or [each.service for each in (await reads.list_from()).services]
-        return LongAnswer(await json_array(_groups(reads, names, query)), b"application/json")
+        return ChunkedResponse(await json_array(_groups(reads, names, query)), b"application/json")
 
 
 def _groups(reads: ReadView, services: list[str], query: Query) -> Iterator[bytes]:

@@ -15,15 +15,21 @@ from starlette.types import Scope
 
 from waypost._protocol.json_views import instance_view
 from waypost._protocol.queries import select
-from waypost._server.api.http_server.app import Answer, AtOnce, Headers, HttpApi, WholeAnswer
+from waypost._server.api.http_server.app import (
+    AsgiResponse,
+    AtOnce,
+    BufferedResponse,
+    Headers,
+    HttpApi,
+)
 from waypost._server.api.http_server.cache import Cache
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.http_server.requests import Parameters, read_body
 from waypost._server.api.http_server.router import Router, with_heads
 from waypost._server.api.rest.bodies import decode
 from waypost._server.api.rest.call import Call
-from waypost._server.api.rest.errors import error_answer
-from waypost._server.api.rest.handlers import etag, has_current, service_answer
+from waypost._server.api.rest.errors import error_response
+from waypost._server.api.rest.handlers import etag, has_current, service_response
 from waypost._server.api.rest.metrics import HttpMetrics
 from waypost._server.api.rest.openapi import Operation, document
 from waypost._server.api.rest.routes import OPERATIONS, SERVICES_PATH
@@ -92,34 +98,34 @@ class RestApi(HttpApi[Operation]):
             if scope["awaited"].exception() is not None:
                 return None
             started = scope["awaited_since"]
-        answer = self._whole(service, scope)
-        self._observe(_RESOLVE, "GET", answer, started)
-        return answer
+        response = self._whole(service, scope)
+        self._observe(_RESOLVE, "GET", response, started)
+        return response
 
-    async def respond(self, request: Request) -> Answer:
+    async def respond(self, request: Request) -> AsgiResponse:
         """Answer a request, and count it."""
         started = request.scope.get("awaited_since") or time.perf_counter()
-        answer = await super().respond(request)
+        response = await super().respond(request)
         route, method = "(unknown)", "(other)"
         found = self.router.find(request.scope["path"])
         if found is not None:
             route = found[0].path
             method = request.method if request.method in found[0].methods else method
-        self._observe(route, method, answer, started)
-        return answer
+        self._observe(route, method, response, started)
+        return response
 
-    def _observe(self, route: str, method: str, answer: Answer, started: float) -> None:
+    def _observe(self, route: str, method: str, response: AsgiResponse, started: float) -> None:
         seconds = time.perf_counter() - started
-        self.metrics.observe(route, method, answer.status_code, seconds)
+        self.metrics.observe(route, method, response.status_code, seconds)
 
-    def _whole(self, service: _EncodedService, scope: Scope) -> WholeAnswer:
+    def _whole(self, service: _EncodedService, scope: Scope) -> BufferedResponse:
         if has_current(scope["headers"], service.tag):
-            return WholeAnswer(304, service.headers, b"")
+            return BufferedResponse(304, service.headers, b"")
         reads = self.reads
-        body = service_answer(
+        body = service_response(
             service.name, reads.revision, reads.age_ms, reads.source, service.instances
         )
-        return WholeAnswer(200, service.headers, body)
+        return BufferedResponse(200, service.headers, body)
 
     def _encoded_service(self, service: str) -> _EncodedService | None:
         """The instances of a service that may be used, as JSON; None if it is not known."""
@@ -139,7 +145,9 @@ class RestApi(HttpApi[Operation]):
             self._encoded.put(service, revision, kept)
         return kept
 
-    async def call(self, route: Operation, request: Request, parameters: dict[str, str]) -> Answer:
+    async def call(
+        self, route: Operation, request: Request, parameters: dict[str, str]
+    ) -> AsgiResponse:
         """Call the handler of an operation with what the request says, all of it checked."""
         known = [parameter.name for parameter in route.parameters]
         query = Parameters(request.scope["query_string"], known)
@@ -159,9 +167,9 @@ class RestApi(HttpApi[Operation]):
         """Say where all paths are listed."""
         return UnknownRoute(f"nothing is served at {path[:200]!r}: /openapi.json lists what is")
 
-    def error_answer(self, error: Exception) -> Answer:
+    def error_response(self, error: Exception) -> AsgiResponse:
         """Tell an error as a problem document."""
-        return error_answer(error)
+        return error_response(error)
 
     def close(self) -> None:
         """Let every event stream end."""

@@ -284,7 +284,7 @@ class CheckView(msgspec.Struct, frozen=True, kw_only=True):
     revision: Revision
 
 
-class ChecksAnswer(msgspec.Struct, frozen=True, kw_only=True):
+class ChecksResponse(msgspec.Struct, frozen=True, kw_only=True):
     """The checks of an instance, by id."""
 
     revision: Revision
@@ -563,7 +563,7 @@ class ServiceView(msgspec.Struct, frozen=True, gc=False):
     """Since when each of its instances is as healthy as it is."""
 
 
-class ServicesAnswer(msgspec.Struct, frozen=True, gc=False):
+class ServicesResponse(msgspec.Struct, frozen=True, gc=False):
     """Every service, and how fresh that is."""
 
     revision: Revision
@@ -572,7 +572,7 @@ class ServicesAnswer(msgspec.Struct, frozen=True, gc=False):
     services: list[ServiceView]
 
 
-class ServiceAnswer(msgspec.Struct, frozen=True, gc=False):
+class ServiceResponse(msgspec.Struct, frozen=True, gc=False):
     """The instances of a service, and how fresh that is."""
 
     service: ServiceName

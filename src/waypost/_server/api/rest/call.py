@@ -7,7 +7,7 @@ from starlette.requests import Request
 
 from waypost._protocol.agents.descriptions import with_protocol_checks
 from waypost._protocol.health_checks import Check
-from waypost._server.api.http_server.app import Answer
+from waypost._server.api.http_server.app import AsgiResponse
 from waypost._server.api.http_server.requests import Parameters, sender_of
 from waypost._server.api.rest.bodies import Registration
 from waypost.model import Instance, validate_instance_id, validate_service
@@ -65,5 +65,5 @@ class Call:
         return None if checks is None else self.registry.checks_from(self.sender, checks)
 
 
-Handler = Callable[[Call, Any], Awaitable[Answer]]
+Handler = Callable[[Call, Any], Awaitable[AsgiResponse]]
 """Takes the call and the decoded body (None without one)."""

@@ -20,7 +20,7 @@ from waypost._protocol.wire import AUDIT, AccessAsk, Inspect
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
-from waypost._server.api.rest.handlers import conditions_of, json_answer
+from waypost._server.api.rest.handlers import conditions_of, json_response
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.diagnostics.history import NOW_MS
 from waypost.errors import Rejected
@@ -70,7 +70,7 @@ class KeyView(msgspec.Struct, frozen=True):
     locked_by: str
 
 
-class KeysAnswer(msgspec.Struct, frozen=True):
+class KeysResponse(msgspec.Struct, frozen=True):
     """The first keys under a prefix."""
 
     keys: list[KeyView]
@@ -87,13 +87,13 @@ class IdentitySummary(msgspec.Struct, frozen=True):
     instances: int
 
 
-class IdentitiesAnswer(msgspec.Struct, frozen=True):
+class IdentitiesResponse(msgspec.Struct, frozen=True):
     """Who may do what."""
 
     identities: list[IdentitySummary]
 
 
-class AuditAnswer(msgspec.Struct, frozen=True):
+class AuditResponse(msgspec.Struct, frozen=True):
     """The last lines of this node's audit trail, the newest first."""
 
     lines: list[dict[str, Any]]
@@ -121,7 +121,7 @@ async def console_file(call: Call, body: None) -> Response:  # noqa: ARG001
 async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
     query, registry = conditions_of(call, "any"), call.registry
     limit, name = call.query.number("limit", 50), call.query.one("name")
-    return json_answer(
+    return json_response(
         await registry.insight.overview(
             registry.status(), limit, name, None if query == Query("any") else query
         )
@@ -138,13 +138,13 @@ async def history(call: Call, body: None) -> Response:  # noqa: ARG001
         query.number("before"),
         query.number("limit", 20),
     )
-    return json_answer(await call.registry.insight.history(ask))
+    return json_response(await call.registry.insight.history(ask))
 
 
 async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
     at_ms, query = _moment(call, "at", NOW_MS), conditions_of(call, "resolvable")
     past = await call.registry.insight.service_at(call.service, at_ms)
-    return json_answer(
+    return json_response(
         PastInstances([*map(instance_view, select(past.records, query))], past.uncertain)
     )
 
@@ -155,19 +155,19 @@ def _moment(call: Call, name: str, default_ms: int) -> int:
 
 
 async def agreement(call: Call, body: None) -> Response:  # noqa: ARG001
-    return json_answer(await call.registry.insight.agreement())
+    return json_response(await call.registry.insight.agreement())
 
 
 async def graph(call: Call, body: None) -> Response:  # noqa: ARG001
-    return json_answer(await call.registry.insight.graph())
+    return json_response(await call.registry.insight.graph())
 
 
 async def calls(call: Call, body: None) -> Response:  # noqa: ARG001
-    return json_answer(await call.registry.insight.calls(call.service))
+    return json_response(await call.registry.insight.calls(call.service))
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:
-    return json_answer(Done(await call.registry.set_weight(call.service, call.id, body.weight)))
+    return json_response(Done(await call.registry.set_weight(call.service, call.id, body.weight)))
 
 
 async def list_keys(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -178,7 +178,7 @@ async def list_keys(call: Call, body: None) -> Response:  # noqa: ARG001
         text = pair.value[:VALUE_BYTES_SHOWN].decode(errors="replace")
         value = text if text.encode() == pair.value else None
         views.append(KeyView(pair.key, value, len(pair.value), pair.revision, pair.holder))
-    return json_answer(KeysAnswer(views[:LISTED_MAX], len(views) > LISTED_MAX))
+    return json_response(KeysResponse(views[:LISTED_MAX], len(views) > LISTED_MAX))
 
 
 async def change_key(call: Call, body: KeyBody) -> Response:
@@ -193,13 +193,13 @@ async def change_key(call: Call, body: KeyBody) -> Response:
         )
     if not is_done:
         raise Rejected(f"revision: {body.key!r} has changed meanwhile: read it again")
-    return json_answer(Done(revision))
+    return json_response(Done(revision))
 
 
 async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
     state = await call.registry.identities.ask(AccessAsk("list"))
-    return json_answer(
-        IdentitiesAnswer(
+    return json_response(
+        IdentitiesResponse(
             [
                 IdentitySummary(
                     each.name,
@@ -217,11 +217,11 @@ async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
 async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
     require_request(AUDIT, "read the audit trail")
     if not call.registry.status().data_dir:
-        return json_answer(AuditAnswer([]))
+        return json_response(AuditResponse([]))
     lines = (
         line for piece in call.registry.identities.audit(86_400_000) for line in piece.splitlines()
     )
     last = await asyncio.to_thread(deque[bytes], lines, LISTED_MAX)
-    return json_answer(
-        AuditAnswer([msgspec.json.decode(audit_line_view(line)) for line in reversed(last)])
+    return json_response(
+        AuditResponse([msgspec.json.decode(audit_line_view(line)) for line in reversed(last)])
     )

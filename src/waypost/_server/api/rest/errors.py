@@ -53,7 +53,7 @@ def problem_of(error: Exception) -> Problem:
     )
 
 
-def error_answer(error: Exception) -> Response:
+def error_response(error: Exception) -> Response:
     """Answer with an error."""
     problem = problem_of(error)
     return Response(_encode(problem), problem.status, headers_of(error), PROBLEM_TYPE)

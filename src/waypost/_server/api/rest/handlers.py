@@ -23,7 +23,7 @@ from waypost._server.api.rest.bodies import (
     BatchResult,
     CheckBody,
     CheckReport,
-    ChecksAnswer,
+    ChecksResponse,
     DeregisterItem,
     Done,
     DrainOrder,
@@ -34,7 +34,7 @@ from waypost._server.api.rest.bodies import (
     RegisterItem,
     Registration,
     RenewItem,
-    ServicesAnswer,
+    ServicesResponse,
     ServiceView,
     SetHealthItem,
     check_incarnation,
@@ -73,13 +73,15 @@ async def register(call: Call, body: Registration) -> Response:
         checks=call.checks_of(body, instance),
     )
     warnings = await _dial_back(call)
-    answer = Registered(done.revision, done.incarnation, body.ttl, warnings)
-    return json_answer(answer, 201 if is_new else 200)
+    response = Registered(done.revision, done.incarnation, body.ttl, warnings)
+    return json_response(response, 201 if is_new else 200)
 
 
 async def renew(call: Call, body: None) -> Response:  # noqa: ARG001
     """Keep an instance's lease."""
-    return json_answer(Done(await call.registry.renew(call.service, call.id, incarnation_of(call))))
+    return json_response(
+        Done(await call.registry.renew(call.service, call.id, incarnation_of(call)))
+    )
 
 
 async def set_health(call: Call, body: HealthReport) -> Response:
@@ -88,26 +90,26 @@ async def set_health(call: Call, body: HealthReport) -> Response:
     revision = await call.registry.set_health(
         call.service, call.id, body.health, body.why, body.incarnation
     )
-    return json_answer(Done(revision))
+    return json_response(Done(revision))
 
 
 async def drain(call: Call, body: DrainOrder) -> Response:
     """Take an instance out of new picks, and wait until every watcher has seen it go."""
     check_incarnation(body.incarnation)
     drained = await call.registry.drain(call.service, call.id, body.deadline_ms, body.incarnation)
-    return json_answer(DrainReport(drained.revision, drained.watchers, drained.unseen))
+    return json_response(DrainReport(drained.revision, drained.watchers, drained.unseen))
 
 
 async def undrain(call: Call, body: None) -> Response:  # noqa: ARG001
     """Let a drained instance be chosen again."""
-    return json_answer(
+    return json_response(
         Done(await call.registry.undrain(call.service, call.id, incarnation_of(call)))
     )
 
 
 async def deregister(call: Call, body: None) -> Response:  # noqa: ARG001
     """Remove an instance."""
-    return json_answer(
+    return json_response(
         Done(await call.registry.deregister(call.service, call.id, incarnation_of(call)))
     )
 
@@ -120,7 +122,7 @@ async def batch(call: Call, body: Batch) -> Response:
     body.check()
     results = await asyncio.gather(*(_result(_perform(call, item)) for item in body.items))
     revision = max((r.revision for r in results if isinstance(r.revision, int)), default=0)
-    return json_answer(BatchReport(revision or call.reads.revision, list(results)))
+    return json_response(BatchReport(revision or call.reads.revision, list(results)))
 
 
 async def _perform(call: Call, item: BatchItem) -> BatchResult:
@@ -194,7 +196,7 @@ async def list_services(call: Call, body: None) -> Response:  # noqa: ARG001
         ServiceView(s.shown_service, s.instances, s.pickable, s.revision, s.since_ms)
         for s in listed.services
     ]
-    return json_answer(ServicesAnswer(listed.revision, listed.age_ms, listed.source, views))
+    return json_response(ServicesResponse(listed.revision, listed.age_ms, listed.source, views))
 
 
 async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -221,16 +223,16 @@ async def resolve(call: Call, body: None) -> Response:  # noqa: ARG001
         return Response(status_code=304, headers=headers)
     shown = reads.summary(call.service).shown_service
     return Response(
-        service_answer(shown, resolved.revision, resolved.age_ms, resolved.source, instances),
+        service_response(shown, resolved.revision, resolved.age_ms, resolved.source, instances),
         headers=headers,
         media_type="application/json",
     )
 
 
-def service_answer(
+def service_response(
     service: str, revision: Revision, age_ms: int, source: Source, instances: bytes
 ) -> bytes:
-    """Write a ``ServiceAnswer`` around instances that are encoded already."""
+    """Write a ``ServiceResponse`` around instances that are encoded already."""
     return b'{"service":%b,"revision":%d,"age_ms":%d,"source":"%b","instances":%b}' % (
         _encode(service),
         revision,
@@ -280,7 +282,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
 
 async def status(call: Call, body: None) -> Response:  # noqa: ARG001
     """How this node is."""
-    return json_answer(call.registry.status())
+    return json_response(call.registry.status())
 
 
 async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
@@ -294,7 +296,7 @@ async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
 
 async def healthz(call: Call, body: None) -> Response:  # noqa: ARG001
     """Whether the process answers."""
-    return json_answer(Alive())
+    return json_response(Alive())
 
 
 async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -302,7 +304,7 @@ async def readyz(call: Call, body: None) -> Response:  # noqa: ARG001
     is_ready, why = call.registry.is_ready()
     if not is_ready:
         raise NotReady(f"not ready: {why}")
-    return json_answer(Ready())
+    return json_response(Ready())
 
 
 async def metrics(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -335,8 +337,8 @@ def conditions_of(call: Call, health: HealthFilter) -> Query:
     )
 
 
-def json_answer(answer: msgspec.Struct, status: int = 200) -> Response:
-    return Response(_encode(answer), status, media_type="application/json")
+def json_response(response: msgspec.Struct, status: int = 200) -> Response:
+    return Response(_encode(response), status, media_type="application/json")
 
 
 # Health checks
@@ -348,7 +350,7 @@ async def put_check(call: Call, body: CheckBody) -> Response:
     (check,) = call.registry.checks_from(call.sender, (body.check(call.check),))
     known = call.reads.catalog.checks.own((call.service, call.id))
     status = "" if any(state.check.id == check.id for state in known) else body.status
-    return json_answer(
+    return json_response(
         Done(await call.registry.put_check(call.service, call.id, check, status=status))
     )
 
@@ -356,7 +358,7 @@ async def put_check(call: Call, body: CheckBody) -> Response:
 async def drop_check(call: Call, body: None) -> Response:  # noqa: ARG001
     """Take a check away."""
     _validate_incarnation(call)
-    return json_answer(Done(await call.registry.drop_check(call.service, call.id, call.check)))
+    return json_response(Done(await call.registry.drop_check(call.service, call.id, call.check)))
 
 
 async def report_check(call: Call, body: CheckReport) -> Response:
@@ -365,15 +367,15 @@ async def report_check(call: Call, body: CheckReport) -> Response:
     revision = await call.registry.report_check(
         call.service, call.id, call.check, body.status, body.output
     )
-    return json_answer(Done(revision))
+    return json_response(Done(revision))
 
 
 async def list_checks(call: Call, body: None) -> Response:  # noqa: ARG001
     """Tell the checks of an instance."""
     call.reads.record(call.service, call.id)
     states = call.reads.catalog.checks.own((call.service, call.id))
-    answer = ChecksAnswer(revision=call.reads.revision, checks=list(map(check_view, states)))
-    return json_answer(answer)
+    response = ChecksResponse(revision=call.reads.revision, checks=list(map(check_view, states)))
+    return json_response(response)
 
 
 async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -381,7 +383,7 @@ async def show_check(call: Call, body: None) -> Response:  # noqa: ARG001
     call.reads.record(call.service, call.id)
     for state in call.reads.catalog.checks.own((call.service, call.id)):
         if state.check.id == call.check:
-            return json_answer(check_view(state))
+            return json_response(check_view(state))
     raise UnknownCheck(
         f"{call.service}/{call.id} has no check {call.check!r}: it is gone, or was never put there"
     )

@@ -48,7 +48,7 @@ class Operation(Route[Handler], frozen=True, kw_only=True):
     """
 
     summary: str
-    answers: Mapping[int, Any]
+    responses: Mapping[int, Any]
     """By status: a struct for JSON, or a content type."""
     body: type[msgspec.Struct] | None = None
     is_body_optional: bool = False
@@ -63,7 +63,7 @@ class Operation(Route[Handler], frozen=True, kw_only=True):
     @property
     def is_stream(self) -> bool:
         """Whether its answer is made while it is read."""
-        return bool({"text/event-stream", SNAPSHOT_TYPE} & set(map(str, self.answers.values())))
+        return bool({"text/event-stream", SNAPSHOT_TYPE} & set(map(str, self.responses.values())))
 
 
 def document(operations: Iterable[Operation]) -> bytes:
@@ -94,7 +94,7 @@ def document(operations: Iterable[Operation]) -> bytes:
 def _structs_of(operations: Iterable[Operation]) -> list[type[msgspec.Struct]]:
     structs: dict[type[msgspec.Struct], None] = {Problem: None, ChangeEvent: None}
     for operation in operations:
-        for kind in (operation.body, *operation.answers.values()):
+        for kind in (operation.body, *operation.responses.values()):
             if isinstance(kind, type):
                 structs[kind] = None
     return list(structs)
@@ -107,8 +107,8 @@ def _told(operation: Operation, by_struct: dict[Any, Any]) -> dict[str, Any]:
         "parameters": [*map(_in_path, _names(operation.path)), *_in_query(operation.parameters)],
         "responses": {
             **{
-                str(status): _answer(status, kind, by_struct)
-                for status, kind in operation.answers.items()
+                str(status): _response(status, kind, by_struct)
+                for status, kind in operation.responses.items()
             },
             "default": {
                 "description": "A problem.",
@@ -124,14 +124,14 @@ def _told(operation: Operation, by_struct: dict[Any, Any]) -> dict[str, Any]:
     return told
 
 
-def _answer(status: int, kind: Any, by_struct: dict[Any, Any]) -> dict[str, Any]:
-    answer: dict[str, Any] = {"description": _DESCRIPTIONS[status]}
+def _response(status: int, kind: Any, by_struct: dict[Any, Any]) -> dict[str, Any]:
+    response: dict[str, Any] = {"description": _DESCRIPTIONS[status]}
     if isinstance(kind, str):
         schema = {"type": "object"} if kind == "application/json" else {"type": "string"}
-        answer["content"] = {kind: {"schema": schema}}
+        response["content"] = {kind: {"schema": schema}}
     elif kind is not None:
-        answer["content"] = {"application/json": {"schema": by_struct[kind]}}
-    return answer
+        response["content"] = {"application/json": {"schema": by_struct[kind]}}
+    return response
 
 
 def _names(path: str) -> list[str]:

@@ -18,7 +18,7 @@ from waypost._server.api.rest.bodies import (
     BatchReport,
     CheckBody,
     CheckReport,
-    ChecksAnswer,
+    ChecksResponse,
     CheckView,
     Done,
     DrainOrder,
@@ -27,8 +27,8 @@ from waypost._server.api.rest.bodies import (
     Ready,
     Registered,
     Registration,
-    ServiceAnswer,
-    ServicesAnswer,
+    ServiceResponse,
+    ServicesResponse,
 )
 from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
@@ -63,7 +63,7 @@ _MOMENT: Final = "2h for so long ago, or a time of ISO 8601, by default in UTC."
 
 
 def _read(
-    path: str, handler: Handler, summary: str, answer: object, *parameters: Parameter
+    path: str, handler: Handler, summary: str, response: object, *parameters: Parameter
 ) -> Operation:
     return Operation(
         method="GET",
@@ -71,7 +71,7 @@ def _read(
         handler=handler,
         summary=summary,
         parameters=parameters,
-        answers={200: answer},
+        responses={200: response},
     )
 
 
@@ -111,13 +111,13 @@ _OF_THE_CONSOLE: Final = (
     _read("/api/v1/agreement", console.agreement, "The latest elections and writes", Agreement),
     _read("/api/v1/graph", console.graph, "Who watches whom", Graph),
     _read("/api/v1/calls/{service}", console.calls, "How consumers have chosen", SampledCalls),
-    _read("/api/v1/identities", console.identities, "Who may do what", console.IdentitiesAnswer),
-    _read("/api/v1/audit", console.audit, "The end of the audit trail", console.AuditAnswer),
+    _read("/api/v1/identities", console.identities, "Who may do what", console.IdentitiesResponse),
+    _read("/api/v1/audit", console.audit, "The end of the audit trail", console.AuditResponse),
     _read(
         "/api/v1/keys",
         console.list_keys,
         "List keys",
-        console.KeysAnswer,
+        console.KeysResponse,
         Parameter("prefix", "What they begin with."),
     ),
     Operation(
@@ -126,7 +126,7 @@ _OF_THE_CONSOLE: Final = (
         handler=console.change_key,
         summary="Set or delete a key, unless it has changed",
         body=console.KeyBody,
-        answers={200: Done},
+        responses={200: Done},
     ),
     Operation(
         method="POST",
@@ -134,7 +134,7 @@ _OF_THE_CONSOLE: Final = (
         handler=console.set_weight,
         summary="Change the weight of an instance",
         body=console.WeightBody,
-        answers={200: Done},
+        responses={200: Done},
     ),
 )
 OPERATIONS: Final = (
@@ -144,7 +144,7 @@ OPERATIONS: Final = (
         handler=handlers.list_services,
         summary="List every service",
         parameters=(_SITE,),
-        answers={200: ServicesAnswer},
+        responses={200: ServicesResponse},
     ),
     Operation(
         method="GET",
@@ -170,7 +170,7 @@ OPERATIONS: Final = (
                 {"type": "string", "pattern": DURATION_PATTERN, "maxLength": DURATION_CHARS_MAX},
             ),
         ),
-        answers={200: ServiceAnswer, 304: None},
+        responses={200: ServiceResponse, 304: None},
     ),
     Operation(
         method="PUT",
@@ -178,7 +178,7 @@ OPERATIONS: Final = (
         handler=handlers.register,
         summary="Register an instance, or refresh it",
         body=Registration,
-        answers={200: Registered, 201: Registered},
+        responses={200: Registered, 201: Registered},
     ),
     Operation(
         method="DELETE",
@@ -186,7 +186,7 @@ OPERATIONS: Final = (
         handler=handlers.deregister,
         summary="Remove an instance",
         parameters=(_OF_LIFE,),
-        answers={200: Done},
+        responses={200: Done},
     ),
     Operation(
         method="POST",
@@ -194,7 +194,7 @@ OPERATIONS: Final = (
         handler=handlers.renew,
         summary="Keep an instance's lease",
         parameters=(_OF_LIFE,),
-        answers={200: Done},
+        responses={200: Done},
     ),
     Operation(
         method="POST",
@@ -202,7 +202,7 @@ OPERATIONS: Final = (
         handler=handlers.set_health,
         summary="Say how an instance is",
         body=HealthReport,
-        answers={200: Done},
+        responses={200: Done},
     ),
     Operation(
         method="POST",
@@ -211,7 +211,7 @@ OPERATIONS: Final = (
         summary="Take an instance out of new picks, and wait until every watcher knows",
         body=DrainOrder,
         is_body_optional=True,
-        answers={200: DrainReport},
+        responses={200: DrainReport},
     ),
     Operation(
         method="POST",
@@ -219,14 +219,14 @@ OPERATIONS: Final = (
         handler=handlers.undrain,
         summary="Let a drained instance be chosen again",
         parameters=(_OF_LIFE,),
-        answers={200: Done},
+        responses={200: Done},
     ),
     Operation(
         method="GET",
         path=f"{_INSTANCE}/checks",
         handler=handlers.list_checks,
         summary="The checks of an instance",
-        answers={200: ChecksAnswer},
+        responses={200: ChecksResponse},
     ),
     Operation(
         method="PUT",
@@ -235,14 +235,14 @@ OPERATIONS: Final = (
         summary="Give an instance a health check, or replace one",
         parameters=(_OF_LIFE,),
         body=CheckBody,
-        answers={200: Done},
+        responses={200: Done},
     ),
     Operation(
         method="GET",
         path=_CHECK,
         handler=handlers.show_check,
         summary="A check, and what was found last",
-        answers={200: CheckView},
+        responses={200: CheckView},
     ),
     Operation(
         method="DELETE",
@@ -250,7 +250,7 @@ OPERATIONS: Final = (
         handler=handlers.drop_check,
         summary="Take a check away",
         parameters=(_OF_LIFE,),
-        answers={200: Done},
+        responses={200: Done},
     ),
     Operation(
         method="POST",
@@ -259,7 +259,7 @@ OPERATIONS: Final = (
         summary="Say what a check found",
         parameters=(_OF_LIFE,),
         body=CheckReport,
-        answers={200: Done},
+        responses={200: Done},
     ),
     Operation(
         method="POST",
@@ -267,7 +267,7 @@ OPERATIONS: Final = (
         handler=handlers.batch,
         summary="Do many changes at once",
         body=Batch,
-        answers={200: BatchReport},
+        responses={200: BatchReport},
     ),
     Operation(
         method="GET",
@@ -278,14 +278,14 @@ OPERATIONS: Final = (
             Parameter("service", "A service to follow; none follows all.", is_repeatable=True),
             Parameter("since", "Tell what changed after this revision.", _REVISION),
         ),
-        answers={200: "text/event-stream"},
+        responses={200: "text/event-stream"},
     ),
     Operation(
         method="GET",
         path="/api/v1/status",
         handler=handlers.status,
         summary="How this node is",
-        answers={200: NodeStatus},
+        responses={200: NodeStatus},
     ),
     Operation(
         method="GET",
@@ -299,35 +299,35 @@ OPERATIONS: Final = (
                 {"type": "string", "enum": list(handlers.CONSISTENCIES), "default": "default"},
             ),
         ),
-        answers={200: SNAPSHOT_TYPE},
+        responses={200: SNAPSHOT_TYPE},
     ),
     Operation(
         method="GET",
         path="/healthz",
         handler=handlers.healthz,
         summary="Whether the process answers",
-        answers={200: Alive},
+        responses={200: Alive},
     ),
     Operation(
         method="GET",
         path="/readyz",
         handler=handlers.readyz,
         summary="Whether the node takes writes",
-        answers={200: Ready},
+        responses={200: Ready},
     ),
     Operation(
         method="GET",
         path="/metrics",
         handler=handlers.metrics,
         summary="What the node counts, for Prometheus",
-        answers={200: CONTENT_TYPE},
+        responses={200: CONTENT_TYPE},
     ),
     Operation(
         method="GET",
         path="/openapi.json",
         handler=handlers.openapi,
         summary="The description of this API",
-        answers={200: "application/json"},
+        responses={200: "application/json"},
     ),
     *_OF_THE_CONSOLE,
 )

@@ -39,13 +39,13 @@ class SotwRequest(msgspec.Struct, frozen=True, gc=False):
 class _Told(Subscription[Resource]):
     """A subscription, with the resources that the client has."""
 
-    __slots__ = ("has_answered", "has_named")
+    __slots__ = ("has_named", "has_responded")
 
     def __init__(self, kind: Kind) -> None:
         super().__init__(kind)
         self.has_named = False
         """No names mean all to one who never gave any; to another, they mean none."""
-        self.has_answered = False
+        self.has_responded = False
 
 
 class SotwStream(XdsStream[_Told]):
@@ -59,11 +59,11 @@ class SotwStream(XdsStream[_Told]):
             self._set_names(told, request.names)
             return None
         refusal = told.settle(request.nonce, request.error)
-        told.has_answered = told.has_answered or bool(request.nonce)
+        told.has_responded = told.has_responded or bool(request.nonce)
         wanted_before = (told.wildcard, set(told.names))
         self._set_names(told, request.names)
         wants_no_more = wanted_before == (told.wildcard, set(told.names))
-        if not request.nonce and (told.has_answered or wants_no_more):
+        if not request.nonce and (told.has_responded or wants_no_more):
             self._begin_again(told)
         return refusal
 

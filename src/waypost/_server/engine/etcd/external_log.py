@@ -240,7 +240,7 @@ class EtcdEpoch:
             log.warning("sessions of a lost node were not expired, and will be: %s", error)
             return
         what: Outcome = "unknown" if isinstance(error, TimedOut) else "refused"
-        self._core.answered(self._engine.now(), token, what, error)
+        self._core.completed(self._engine.now(), token, what, error)
         self._engine.external_log_changed()
 
     def caught_up(self, token: int) -> None:

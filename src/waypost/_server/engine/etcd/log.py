@@ -28,7 +28,7 @@ FRESH_S: Final = 1.0
 """How often a node that hears nothing asks whether there is nothing to hear."""
 _RETRY_S: Final = 0.1
 _LEAVE_S: Final = 2.0
-ANSWER_S: Final = 15.0
+RESPONSE_TIMEOUT_S: Final = 15.0
 """Of an entry that waits behind others which are given up one after the other: never longer."""
 _NO_TOKEN: Final = (0, 0.0)
 
@@ -175,7 +175,7 @@ class EtcdLog:
             self._follower.refused(token, error)
         else:
             item = new_item(token, kind, payload, guard)
-            self._tokens[item.ulid] = token, time.monotonic() + ANSWER_S
+            self._tokens[item.ulid] = token, time.monotonic() + RESPONSE_TIMEOUT_S
             self.writer.put(item)
 
     def barrier(self, token: int) -> None:
@@ -206,9 +206,9 @@ class EtcdLog:
             keys = self.keys
             request = rpc.watch_request(keys.head, keys.log_end, start, puts_only=True)
             try:
-                async for answer in self.client.watch(request):
+                async for response in self.client.watch(request):
                     is_broken = False
-                    if self._took_seal(answer):
+                    if self._took_seal(response):
                         return
             except Compacted:
                 log.warning("etcd has compacted what this node was to hear: reading it")
@@ -219,8 +219,8 @@ class EtcdLog:
                 is_broken = True
                 await asyncio.sleep(_RETRY_S)
 
-    def _took_seal(self, answer: rpc.WatchAnswer) -> bool:
-        for entry in entries_in(self.keys, answer.events):
+    def _took_seal(self, response: rpc.WatchResponse) -> bool:
+        for entry in entries_in(self.keys, response.events):
             self._hand_over(entry)
         self._pass_barriers()
         return self.is_sealed
@@ -282,7 +282,7 @@ class EtcdLog:
             asked, asked_ns = asyncio.get_running_loop().time(), self._clock()
             known = self.position.version  # the watch may run ahead of the answer
             try:
-                answer = await self.client.snapshot_of(
+                response = await self.client.snapshot_of(
                     [
                         rpc.get(self.keys.head),
                         rpc.get(self.writer.owner_key),
@@ -293,10 +293,10 @@ class EtcdLog:
                 failed = Unavailable(f"no majority of etcd confirmed the read: {error}")
                 for token in tokens:
                     self._follower.refused(token, failed)
-                self.writer.unanswered(asked)
+                self.writer.on_no_response(asked)
                 continue
-            self.writer.answered()
-            head, owner, seal = (each.one for each in answer.ranges)
+            self.writer.on_response()
+            head, owner, seal = (each.one for each in response.ranges)
             if seal.create_revision and not head.create_revision:
                 # Everyone else has left, and what is left is a tombstone.
                 over = Unavailable("the log has ended, and goes on elsewhere: retry in a moment")

@@ -85,11 +85,11 @@ def chunk_key(prefix: bytes, ulid: str, k: int) -> bytes:
 
 
 async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: int) -> Found | None:
-    answer = await client.snapshot_of(
+    response = await client.snapshot_of(
         [rpc.get(key) for key in (keys.init, keys.head, keys.snaphead, keys.seal)]
     )
-    revision = answer.header.revision
-    init_kv, head, snap_kv, seal = (each.one for each in answer.ranges)
+    revision = response.header.revision
+    init_kv, head, snap_kv, seal = (each.one for each in response.ranges)
     if not init_kv.create_revision:
         if after is not None:
             raise CorruptData(f"etcd: {keys.prefix} is gone: somebody deleted the registry's log")

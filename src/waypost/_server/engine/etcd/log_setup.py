@@ -133,7 +133,7 @@ async def open_epoch(
             chain,
         )
         try:
-            answer = await client.txn(
+            response = await client.txn(
                 [
                     rpc.created_at(keys.init, 0),
                     rpc.created_at(keys.head, 0),
@@ -147,7 +147,7 @@ async def open_epoch(
             )
         except TimedOut:
             continue  # whether it got in, reading it back tells
-        if not answer.succeeded:
+        if not response.succeeded:
             prefix = keys.chunk + uploaded.ulid.encode()
             await client.delete(prefix + b"/", prefix + b"0")
     raise TimedOut(f"etcd at {client.endpoint} answers too slowly to begin a log: try again")

@@ -111,10 +111,10 @@ class NodeLeases:
     async def _look(self) -> None:
         """Read who lives, and follow it, until something breaks."""
         keys = self._keys
-        answer = await self._client.snapshot_of(
+        response = await self._client.snapshot_of(
             [rpc.get(keys.alive, keys.alive_end), rpc.get(keys.expirer)]
         )
-        living, expirer = answer.ranges
+        living, expirer = response.ranges
         known = set(self.alive)
         for kv in living.kvs:
             known.discard(self._came(kv))
@@ -125,7 +125,7 @@ class NodeLeases:
             await self._apply_for_expirer()
         elif expirer.one.value == _value(self._node, self._lease):
             self.guard = (keys.expirer, expirer.one.create_revision)  # its answer was lost
-        start = answer.header.revision + 1
+        start = response.header.revision + 1
         # One range for both; what else lies in it is written before there are nodes.
         request = rpc.watch_request(keys.alive, keys.expirer + b"\0", start)
         async for told in self._client.watch(request):
@@ -153,10 +153,10 @@ class NodeLeases:
     async def _apply_for_expirer(self) -> None:
         key = self._keys.expirer
         value = _value(self._node, self._lease)
-        answer = await self._client.txn(
+        response = await self._client.txn(
             [rpc.created_at(key, 0)], [rpc.put(key, value, lease=self._lease)]
         )
-        self.guard = (key, answer.header.revision) if answer.succeeded else None
+        self.guard = (key, response.header.revision) if response.succeeded else None
 
     def _name(self, key: bytes) -> str:
         return key[len(self._keys.alive) :].decode()

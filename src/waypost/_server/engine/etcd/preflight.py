@@ -109,8 +109,8 @@ async def _try_txn(client: EtcdClient, scratch: bytes) -> None:
 
 async def _try_watch(client: EtcdClient, scratch: bytes) -> None:
     key = scratch + b"watched"
-    answer = await client.txn([], [rpc.put(key, b"1")])
-    request = rpc.watch_request(key, b"", answer.header.revision)
+    response = await client.txn([], [rpc.put(key, b"1")])
+    request = rpc.watch_request(key, b"", response.header.revision)
     async for told in client.watch(request):
         if told.events:
             return

@@ -62,7 +62,7 @@ class Writer:
         self._version = 0
         self.is_reachable = True
         """Whether the last attempt was answered, be it to write or to confirm a read."""
-        self._answered = 0.0
+        self._last_response = 0.0
         self.write_s = WRITE_S
         self.transactions = 0
         self.seconds = 0.0
@@ -89,14 +89,14 @@ class Writer:
         """Wait until nothing is on its way."""
         await self._idle.wait()
 
-    def answered(self) -> None:
+    def on_response(self) -> None:
         """Take note that etcd, a majority of it, answers."""
-        self._answered = asyncio.get_running_loop().time()
+        self._last_response = asyncio.get_running_loop().time()
         self.is_reachable = True
 
-    def unanswered(self, asked: float) -> None:
+    def on_no_response(self, asked: float) -> None:
         """Take note that what was asked then was not answered; if nothing was since, that tells."""
-        if asked >= self._answered:
+        if asked >= self._last_response:
             self.is_reachable = False
 
     async def take_over(self) -> None:
@@ -106,13 +106,13 @@ class Writer:
             # An attempt whose answer was lost is deleted by the next one.
             await self._client.delete(key)
             try:
-                answer = await self._client.txn([rpc.created_at(key, 0)], [rpc.put(key, b"-")])
+                response = await self._client.txn([rpc.created_at(key, 0)], [rpc.put(key, b"-")])
             except TimedOut:
                 if attempt == _TAKE_OVERS - 1:
                     raise
                 continue
-            if answer.succeeded:
-                self._created, self._version = answer.header.revision, 1
+            if response.succeeded:
+                self._created, self._version = response.header.revision, 1
                 return
         raise Superseded(
             f"somebody else takes the name {self._node!r} at etcd again and again: give each node "
@@ -156,9 +156,9 @@ class Writer:
         while True:
             tried = loop.time()
             try:
-                answer = await self._try(item)
+                response = await self._try(item)
             except TimedOut as error:
-                self.unanswered(tried)
+                self.on_no_response(tried)
                 if loop.time() - began >= self.write_s:
                     self._log.not_put(item, _unknown(error.message))
                     return
@@ -169,16 +169,16 @@ class Writer:
                 # This attempt was refused; of an earlier one that is not known.
                 self._log.not_put(item, error if is_first else _unknown(error.message))
                 return
-            self.answered()
-            if answer.succeeded:
+            self.on_response()
+            if response.succeeded:
                 self._version += 1
                 self.transactions += 1
                 self.seconds += loop.time() - began
                 return
-            if self._is_settled_by(answer, item):
+            if self._is_settled_by(response, item):
                 return
 
-    async def _try(self, item: Item) -> rpc.TxnAnswer:
+    async def _try(self, item: Item) -> rpc.TxnResponse:
         keys = self._keys
         owner = self.owner_key
         compares = [
@@ -200,9 +200,9 @@ class Writer:
             puts.append(rpc.put(keys.seal, item.payload))
         return await self._client.txn(compares, puts, gets)
 
-    def _is_settled_by(self, answer: rpc.TxnAnswer, item: Item) -> bool:
+    def _is_settled_by(self, response: rpc.TxnResponse, item: Item) -> bool:
         """Say why the compares did not hold; False: send it again."""
-        owner, seal, init = (each.one for each in answer.ranges)
+        owner, seal, init = (each.one for each in response.ranges)
         if seal.create_revision and not owner.create_revision:
             self._log.not_put(item, _unknown("the log has ended, and was cleared away"))
             return True

@@ -107,24 +107,24 @@ class EtcdClient:
 
     async def txn(
         self, compares: list[bytes], success: list[bytes], failure: Sequence[bytes] = ()
-    ) -> rpc.TxnAnswer:
+    ) -> rpc.TxnResponse:
         """Try a transaction once.  ``TimedOut``: it may have happened, and may yet."""
         encoded = rpc.txn(compares, success, list(failure))
-        answer = rpc.parse_txn(await self._call(rpc.TXN, encoded))
-        self._check(answer.header)
-        return answer
+        response = rpc.parse_txn(await self._call(rpc.TXN, encoded))
+        self._check(response.header)
+        return response
 
-    async def range(self, request: bytes) -> rpc.RangeAnswer:
+    async def range(self, request: bytes) -> rpc.RangeResponse:
         """Read keys; asks again, and elsewhere, for ``read_s``."""
-        answer = rpc.parse_range(await self._asked(rpc.RANGE, request))
-        self._check(answer.header)
-        return answer
+        response = rpc.parse_range(await self._asked(rpc.RANGE, request))
+        self._check(response.header)
+        return response
 
-    async def snapshot_of(self, operations: list[bytes]) -> rpc.TxnAnswer:
+    async def snapshot_of(self, operations: list[bytes]) -> rpc.TxnResponse:
         """Read several ranges at one revision; asks again like ``range``."""
-        answer = rpc.parse_txn(await self._asked(rpc.TXN, rpc.txn([], operations, [])))
-        self._check(answer.header)
-        return answer
+        response = rpc.parse_txn(await self._asked(rpc.TXN, rpc.txn([], operations, [])))
+        self._check(response.header)
+        return response
 
     async def delete(self, key: bytes, end: bytes = b"") -> None:
         """Delete a key or a range: may be done again, so it is."""
@@ -151,7 +151,7 @@ class EtcdClient:
         """Tell which alarms are raised: 1 no space, 2 corrupt."""
         return rpc.parse_alarms(await self._asked(rpc.ALARM, b""))
 
-    async def watch(self, request: bytes) -> AsyncIterator[rpc.WatchAnswer]:
+    async def watch(self, request: bytes) -> AsyncIterator[rpc.WatchResponse]:
         """Watch what ``request`` names; ends with an error, never by itself.
 
         Raises ``Compacted`` when etcd no longer has the revision to begin with.
@@ -165,14 +165,14 @@ class EtcdClient:
         try:
             async with contextlib.aclosing(_messages_of(call)) as messages:
                 async for encoded in messages:
-                    answer = rpc.parse_watch(encoded)
-                    self._check(answer.header)
-                    if answer.compact_revision:
+                    response = rpc.parse_watch(encoded)
+                    self._check(response.header)
+                    if response.compact_revision:
                         raise Compacted
-                    if answer.canceled:
+                    if response.canceled:
                         self._token = ""
-                        raise Unavailable(f"etcd ended the watch: {answer.cancel_reason}; again")
-                    yield answer
+                        raise Unavailable(f"etcd ended the watch: {response.cancel_reason}; again")
+                    yield response
             self._is_token_refused(call, token)
             raise self._told(call, number)
         finally:
@@ -197,9 +197,9 @@ class EtcdClient:
         number = self._current
         for is_last in (False, True):
             token = await self._authenticated()
-            call, answer = await self._attempt(number, method, request, token)
+            call, response = await self._attempt(number, method, request, token)
             if call.code().name == "OK":
-                return answer
+                return response
             if is_last or not self._is_token_refused(call, token):
                 break
         raise self._told(call, number)
@@ -209,10 +209,10 @@ class EtcdClient:
         if settings.user and not self._token:
             number = self._current
             request = rpc.authenticate_request(settings.user, settings.password)
-            call, answer = await self._attempt(number, rpc.AUTHENTICATE, request, "")
+            call, response = await self._attempt(number, rpc.AUTHENTICATE, request, "")
             if call.code().name != "OK":
                 raise self._told(call, number)
-            self._token = rpc.parse_token(answer)
+            self._token = rpc.parse_token(response)
         return self._token
 
     def _is_token_refused(self, call: "grpc.Call", token: str) -> bool:

@@ -51,7 +51,7 @@ class ResponseHeader(msgspec.Struct, frozen=True, gc=False):
     revision: int = 0
 
 
-class RangeAnswer(msgspec.Struct, frozen=True):
+class RangeResponse(msgspec.Struct, frozen=True):
     """Keys of a range, as of ``header.revision`` or the revision asked for."""
 
     header: ResponseHeader
@@ -64,12 +64,12 @@ class RangeAnswer(msgspec.Struct, frozen=True):
         return self.kvs[0] if self.kvs else ABSENT
 
 
-class TxnAnswer(msgspec.Struct, frozen=True):
+class TxnResponse(msgspec.Struct, frozen=True):
     """Whether the compares held, and what the ranges of the branch taken found."""
 
     header: ResponseHeader
     succeeded: bool
-    ranges: list[RangeAnswer]
+    ranges: list[RangeResponse]
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
@@ -79,7 +79,7 @@ class Event(msgspec.Struct, frozen=True, gc=False):
     kv: KeyValue
 
 
-class WatchAnswer(msgspec.Struct, frozen=True):
+class WatchResponse(msgspec.Struct, frozen=True):
     """Some changes, in order; changes of one revision are never split over two answers."""
 
     header: ResponseHeader
@@ -191,14 +191,14 @@ def authenticate_request(user: str, password: str) -> bytes:
 # Answers
 
 
-def parse_range(encoded: bytes) -> RangeAnswer:
+def parse_range(encoded: bytes) -> RangeResponse:
     """Read the answer to ``RANGE``."""
     values = FieldValues(encoded)
     kvs = [_key_value(each) for each in values.repeated(2)]
-    return RangeAnswer(_header(values), kvs, bool(values.integer(3)))
+    return RangeResponse(_header(values), kvs, bool(values.integer(3)))
 
 
-def parse_txn(encoded: bytes) -> TxnAnswer:
+def parse_txn(encoded: bytes) -> TxnResponse:
     """Read the answer to ``TXN``."""
     values = FieldValues(encoded)
     ranges = [
@@ -206,13 +206,13 @@ def parse_txn(encoded: bytes) -> TxnAnswer:
         for operation in values.repeated(3)
         for each in FieldValues(operation).repeated(1)
     ]
-    return TxnAnswer(_header(values), bool(values.integer(2)), ranges)
+    return TxnResponse(_header(values), bool(values.integer(2)), ranges)
 
 
-def parse_watch(encoded: bytes) -> WatchAnswer:
+def parse_watch(encoded: bytes) -> WatchResponse:
     """Read one answer of ``WATCH``."""
     values = FieldValues(encoded)
-    return WatchAnswer(
+    return WatchResponse(
         _header(values),
         canceled=bool(values.integer(4)),
         compact_revision=values.integer(5),
@@ -242,8 +242,8 @@ def parse_token(encoded: bytes) -> str:
     return FieldValues(encoded).octets(2).decode()
 
 
-def _header(answer: FieldValues) -> ResponseHeader:
-    values = FieldValues(answer.octets(1))
+def _header(response: FieldValues) -> ResponseHeader:
+    values = FieldValues(response.octets(1))
     return ResponseHeader(values.integer(1), values.integer(3))
 
 

@@ -218,13 +218,13 @@ class _CallersWrite(msgspec.Struct):  # not gc=False: it refers to the node that
     protocol: str
     is_second: bool
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed, or refused because the identity has changed."""
         if self.caller.usage is not None:
             self.caller.usage.end_write(len(self.commands), self.size)
         first = outcomes[0]
         if type(first) is not Refused or first.code != IDENTITY_CHANGED:
-            self.owner.answered(ticket, revision, outcomes)
+            self.owner.completed(ticket, revision, outcomes)
         elif self.is_second:
             self.owner.failed(ticket, Denied(first.message))
         else:

@@ -59,7 +59,7 @@ def missing_services(node: Node) -> list[str]:
     return node.observers.consumers.missing(node.catalog, node.wall_ms())
 
 
-async def answer_peer(node: Node, _: int, body: bytes) -> bytes:
+async def handle_peer_call(node: Node, _: int, body: bytes) -> bytes:
     return msgspec.msgpack.encode(
         own_report(node, *msgspec.msgpack.decode(body, type=tuple[Topic, str]))
     )

@@ -98,7 +98,7 @@ class Insight:
         catalog, part = self._visible().catalog, name.lower()
         names = [*filter(catalog.shows, sorted(missing)), *catalog.service_names()]
         names = [each for each in dict.fromkeys(names) if part in each]
-        kept = self._node.observers.answers.healths
+        kept = self._node.observers.responses.healths
         async for each in in_pieces([each for each in names if each not in kept]):
             _ = kept[each]
         if query is not None:
@@ -164,7 +164,7 @@ class Insight:
                         each.processes
                     )
         names = sorted({name for pair in counts for name in pair if shows(name)})
-        services = [self._node.observers.answers.healths[name] async for name in in_pieces(names)]
+        services = [self._node.observers.responses.healths[name] async for name in in_pieces(names)]
         return Graph([Dependency(*pair, count) for pair, count in sorted(counts.items())], services)
 
     async def calls(self, service: str) -> SampledCalls:

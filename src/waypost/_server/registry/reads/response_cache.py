@@ -29,7 +29,7 @@ class ServiceHealths(dict[str, ServiceHealth]):
         return self.setdefault(service, health) if records else health
 
 
-class EncodedAnswers:
+class ResponseCache:
     """The encoded answers of the native door to queries without filters."""
 
     def __init__(self, catalog: CatalogReader) -> None:

@@ -27,7 +27,7 @@ LEASE_PREFIX: Final = "lease:"
 """Of the sessions that renewals keep alive.  Such a one is suspect while it has been silent for
 longer than its grace period, if that is shorter than its lease."""
 PINGS_PER_LEASE: Final = 3
-API_ANSWER_NS: Final = 1_000_000_000
+API_RESPONSE_NS: Final = 1_000_000_000
 """A door that attaches or ends a session learns the outcome within this time, and handles it
 itself."""
 _RETRY_NS: Final = 1_000_000_000
@@ -159,7 +159,7 @@ class OwnedSessions:
             if session is not None and session.node != self._me:
                 self.moved(session_id)
             elif session is not None or session_id in self._held:
-                self._left_to_apis.append((now_ns + API_ANSWER_NS, session_id))
+                self._left_to_apis.append((now_ns + API_RESPONSE_NS, session_id))
         while self._left_to_apis and self._left_to_apis[0][0] <= now_ns:
             _, session_id = self._left_to_apis.popleft()
             self._reconcile(session_id, find(session_id), now_ns)

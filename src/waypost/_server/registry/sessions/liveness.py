@@ -179,7 +179,7 @@ class _ProposedExpiry:
         self._liveness = liveness
         self._command = command
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         self._liveness.committed(self._command)
 
     def failed(self, ticket: int, error: WaypostError) -> None:  # noqa: ARG002

@@ -7,7 +7,7 @@ from zlib import crc32
 
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.reads.response_cache import EncodedAnswers
+from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.sites.lookup import Lookups, names_at
 from waypost._server.registry.sites.merged_catalog import MergedCatalog
 from waypost._server.registry.sites.merged_watches import MergedWatches
@@ -24,7 +24,7 @@ class MergedSites:
     def __init__(self, node: Node, lookups: Lookups) -> None:
         self.lookups = lookups
         self.catalog = MergedCatalog(lambda: node.catalog, lookups)
-        self.answers = EncodedAnswers(self.catalog)
+        self.responses = ResponseCache(self.catalog)
         self.watches = MergedWatches(lambda: node.revision, lookups)
 
 
@@ -74,7 +74,7 @@ class Sites:
         names = {*services, *(name for each in services for name in names_at(each, site))}
         for merged in self._merged.values():
             merged.lookups.forget(names)
-            merged.answers.forget(names)
+            merged.responses.forget(names)
             merged.watches.changed(names)
         for listener in self.on_change:
             listener(names)

@@ -19,7 +19,7 @@ from waypost._server.catalog.rows import Row, pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
-from waypost._server.registry.reads.response_cache import EncodedAnswers
+from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Watches
 from waypost.errors import TooStale
 from waypost.model import SITE_KEY, ChangeKind, InstanceId, Record, Revision, ServiceName
@@ -38,7 +38,7 @@ class Site:
         self.name = name
         self.address = address
         self.catalog = Catalog()
-        self.answers, self.watches = EncodedAnswers(self.catalog), Watches(self.catalog)
+        self.responses, self.watches = ResponseCache(self.catalog), Watches(self.catalog)
         self.cluster = ""
         """The id of its registry; empty until its first snapshot has arrived."""
         self.revision: Revision = 0
@@ -90,7 +90,7 @@ class Site:
         catalog.revision = entry.revision if entry.changes else max(revision, catalog.revision, 1)
         if changed := entry.services():
             catalog.history.begin_after(entry.revision, 0)
-            self.answers.forget(changed)
+            self.responses.forget(changed)
             self.watches.publish(entry)
             self.on_change(changed)
 

@@ -9,7 +9,7 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.response_cache import EncodedAnswers
+from waypost._server.registry.reads.response_cache import ResponseCache
 from waypost._server.registry.reads.watches import Reader, Watcher, Watches, WatchOptions
 from waypost._server.registry.sites.all_sites import MergedSites, Sites
 from waypost._server.registry.sites.site import Site
@@ -25,7 +25,7 @@ class LocalView(ReadView):
     def __init__(self, node: Node, sites: Sites | None) -> None:
         self._node = node
         self._sites = sites
-        self._answers: EncodedAnswers = node.observers.answers
+        self._responses: ResponseCache = node.observers.responses
         self._watches: Watches = node.observers.watches
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
         """The revision, the age and the encoded first fields of the latest ``Resolved``."""
@@ -82,10 +82,10 @@ class LocalView(ReadView):
         return self._node.catalog
 
     def select(self, service: ServiceName, query: Query) -> tuple[bool, list[Record]]:
-        return self._answers.select(service, query)
+        return self._responses.select(service, query)
 
     def summary(self, service: ServiceName) -> wire.ServiceSummary:
-        return self._answers.summary(service)
+        return self._responses.summary(service)
 
     def resolve_encoded(self, request: wire.Resolve) -> bytes:
         service, revision = request.service, self.revision
@@ -97,8 +97,8 @@ class LocalView(ReadView):
             head = wire.resolved_head(revision, age_ms, self.source)
             self._head = (revision, age_ms, head)
         if request.query.is_plain:
-            return head + self._answers.native(service)
-        known, records = self._answers.select(service, request.query)
+            return head + self._responses.native(service)
+        known, records = self._responses.select(service, request.query)
         return head + wire.encode(known) + wire.encode(records)
 
     def begin_watch(
@@ -191,7 +191,7 @@ class SiteView(LocalView):
     def __init__(self, local: LocalView, site: Site) -> None:
         super().__init__(local._node, local._sites)
         self._local, self._site = local, site
-        self._answers, self._watches = site.answers, site.watches
+        self._responses, self._watches = site.responses, site.watches
 
     @property
     def leader(self) -> str:
@@ -229,7 +229,7 @@ class MergedView(LocalView):
     def __init__(self, local: LocalView, merged: MergedSites) -> None:
         super().__init__(local._node, local._sites)
         self._local, self._merged = local, merged
-        self._answers = merged.answers
+        self._responses = merged.responses
 
     @property
     def catalog(self) -> CatalogReader:

@@ -11,8 +11,8 @@ unknown, and their owners are told so.  If no leader appears in time, so are the
 that were to be repeated.
 
 Invariants: every offered write gets exactly one ``answered`` or ``failed``.  It waits at most
-``HOLD_NS`` for a leader and ``ANSWER_NS`` for its answer, not counting time in which this node was
-stalled.  Admission limits how much waits, and ``UNDER_WAY_MAX`` how much is on its way.
+``HOLD_NS`` for a leader and ``RESPONSE_TIMEOUT_NS`` for its answer, not counting time in which this
+node was stalled.  Admission limits how much waits, and ``UNDER_WAY_MAX`` how much is on its way.
 """
 
 import heapq
@@ -33,7 +33,7 @@ from waypost._server.transport.peer_frames import (
 from waypost.errors import ERRORS_BY_CODE, TimedOut, Unavailable, WaypostError
 
 HOLD_NS: Final = 3_000_000_000
-ANSWER_NS: Final = 2_000_000_000
+RESPONSE_TIMEOUT_NS: Final = 2_000_000_000
 STALL_NS: Final = 500_000_000
 """If a tick comes later than this, this node was stalled and could not read answers."""
 UNDER_WAY_MAX: Final = 16
@@ -123,7 +123,7 @@ class Forwarding:
         if sent is None:
             return  # it was given up or answered before
         if message.index <= applied:
-            self._answer(sent.proposal, message)
+            self._respond(sent.proposal, message)
         else:
             entry = (message.index, message.token, sent.proposal, message)
             heapq.heappush(self._committed, entry)
@@ -146,7 +146,7 @@ class Forwarding:
         committed = self._committed
         while committed and committed[0][0] <= index:
             _, _, proposal, message = heapq.heappop(committed)
-            self._answer(proposal, message)
+            self._respond(proposal, message)
 
     # When the leader is lost
 
@@ -166,7 +166,7 @@ class Forwarding:
                 sent.sent_ns += stall_ns
                 sent.since_ns += stall_ns
         for token, sent in list(self._sent.items()):
-            if now_ns - sent.sent_ns > ANSWER_NS:
+            if now_ns - sent.sent_ns > RESPONSE_TIMEOUT_NS:
                 del self._sent[token]
                 self._repeat_or_fail(sent)
         if self._open.items and now_ns - self._since_ns > HOLD_NS:
@@ -257,10 +257,10 @@ class Forwarding:
         proposal.items += self._open.items
         self._open = proposal
 
-    def _answer(self, proposal: Proposal, message: Forwarded) -> None:
+    def _respond(self, proposal: Proposal, message: Forwarded) -> None:
         self._uncount(proposal)
         revisions = message.revisions or [message.index] * len(message.outcomes)
-        proposal.answered(revisions, message.outcomes)
+        proposal.completed(revisions, message.outcomes)
 
     def _fail(self, proposal: Proposal, error: WaypostError) -> None:
         self._uncount(proposal)
@@ -288,7 +288,7 @@ class RemoteOwner:
         self._revisions = [0] * parts
         self._index = 0
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         self._outcomes[ticket] = outcomes
         self._revisions[ticket] = revision
         self._index = max(self._index, revision)

@@ -32,7 +32,7 @@ class AwaitedWrites:
             self._timer = self._loop.call_later(WRITE_TIMEOUT_S, self._give_up)
         return self._ticket, future
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         _, future = self._waiting.pop(ticket, (0, None))
         if future is not None and not future.done():
             future.set_result(Outcomes(revision, outcomes))

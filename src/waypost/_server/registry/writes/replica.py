@@ -38,7 +38,7 @@ BATCH_BYTES_MAX: Final = 1 << 20
 class Owner(Protocol):
     """Offers writes, and receives their outcomes."""
 
-    def answered(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """The write was committed at ``revision``; there is one outcome for each command.
 
         A write that was repeated has the revision and the outcomes of the first time.
@@ -98,11 +98,11 @@ class Proposal:
         """The number of commands, and of their bytes."""
         return sum(map(len, self.commands)), sum(map(len, self.parts))
 
-    def answered(self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]]) -> None:
+    def completed(self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]]) -> None:
         """Tell the owner of each write its outcome."""
         for item, revision, came in zip(self.items, revisions, outcomes, strict=True):
             _, _, owner, ticket, _, _ = item
-            owner.answered(ticket, revision, came)
+            owner.completed(ticket, revision, came)
 
     def failed(self, error: WaypostError) -> None:
         """Tell the owner of each write that it failed."""
@@ -178,7 +178,7 @@ class Replica:
         revisions = [index] * len(proposal.items)
         for number, revision in applied.repeated.items():
             revisions[number] = revision
-        proposal.answered(revisions, applied.outcomes)
+        proposal.completed(revisions, applied.outcomes)
         return applied
 
     def take_back(self, token: int) -> Proposal:

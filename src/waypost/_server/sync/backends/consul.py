@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from waypost._server.sync.entries import MARK, SideEntry, digest, flat_meta, read_instance
 from waypost._server.sync.http_backend import HttpSide, paced, refusal
 from waypost._server.sync.location import Location
-from waypost._server.sync.pipelining import PipelinedAnswer, get_each
+from waypost._server.sync.pipelining import PipelinedResponse, get_each
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 from waypost.model import NO_PORT, Health
 
@@ -97,7 +97,7 @@ class ConsulSide(HttpSide):
         super().__init__(location)
         self._scope = {"dc": location.options["dc"]} if "dc" in location.options else {}
         self._known: dict[str, _Known] = {}
-        self._answers: dict[str, tuple[str, bytes]] = {}
+        self._responses: dict[str, tuple[str, bytes]] = {}
         """The latest index and body of each blocking query."""
 
     async def watch(self) -> None:
@@ -108,7 +108,7 @@ class ConsulSide(HttpSide):
         self._known, has_changed = {}, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             for path, query in {_SERVICES: {}, **dict.fromkeys(_TABLES, _NO_NODE)}.items():
-                self._answers[path] = await self._get(path, query)
+                self._responses[path] = await self._get(path, query)
                 tasks.create_task(self._block_on(path, query, has_changed))
             while True:
                 has_changed.clear()
@@ -126,10 +126,10 @@ class ConsulSide(HttpSide):
 
     async def _block_on(self, path: str, query: dict[str, str], has_changed: asyncio.Event) -> None:
         while True:
-            index, _ = self._answers[path]
+            index, _ = self._responses[path]
             waiting = {"index": index, "wait": f"{WAIT_S}s"}
-            self._answers[path] = await self._get(path, query | waiting)
-            if self._answers[path][0] != index:
+            self._responses[path] = await self._get(path, query | waiting)
+            if self._responses[path][0] != index:
                 has_changed.set()
             await asyncio.sleep(PAUSE_S)
 
@@ -159,7 +159,9 @@ class ConsulSide(HttpSide):
 
     def _names(self) -> set[str]:
         # Consul lists each spelling of a name, and answers for all of them together.
-        names = {name.lower(): name for name in sorted(_decode_names(self._answers[_SERVICES][1]))}
+        names = {
+            name.lower(): name for name in sorted(_decode_names(self._responses[_SERVICES][1]))
+        }
         names.pop("consul", None)
         for name in list(filter(_NOT_IN_PATH.search, names)):
             self.unreadable[names.pop(name)] = _ODD_NAME
@@ -170,14 +172,14 @@ class ConsulSide(HttpSide):
     ) -> None:
         """Give ``take`` the name, the index and the body of each."""
 
-        def take_answer(number: int, answer: PipelinedAnswer) -> None:
-            if answer.status != 200:
-                raise refusal("GET", f"/{paths[number]}", answer.status, answer.body)
-            take(names[number], answer.headers[_INDEX.lower().encode()].decode(), answer.body)
+        def take_response(number: int, response: PipelinedResponse) -> None:
+            if response.status != 200:
+                raise refusal("GET", f"/{paths[number]}", response.status, response.body)
+            take(names[number], response.headers[_INDEX.lower().encode()].decode(), response.body)
 
         ending = urlencode(self._scope | query)
         paths = [f"v1/health/service/{quote(name, safe='')}?{ending}" for name in names]
-        await get_each(self._http.base_url, self._tls, self.headers, paths, take_answer)
+        await get_each(self._http.base_url, self._tls, self.headers, paths, take_response)
 
     def _entries_of(
         self, name: str, body: bytearray, before: dict[int, SideEntry]
@@ -195,14 +197,14 @@ class ConsulSide(HttpSide):
         return entries
 
     async def _get(self, path: str, query: dict[str, str]) -> tuple[str, bytes]:
-        answer = await self.ask("GET", f"/v1/{path}", params=self._scope | query)
-        if _INDEX not in answer.headers:
+        response = await self.ask("GET", f"/v1/{path}", params=self._scope | query)
+        if _INDEX not in response.headers:
             raise Unavailable("it does not answer like a Consul: check the address")
-        denies = answer.headers.get("X-Consul-Default-Acl-Policy") == "deny"
-        if denies and "X-Consul-Token" not in self.headers and answer.content.strip() == b"{}":
+        denies = response.headers.get("X-Consul-Default-Acl-Policy") == "deny"
+        if denies and "X-Consul-Token" not in self.headers and response.content.strip() == b"{}":
             # Consul 1.14 does not refuse such a request, but lists no service.
             raise Unauthenticated("it shows nothing without an ACL token: name a token file")
-        return answer.headers[_INDEX], answer.content
+        return response.headers[_INDEX], response.content
 
     def stored(self, copy: SideEntry) -> SideEntry:
         if copy.instance.service == "consul":

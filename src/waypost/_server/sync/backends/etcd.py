@@ -95,8 +95,8 @@ class EtcdSide(SingleWrites):
                 break
             after = page.kvs[-1].key + b"\0"
         self.show_all(entry for entries in known.values() for entry in entries)
-        async for answer in self._client.watch(rpc.watch_request(start, end, revision + 1)):
-            for event in answer.events:
+        async for response in self._client.watch(rpc.watch_request(start, end, revision + 1)):
+            for event in response.events:
                 key = event.kv.key
                 old = known.pop(key, [])
                 if event.is_delete:

@@ -37,7 +37,7 @@ class _Applications(msgspec.Struct, frozen=True):
     """Older servers leave out the list around a single element."""
 
 
-class _Answer(msgspec.Struct, frozen=True):
+class _Response(msgspec.Struct, frozen=True):
     applications: _Applications
 
 
@@ -60,7 +60,7 @@ class EurekaSide(HttpSide):
         if content == self._last_read:
             return
         self._last_read = content
-        apps = msgspec.json.decode(content, type=_Answer).applications.application
+        apps = msgspec.json.decode(content, type=_Response).applications.application
         entries: list[SideEntry] = []
         self.unreadable.clear()
         for app in apps if isinstance(apps, list) else [apps]:

@@ -61,7 +61,7 @@ class _Page(msgspec.Struct, frozen=True, rename="camel"):
     page_items: list[_Named]
 
 
-class _AnswerV3(msgspec.Struct, Generic[_T], frozen=True):
+class _ResponseV3(msgspec.Struct, Generic[_T], frozen=True):
     data: _T
 
 
@@ -83,8 +83,8 @@ class NacosSide(HttpSide):
         self._log_in_at_s = 0.0
         await self._log_in()
         query = {"namespaceId": self._namespace, "pageNo": 1, "pageSize": 1}
-        answer = await self.ask("GET", f"{_V1}/service/list", params=query, accept=_NO_SUCH_API)
-        self._api = _V1 if answer.is_success else _V3
+        response = await self.ask("GET", f"{_V1}/service/list", params=query, accept=_NO_SUCH_API)
+        self._api = _V1 if response.is_success else _V3
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.keep_renewing(self._renew, RENEW_S))
             while True:
@@ -96,9 +96,9 @@ class NacosSide(HttpSide):
             return
         form = dict(zip(("username", "password"), self.location.login(), strict=True))
         for path in ("/v1/auth/users/login", "/v3/auth/user/login"):
-            answer = await self.ask("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
-            if answer.is_success:
-                login = msgspec.json.decode(answer.content, type=_Login)
+            response = await self.ask("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
+            if response.is_success:
+                login = msgspec.json.decode(response.content, type=_Login)
                 self.headers["Authorization"] = f"Bearer {login.access_token}"
                 self._log_in_at_s = time.monotonic() + login.token_ttl / 2
                 return
@@ -153,7 +153,7 @@ class NacosSide(HttpSide):
                     _Named(name, group) for name in msgspec.json.decode(body, type=_NamesV1).doms
                 ]
             else:
-                page = msgspec.json.decode(body, type=_AnswerV3[_Page]).data.page_items
+                page = msgspec.json.decode(body, type=_ResponseV3[_Page]).data.page_items
             is_last = len(page) < NAMES_PER_PAGE or seen.issuperset(page)
             seen.update(page)
             if is_last:
@@ -162,10 +162,10 @@ class NacosSide(HttpSide):
 
     async def _hosts(self, name: NacosName) -> list[Host]:
         if self._api == _V1:
-            answer = await self.ask("GET", f"{_V1}/instance/list", params=_query(name))
-            return msgspec.json.decode(answer.content, type=_HostsV1).hosts
-        answer = await self.ask("GET", "/v3/client/ns/instance/list", params=_query(name))
-        return msgspec.json.decode(answer.content, type=_AnswerV3[list[Host]]).data
+            response = await self.ask("GET", f"{_V1}/instance/list", params=_query(name))
+            return msgspec.json.decode(response.content, type=_HostsV1).hosts
+        response = await self.ask("GET", "/v3/client/ns/instance/list", params=_query(name))
+        return msgspec.json.decode(response.content, type=_ResponseV3[list[Host]]).data
 
     def _translate(self, copy: SideEntry) -> tuple[NacosName, Host]:
         name = name_of(copy.instance)

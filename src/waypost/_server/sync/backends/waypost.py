@@ -157,14 +157,14 @@ class WaypostSide(Side):
             ):
                 raise Invalid("it is larger than a request may be")
             async with asyncio.timeout(TIMEOUT_S):
-                answer = await self._connection.ask(wire.WRITE, body) if steps else None
+                response = await self._connection.ask(wire.WRITE, body) if steps else None
         except (Denied, Invalid, Rejected) as error:  # as a whole: find the steps that are to blame
             if len(steps) == 1:
                 return [error.message]
             half = len(steps) // 2
             return await self.write(steps[:half]) + await self.write(steps[half:])
         refusals = [""] * len(steps)
-        outcomes = wire.decode_outcomes(answer).outcomes if answer else []
+        outcomes = wire.decode_outcomes(response).outcomes if response else []
         for (at, _), outcome in zip(commands, outcomes, strict=True):
             if isinstance(outcome, Refused) and outcome.code not in _ALREADY_GONE:
                 refusals[at] = outcome.message

@@ -16,7 +16,7 @@ from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
 
 
-class PendingAnswers:
+class PendingProposals:
     """The proposals of one member that have no result yet."""
 
     __slots__ = ("_me", "_orphans", "_waiting", "deadline", "done", "uncommitted_bytes")
