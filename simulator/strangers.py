@@ -41,7 +41,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
 from waypost._server.pki.node_keys import NodeProof, require_secret
-from waypost._server.registry.auth.principals import Caller, OperatorCaller
+from waypost._server.registry.auth.principals import OperatorPrincipal, Principal
 from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
 from waypost.model import Instance
 
@@ -105,7 +105,7 @@ class Strangers:
             machine.receive(now, MemberMessage(nid, machine.nid, EpochKnown(forged, True)))
 
     def _write(self, process: Process) -> None:
-        admin, choice = OperatorCaller(process), self._rng.choice
+        admin, choice = OperatorPrincipal(process), self._rng.choice
         if not process.catalog.trust.is_secured:
             allow = [PutIdentity(n, Grants(register=(n,)), sha256_of(n)) for n in _NAMES]
             first: list[Command] = [Secure(_FINGERPRINT), PutInvite(_INVITE, "", 60_000), *allow]
@@ -135,9 +135,9 @@ class Strangers:
                 admin.offer([AdmitNode(self._rng.randbytes(4), "x", invite=_INVITE)], self, 0)
 
     def _offer(self, process: Process, name: str, commands: list[Command], seq: int) -> None:
-        caller = Caller(process, sha256_of(name))
-        caller.require(commands)
-        caller.offer(commands, self, seq if name == _OWNER else 0, Origin("known", seq))
+        principal = Principal(process, sha256_of(name))
+        principal.require(commands)
+        principal.offer(commands, self, seq if name == _OWNER else 0, Origin("known", seq))
 
     def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         if ticket and not isinstance(outcomes[-1], Refused):

@@ -20,7 +20,7 @@ from waypost._server.api.consul.routes import ROUTES
 from waypost._server.api.eureka.app import EurekaApi
 from waypost._server.api.prometheus.app import PrometheusApi
 from waypost._server.api.rest.routes import OPERATIONS
-from waypost._server.registry.auth.principals import CALLER, caller_of
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost.model import Instance
 
 SECRET = "hunter2"
@@ -296,7 +296,7 @@ class Stage:
         await ask(AccessAsk("enforce"))
 
     def act_for(self, name: str) -> None:
-        CALLER.set(caller_of(self.there.standalone.node, TOKENS[name]))
+        PRINCIPAL.set(principal_of(self.there.standalone.node, TOKENS[name]))
 
     async def set(self) -> None:
         """Put everything there, whatever became of it."""

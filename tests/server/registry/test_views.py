@@ -17,7 +17,7 @@ from waypost._protocol.wire import Resolve
 from waypost._server.catalog.rows import Records, pack
 from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.bootstrap import NodeConfig, open_node
-from waypost._server.registry.auth.principals import OperatorCaller
+from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads import catalog_reader
 from waypost._server.registry.reads.watches import Burst, WatchOptions
@@ -159,7 +159,7 @@ async def registry_with_secrets() -> AsyncIterator[tuple[NodeRegistry, ReadView]
             "", "", Check("disk", kind="manual"), node=SECRET, output=SECRET, status="passing"
         )
         await registry.put_check(SECRET, "i", check, status="warning")
-        principal = OperatorCaller(node)
+        principal = OperatorPrincipal(node)
         principal.identity = Identity("web", Grants(resolve=("web",)), 1)
         principal.is_limited = True
         yield registry, registry.view(principal)

@@ -23,7 +23,7 @@ from waypost._server.cluster.directory_identity import has_cluster
 from waypost._server.config import NATIVE_PORT
 from waypost._server.pki.cluster_secret import draw_invite
 from waypost._server.pki.node_keys import secret_path
-from waypost._server.registry.auth.principals import OperatorCaller
+from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.identities import INVITE_MS
 from waypost._server.registry.operations.services import write_for
@@ -108,7 +108,7 @@ async def _invites(node: Node) -> list[str]:
     drawn = [draw_invite(), draw_invite()]
     commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in drawn]
     try:
-        await write_for(node, OperatorCaller(node, protocol="terminal"), commands)
+        await write_for(node, OperatorPrincipal(node, protocol="terminal"), commands)
     except WaypostError:  # its disk may be full, which is no reason to serve nobody
         return []
     return [connection_text(each, [node.settings.address], node.fingerprint) for each in drawn]

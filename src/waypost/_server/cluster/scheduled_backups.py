@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from waypost._server.cluster.inspection import inspect_snapshot
-from waypost._server.registry.auth.principals import CALLER, SOCKET, OperatorCaller
+from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -45,7 +45,7 @@ class ScheduledBackups:
         node.on_status.append(lambda: [self._trouble] if self._trouble else [])
 
     async def run(self) -> None:
-        CALLER.set(OperatorCaller(self._node, protocol=SOCKET))
+        PRINCIPAL.set(OperatorPrincipal(self._node, protocol=SOCKET))
         while True:
             try:
                 known = await asyncio.to_thread(self._known)

@@ -18,7 +18,7 @@ from waypost._protocol.member_names import validate_member_name
 from waypost._server.cluster.peer_calls import STAGE, UNSECURED, PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret
-from waypost._server.registry.auth.principals import CALLER, Caller, OperatorCaller
+from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, Principal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import write_for
 from waypost._server.registry.writes.errors import unwrap
@@ -39,7 +39,7 @@ class ClusterSecurity:
         self._engine = engine
         self._peers = peers
         self._calls = calls
-        self._itself = OperatorCaller(node, protocol="cluster")
+        self._itself = OperatorPrincipal(node, protocol="cluster")
         calls.serve(STAGE, self._stage_asked)
         calls.serve(UNSECURED, self._unsecured_asked)
         node.on_new_access.insert(0, self._obey_log)  # before the doors, which look at the keys
@@ -115,11 +115,11 @@ class ClusterSecurity:
         return staying | named
 
     async def _commit_secret(self, command: Secure | RotateSecret) -> None:
-        caller = CALLER.get() or self._itself
-        operator = caller if isinstance(caller, OperatorCaller) else self._itself
+        principal = PRINCIPAL.get() or self._itself
+        operator = principal if isinstance(principal, OperatorPrincipal) else self._itself
         operator.changes_of_secret += 1
         try:
-            await self._commit(caller, [command])
+            await self._commit(principal, [command])
         finally:
             operator.changes_of_secret -= 1
 
@@ -183,9 +183,9 @@ class ClusterSecurity:
         command = AdmitNode(key, invited.name, invite=invite)
         # The log decides, but a stranger with a made-up invite must not write to it.
         unwrap(node.catalog.trust.refusal_of(command, node.catalog.now_ms) or 0)
-        caller = OperatorCaller(node, protocol="invite")
-        caller.address = address
-        await self._commit(caller, [command])
+        principal = OperatorPrincipal(node, protocol="invite")
+        principal.address = address
+        await self._commit(principal, [command])
         present, previous = self._keys.present, self._keys.previous
         if present is None or key not in node.catalog.trust.admitted:
             raise Rejected("invite: the secret has changed meanwhile: ask for a new one")
@@ -244,6 +244,6 @@ class ClusterSecurity:
         found = [each for each in self._node.catalog.trust.admitted.values() if each.nid == nid]
         return "" if not found else "invite" if found[0].is_invited else "secret"
 
-    async def _commit(self, caller: Caller, commands: list[Command]) -> None:
-        for outcome in (await write_for(self._node, caller, commands)).outcomes:
+    async def _commit(self, principal: Principal, commands: list[Command]) -> None:
+        for outcome in (await write_for(self._node, principal, commands)).outcomes:
             unwrap(outcome)

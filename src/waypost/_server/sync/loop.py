@@ -313,7 +313,7 @@ async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
     except Exception as error:
         # A TaskGroup that fails while it is being cancelled raises only its own errors. The
         # callers retry after an error, so they would never stop.
-        if (caller := asyncio.current_task()) and caller.cancelling():
+        if (principal := asyncio.current_task()) and principal.cancelling():
             raise asyncio.CancelledError from error
         raise
 

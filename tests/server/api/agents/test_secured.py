@@ -4,7 +4,7 @@ from tests.server.api.agents.scripted import CLOCK, Scene
 
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
-from waypost._server.registry.auth.principals import CALLER, caller_of
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 GRANTS = {"ann": Grants(admin=True), "sky": Grants(register=("sky", "team/*"))}
 TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in GRANTS}
@@ -19,7 +19,7 @@ async def secure(scenario: Scene) -> None:
         await scenario.registry.identities.ask(
             AccessAsk("allow", name, grants, sha256_of(TOKENS[name]))
         )
-        CALLER.set(caller_of(scenario.standalone.node, TOKENS["ann"]))
+        PRINCIPAL.set(principal_of(scenario.standalone.node, TOKENS["ann"]))
     await scenario.registry.identities.ask(AccessAsk("enforce"))
 
 

@@ -5,7 +5,7 @@ from tests.server.api.dns.serving import World, serving
 
 from waypost._protocol.identities import DNS, Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
-from waypost._server.registry.auth.principals import CALLER, caller_of
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 TOKEN = sha256_of(token_of(bytes(32)))
 
@@ -20,7 +20,7 @@ async def test_dns_tells_all_services_until_it_may_tell_only_some() -> None:
         await world.register("pay", "p-1", "10.0.0.2")
         ask = world.registry.identities.ask
         await ask(AccessAsk("allow", "ann", Grants(admin=True), TOKEN))
-        CALLER.set(caller_of(world.registry._node, token_of(bytes(32))))
+        PRINCIPAL.set(principal_of(world.registry._node, token_of(bytes(32))))
         await ask(AccessAsk("enforce"))
         assert await code(world, "orders.service.consul") == "NOERROR"
         assert await code(world, "pay.service.consul") == "NOERROR"

@@ -9,7 +9,7 @@ from tests.server.api.mounted import Mounted
 
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
-from waypost._server.registry.auth.principals import CALLER, caller_of
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost.model import Instance
 
 TOKEN = token_of(bytes(32))
@@ -24,7 +24,7 @@ def basic(token: str) -> dict[str, str]:
 async def enforce(server: Mounted) -> None:
     ask = server.registry.identities.ask
     await ask(AccessAsk("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
-    CALLER.set(caller_of(server.standalone.node, TOKEN))
+    PRINCIPAL.set(principal_of(server.standalone.node, TOKEN))
     grants = Grants(register=("orders",), resolve=("*",))
     await ask(AccessAsk("allow", "orders", grants, sha256_of(ORDERS)))
     await ask(AccessAsk("enforce"))

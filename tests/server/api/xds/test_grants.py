@@ -10,7 +10,7 @@ from tests.server.api.xds.test_server import Registry, Stream, ports, registry
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
 from waypost._server.api.xds.resources import CDS, EDS
-from waypost._server.registry.auth.principals import CALLER, caller_of
+from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 __all__ = ["registry"]
 TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in ("ann", "web")}
@@ -23,7 +23,7 @@ def ask(registry: Registry, ask: AccessAsk) -> None:
     async def asking() -> None:
         there = registry.standalone.registry
         if there.unfiltered.catalog.identities.by_name:
-            CALLER.set(caller_of(there._node, TOKENS["ann"]))
+            PRINCIPAL.set(principal_of(there._node, TOKENS["ann"]))
         await there.identities.ask(ask)
 
     registry._thread.submit(asking()).result()

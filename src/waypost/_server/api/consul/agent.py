@@ -94,9 +94,11 @@ class Agent:
     @property
     def address(self) -> str:
         """The node's address: as known, or else that of the caller."""
-        caller, nodes = self._call.caller, self.nodes
+        client_address, nodes = self._call.client_address, self.nodes
         here = nodes.servers.get(self._call.reads.name, "")
-        return nodes.address(self.node, (here if is_here(caller) else caller) or "127.0.0.1")
+        return nodes.address(
+            self.node, (here if is_here(client_address) else client_address) or "127.0.0.1"
+        )
 
     def records(self) -> list[Record]:
         """What is on the node, by id."""
@@ -158,7 +160,7 @@ def _node_of_call(call: Call) -> str:
     named = call.query.headers.get(HEADER) or call.query.one("node")
     if named:
         return named
-    return call.reads.name if is_here(call.caller) else call.caller
+    return call.reads.name if is_here(call.client_address) else call.client_address
 
 
 # What is read

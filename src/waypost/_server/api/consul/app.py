@@ -97,10 +97,12 @@ class ConsulApi(HttpApi[Route[Handler]]):
         query = ConsulQuery(scope["query_string"], headers)
         query.check_enterprise()
         client = scope.get("client")
-        caller = client[0] if client else ""
+        client_address = client[0] if client else ""
         rest = parameters.get("rest", "")
         state = self._state_for(route, query.datacenter.lower()) if self.state.sites else self.state
-        return await route.handler(Call(self._registry, state, rest, query, caller, request))
+        return await route.handler(
+            Call(self._registry, state, rest, query, client_address, request)
+        )
 
     def _state_for(self, route: Route[Handler], datacenter: str) -> ConsulState:
         """Only services are read from another site.  Consul's agent ignores the datacenter."""

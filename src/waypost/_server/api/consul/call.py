@@ -59,7 +59,16 @@ encode_json: Final = msgspec.json.Encoder().encode
 class Call:
     """One request, as its handler sees it."""
 
-    __slots__ = ("_age_ms", "_request", "caller", "query", "reads", "registry", "rest", "state")
+    __slots__ = (
+        "_age_ms",
+        "_request",
+        "client_address",
+        "query",
+        "reads",
+        "registry",
+        "rest",
+        "state",
+    )
 
     def __init__(
         self,
@@ -67,7 +76,7 @@ class Call:
         state: ConsulState,
         rest: str,
         query: ConsulQuery,
-        caller: str,
+        client_address: str,
         request: Request,
     ) -> None:
         self.state = state
@@ -76,7 +85,7 @@ class Call:
         self.rest = rest
         """The part of the path that the operation leaves open, percent-decoded."""
         self.query = query
-        self.caller = caller
+        self.client_address = client_address
         """The address of the client."""
         self._request = request
         self._age_ms = 0
@@ -91,7 +100,7 @@ class Call:
     @property
     def sender(self) -> str:
         """The caller's address; empty if it sent the request on behalf of somebody else."""
-        return sender_of(self.caller, self.query.headers)
+        return sender_of(self.client_address, self.query.headers)
 
     async def content(self) -> bytes:
         return await read_body(self._request)
@@ -266,6 +275,6 @@ def read_headers(
 Handler = Callable[[Call], Awaitable[AsgiResponse]]
 
 
-def is_here(caller: str) -> bool:
+def is_here(client_address: str) -> bool:
     """Whether a caller is on this machine; one without an address is."""
-    return not caller or is_loopback(caller)
+    return not client_address or is_loopback(client_address)

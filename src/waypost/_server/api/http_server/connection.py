@@ -22,7 +22,7 @@ from starlette.types import Scope
 from waypost._server.api.http_server.app import BufferedResponse
 from waypost._server.api.http_server.exchange import Exchange, head_of, head_of_repeated
 from waypost._server.api.http_server.repeated import REPEATED_BYTES_MAX
-from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.auth.principals import Principal
 from waypost.errors import Overloaded
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class HttpConnection(asyncio.Protocol):
     """A connection, from its first byte to its last."""
 
     def __init__(
-        self, server: "HttpServer", *, is_tls: bool = False, operator: Caller | None = None
+        self, server: "HttpServer", *, is_tls: bool = False, operator: Principal | None = None
     ) -> None:
         """All requests are the ``operator``'s, if the connection has proved one."""
         self._server = server

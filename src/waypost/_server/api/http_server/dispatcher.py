@@ -17,7 +17,7 @@ from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token, token_of
 from waypost._server.registry.auth.connections import Visitor
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
-from waypost._server.registry.auth.principals import CALLER, PROTOCOL, Caller
+from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Unauthenticated, WaypostError
 
@@ -48,7 +48,7 @@ class ApiDispatcher:
         self._hosts = hosts
         self._proxies = proxies or Proxies()
         self.visitors = registry.visitors
-        self._requests: dict[asyncio.Task[object], tuple[Caller | None, Grants | None]] = {}
+        self._requests: dict[asyncio.Task[object], tuple[Principal | None, Grants | None]] = {}
         """Those that are not over yet, whose they are, and what he could do when they began."""
         self._seen: dict[tuple[str, AnyApi], AnyApi] = {}
         """Doors as somebody may see them, by the name of his identity."""
@@ -64,8 +64,8 @@ class ApiDispatcher:
                 return None
             if self._api_for(scope).has_login:
                 return None
-            caller = self._caller_of(self._proxies.as_sent(scope))
-            return self._seen_by(caller, self._api_for(scope)).at_once(scope)
+            principal = self._principal_of(self._proxies.as_sent(scope))
+            return self._seen_by(principal, self._api_for(scope)).at_once(scope)
         except WaypostError:
             return None
 
@@ -80,7 +80,7 @@ class ApiDispatcher:
         try:
             has_login = api.has_login and self.mode != "open"
             proofs = await api.proofs_of(Request(scope, receive)) if has_login else []
-            caller = self._caller_of(scope, proofs)
+            principal = self._principal_of(scope, proofs)
         except ClientGone:
             return
         except WaypostError as error:
@@ -90,12 +90,14 @@ class ApiDispatcher:
             return
         task = asyncio.current_task()
         assert task is not None
-        self._requests[task] = caller, None if caller is None else caller.identity.grants
-        CALLER.set(caller)  # also to None: a task begins with the context of the request before it
+        self._requests[task] = principal, None if principal is None else principal.identity.grants
+        PRINCIPAL.set(
+            principal
+        )  # also to None: a task begins with the context of the request before it
         PROTOCOL.set(api.name)
         try:
-            if caller is not None:
-                await self._handle_as_caller(caller, scope, receive, send)
+            if principal is not None:
+                await self._handle_as_principal(principal, scope, receive, send)
             elif self.mode == "enforced":
                 await self._one_word(scope["path"])(scope, receive, send)
             else:
@@ -103,26 +105,26 @@ class ApiDispatcher:
         finally:
             del self._requests[task]
 
-    def _caller_of(self, scope: Scope, proofs: Sequence[bytes] = ()) -> Caller | None:
+    def _principal_of(self, scope: Scope, proofs: Sequence[bytes] = ()) -> Principal | None:
         """Find out for whom a request is; raises the error that refuses it."""
-        caller: Caller | None = scope.get("operator")
-        if caller is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
+        principal: Principal | None = scope.get("operator")
+        if principal is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
             headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
             visitor: Visitor = scope["visitor"]
             visitor.address, visitor.is_exposed = scope["client"][0], scope["is_exposed"]
             visitor.is_relayed = not sender_of(visitor.address, headers)
-            caller = visitor.identify(
+            principal = visitor.identify(
                 token_of(scope, headers) if self.mode == "enforced" else sent_token(headers), proofs
             )
-        if caller is None or not caller.has_token:  # a page in a browser has none
+        if principal is None or not principal.has_token:  # a page in a browser has none
             self._hosts.check(scope)
-        return caller
+        return principal
 
-    async def _handle_as_caller(
-        self, caller: Caller, scope: Scope, receive: Receive, send: Send
+    async def _handle_as_principal(
+        self, principal: Principal, scope: Scope, receive: Receive, send: Send
     ) -> None:
         """Answer within his limits, and tell the audit trail if he is denied."""
-        usage, taken = caller.usage, 0
+        usage, taken = principal.usage, 0
 
         async def receive_counted() -> Message:
             nonlocal taken
@@ -138,7 +140,7 @@ class ApiDispatcher:
             await send(message)
 
         try:
-            await self._seen_by(caller, self._api_for(scope))(scope, receive_counted, send_noted)
+            await self._seen_by(principal, self._api_for(scope))(scope, receive_counted, send_noted)
         finally:
             if usage is not None:
                 usage.give_back(UNFINISHED, taken)
@@ -150,30 +152,30 @@ class ApiDispatcher:
         is_ready, _ = self._registry.is_ready()
         return PlainTextResponse("ready\n") if is_ready else PlainTextResponse("busy\n", 503)
 
-    def _seen_by(self, caller: Caller | None, api: AnyApi) -> AnyApi:
+    def _seen_by(self, principal: Principal | None, api: AnyApi) -> AnyApi:
         """The door as a caller may see it: the same for all of his requests."""
-        if caller is None or caller.identity.grants.admin:
+        if principal is None or principal.identity.grants.admin:
             return api
-        key = caller.identity.name, api
+        key = principal.identity.name, api
         seen = self._seen.get(key)
         if seen is None:
             if len(self._seen) >= SEEN_MAX:
                 self._seen.clear()
-            seen = self._seen[key] = api.seen_by(self._registry.view(caller))
+            seen = self._seen[key] = api.seen_by(self._registry.view(principal))
         return seen
 
     def obey(self, mode: Mode) -> None:
         """The mode or an identity has changed: end the requests that may not go on."""
         self.mode = mode
         self._seen.clear()
-        for task, (caller, grants) in self._requests.items():
+        for task, (principal, grants) in self._requests.items():
             try:
-                if caller is not None:
-                    caller.refresh()
+                if principal is not None:
+                    principal.refresh()
             except Unauthenticated:
                 task.cancel()
-            is_changed = caller is not None and caller.identity.grants != grants
-            if is_changed or (caller is None and mode == "enforced"):
+            is_changed = principal is not None and principal.identity.grants != grants
+            if is_changed or (principal is None and mode == "enforced"):
                 task.cancel()
 
     def close(self) -> None:

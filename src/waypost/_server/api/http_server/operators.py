@@ -9,7 +9,7 @@ from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._server.api.http_server.connection import HttpConnection
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.pki.operator_token import operator_token
-from waypost._server.registry.auth.principals import SOCKET, OperatorCaller
+from waypost._server.registry.auth.principals import SOCKET, OperatorPrincipal
 from waypost._server.registry.node import Node
 from waypost._server.transport.operator_socket import (
     ASK_FOR_LINE,
@@ -73,7 +73,7 @@ class _FirstBytes(asyncio.Protocol):
             transport.write(server.line(uid).encode())
             transport.close()
         elif uid is not None and server.http is not None:
-            operator = OperatorCaller(server.node, protocol=SOCKET, uid=uid)
+            operator = OperatorPrincipal(server.node, protocol=SOCKET, uid=uid)
             connection = HttpConnection(server.http, operator=operator)
             transport.set_protocol(connection)
             connection.connection_made(transport)

@@ -34,7 +34,7 @@ from waypost._server.api.nacos.registrations import Registrations
 from waypost._server.catalog.tables.services import is_orphan, key_of
 from waypost._server.interop.nacos.instances import ListedHost, host_of, id_of, timeouts_ms
 from waypost._server.interop.nacos.names import DEFAULT_GROUP
-from waypost._server.registry.auth.principals import CALLER
+from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.interface import ReadView
@@ -143,18 +143,18 @@ class NacosApi(HttpApi[_Route]):
 
     async def _log_in(self, given: NacosParameters) -> object:
         """A registry that is not enforced takes any password, such as that of the former Nacos."""
-        caller, proof = CALLER.get(), sha256_of(given.password)
+        principal, proof = PRINCIPAL.get(), sha256_of(given.password)
         return {
             "accessToken": login_token(self._node, given.username, proof),
             "tokenTtl": LOGIN_S,
-            "globalAdmin": caller is not None and caller.identity.grants.admin,
+            "globalAdmin": principal is not None and principal.identity.grants.admin,
             "username": given.username,
         }
 
     # Reads
 
     def _list(self, given: NacosParameters) -> HostList:
-        return self._view.host_list(given.name(), CALLER.get())
+        return self._view.host_list(given.name(), PRINCIPAL.get())
 
     async def _service_info(self, given: NacosParameters) -> object:
         info = self._list(given).service_info(given.clusters, given.healthy_only)
@@ -178,12 +178,12 @@ class NacosApi(HttpApi[_Route]):
         raise _unknown(given)
 
     async def _service_names(self, given: NacosParameters) -> object:
-        names = await self._view.names(given.namespace_id, given.group_name, CALLER.get())
+        names = await self._view.names(given.namespace_id, given.group_name, PRINCIPAL.get())
         return {"count": len(names), "doms": page_of(names, given.page_no, given.page_size)}
 
     async def _service_page(self, given: NacosParameters) -> object:
         group = given.group_name_param or given.group_name or DEFAULT_GROUP
-        names = await self._view.names(given.namespace_id, group, CALLER.get())
+        names = await self._view.names(given.namespace_id, group, PRINCIPAL.get())
         names = [name for name in names if given.service_name_param in name]
         page = page_of(names, given.page_no, given.page_size)
         return {

@@ -19,7 +19,7 @@ from waypost._server.catalog.permissions import denied, may_ask
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
-from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid
@@ -240,14 +240,14 @@ class CatalogView:
         self._in_use: WeakValueDictionary[object, HostList] = WeakValueDictionary()
         self._budget = _Budget()
 
-    def host_list(self, name: NacosName, caller: Caller | None) -> HostList:
+    def host_list(self, name: NacosName, principal: Principal | None) -> HostList:
         """Raises ``Denied`` if the caller may not resolve the service."""
-        services, kind = _visible(caller, name), HostList
+        services, kind = _visible(principal, name), HostList
         if self._across is not self._reads:
             kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
-            services += tuple(each + AT_SITE + site for each in _visible(caller, bare) if site)
-        if caller is not None and not services:
-            raise denied(caller.identity, f"resolve {name.plain or name.hashed!r}")
+            services += tuple(each + AT_SITE + site for each in _visible(principal, bare) if site)
+        if principal is not None and not services:
+            raise denied(principal.identity, f"resolve {name.plain or name.hashed!r}")
         key = name, services
         hosts = self._in_use.get(key)
         if hosts is None:
@@ -257,7 +257,7 @@ class CatalogView:
         return hosts
 
     async def names(
-        self, namespace: str | None, group: str | None, caller: Caller | None
+        self, namespace: str | None, group: str | None, principal: Principal | None
     ) -> list[str]:
         """The names of the services in a group, sorted."""
         self._reads.admit("list")
@@ -268,7 +268,7 @@ class CatalogView:
                 continue
             name = owner_of(rows) or name_of(unpack(rows[0]).instance)
             is_in_group = name and (name.namespace, name.group) == (asked.namespace, asked.group)
-            if name and is_in_group and service in _visible(caller, name):
+            if name and is_in_group and service in _visible(principal, name):
                 found.add(name.name)
         return sorted(found)
 
@@ -281,9 +281,9 @@ def page_of(names: list[str], number: int, size: int) -> list[str]:
     return names[start : start + size]
 
 
-def _visible(caller: Caller | None, name: NacosName) -> tuple[ServiceName, ...]:
+def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName, ...]:
     """The services of a name that a caller may see.  A grant for its plain form covers both."""
-    if caller is None or not caller.is_limited:
+    if principal is None or not principal.is_limited:
         return name.services
-    found = tuple(each for each in name.services if may_ask(caller.identity, wire.RESOLVE, each))
+    found = tuple(each for each in name.services if may_ask(principal.identity, wire.RESOLVE, each))
     return name.services if name.plain in found else found

@@ -10,7 +10,7 @@ from waypost._protocol.commands import DropKey, PutKey
 from waypost._server.api.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, read_part
-from waypost._server.registry.auth.principals import CALLER, Caller, require
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid, Rejected
 
@@ -33,12 +33,14 @@ def md5_of(pair: Pair | None) -> str:
     return "" if pair is None else md5(_content(pair).encode(), usedforsecurity=False).hexdigest()
 
 
-def query(registry: NodeRegistry, config: ConfigId, caller: Caller | None) -> dict[str, object]:
+def query(
+    registry: NodeRegistry, config: ConfigId, principal: Principal | None
+) -> dict[str, object]:
     """The fields of a ``ConfigQueryResponse``."""
-    pair = registry.view(caller).catalog.keys.find(key_of(config))
+    pair = registry.view(principal).catalog.keys.find(key_of(config))
     if pair is None:
         raise NoConfig("config data not exist")
-    registry.note_read(pair.key, caller)
+    registry.note_read(pair.key, principal)
     return {
         "content": _content(pair),
         "contentType": _FORMATS[pair.flags if pair.flags < len(_FORMATS) else 0],
@@ -59,7 +61,7 @@ async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None
             )
     revision, is_expected = -1, True
     if request.cas_md5:
-        reads = registry.view(CALLER.get())
+        reads = registry.view(PRINCIPAL.get())
         await reads.barrier()
         pair = reads.catalog.keys.find(key)
         revision = 0 if pair is None else pair.revision

@@ -31,7 +31,7 @@ from waypost._server.catalog.permissions import session_of
 from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ephemeral
 from waypost._server.interop.nacos.names import NacosName
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
-from waypost._server.registry.auth.principals import CALLER, PROTOCOL, Caller
+from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.operations.services import write_for
 from waypost._server.registry.writes.errors import unwrap
@@ -79,11 +79,11 @@ class ConnectedClient(GrpcConnection):
         self._set_up_by_ns = self.heard_ns + _SET_UP_NS
         self._subscriber: Subscriber | None = None
         """None unless the connection is set up."""
-        self._login: tuple[str, int, Caller | None] = ("", 0, None)
+        self._login: tuple[str, int, Principal | None] = ("", 0, None)
         """The latest login token, when it ends, and whose it is."""
-        self._callers: dict[bytes | None, Caller | None] = {}
+        self._principals: dict[bytes | None, Principal | None] = {}
         """All for whom it has asked, by their proofs.  A client may log in late."""
-        self._sessions: dict[Caller | None, SessionId] = {}
+        self._sessions: dict[Principal | None, SessionId] = {}
         self._writes = WriteQueue()
         self._standby: Standby | None = None
         self._lease_ms = LEASE_MS
@@ -159,29 +159,31 @@ class ConnectedClient(GrpcConnection):
 
     # Who asks
 
-    def _caller_of(self, token: str) -> Caller | None:
+    def _principal_of(self, token: str) -> Principal | None:
         node = self._node
         if node.catalog.mode == "open":
-            return self._callers.setdefault(None, None)
-        known, ends_ms, caller = self._login
+            return self._principals.setdefault(None, None)
+        known, ends_ms, principal = self._login
         if token == known and node.wall_ms() < ends_ms:
-            return caller
+            return principal
         proof, ends_ms = proof_of(node, token)
-        caller = self._visitor.identify("", [proof] if token else [])
-        caller = self._callers.setdefault(None if caller is None else caller.sha256, caller)
-        self._login = token, ends_ms, caller
-        return caller
+        principal = self._visitor.identify("", [proof] if token else [])
+        principal = self._principals.setdefault(
+            None if principal is None else principal.sha256, principal
+        )
+        self._login = token, ends_ms, principal
+        return principal
 
     def obey(self) -> None:
         """The mode or an identity has changed: if that concerns this client, it must ask anew."""
         self._login = "", 0, None
         try:
-            for caller in self._callers.values():
-                self._visitor.require_tls(caller)
-                if caller is not None:
-                    before = caller.identity.grants, caller.is_limited
-                    caller.refresh()
-                    if before != (caller.identity.grants, caller.is_limited):
+            for principal in self._principals.values():
+                self._visitor.require_tls(principal)
+                if principal is not None:
+                    before = principal.identity.grants, principal.is_limited
+                    principal.refresh()
+                    if before != (principal.identity.grants, principal.is_limited):
                         self.send_away()
                 elif self._node.catalog.mode == "enforced":
                     self.send_away()
@@ -211,20 +213,20 @@ class ConnectedClient(GrpcConnection):
             raise payloads.NotSetUp("Connection is unregistered.")
         if kind is payloads.HealthCheckRequest:
             return _HEALTHY
-        caller = self._caller_of(token)
+        principal = self._principal_of(token)
         if type(request) is payloads.ServiceQueryRequest:
-            hosts = self._server.view.host_list(request.name(), caller)
+            hosts = self._server.view.host_list(request.name(), principal)
             return hosts.query_response(request.cluster or "", bool(request.healthy_only))
         if type(request) is payloads.SubscribeServiceRequest:
-            return self._subscribe(self._subscriber, request, caller)
+            return self._subscribe(self._subscriber, request, principal)
         if type(request) is payloads.ConfigQueryRequest:
-            return success(kind, **configs.query(self._server.registry, request, caller))
+            return success(kind, **configs.query(self._server.registry, request, principal))
         if self._in_flight >= CALLS_MAX:  # HTTP/2 does not count the calls that were cancelled
             raise Overloaded(f"requests: {CALLS_MAX} are unanswered: wait for them")
         if not isinstance(request, _NAMING_WRITES):
-            self._server.run(self._respond_later(call, request, caller))
-        elif self._writes.waiting or not self._offer(call, request, caller):
-            self._enqueue(partial(self._write_in_turn, call, request, caller))
+            self._server.run(self._respond_later(call, request, principal))
+        elif self._writes.waiting or not self._offer(call, request, principal):
+            self._enqueue(partial(self._write_in_turn, call, request, principal))
         self._in_flight += 1
         return None
 
@@ -237,11 +239,13 @@ class ConnectedClient(GrpcConnection):
         if kind in _NAMING_WRITES and type(error) in _OF_THIS_NODE:
             self.send_away()  # Go's client repeats a registration only on a new connection
 
-    async def _respond_later(self, call: int, request: Message, caller: Caller | None) -> None:
-        CALLER.set(caller)
+    async def _respond_later(
+        self, call: int, request: Message, principal: Principal | None
+    ) -> None:
+        PRINCIPAL.set(principal)
         PROTOCOL.set(NACOS)
         try:
-            self.respond(call, success(type(request), **await self._perform(request, caller)))
+            self.respond(call, success(type(request), **await self._perform(request, principal)))
         except WaypostError as error:
             self._refuse(call, type(request), error)
         except Exception:
@@ -250,7 +254,7 @@ class ConnectedClient(GrpcConnection):
         finally:
             self._in_flight -= 1
 
-    async def _perform(self, request: Message, caller: Caller | None) -> dict[str, object]:
+    async def _perform(self, request: Message, principal: Principal | None) -> dict[str, object]:
         """Return the fields of the response."""
         server = self._server
         match request:
@@ -259,21 +263,23 @@ class ConnectedClient(GrpcConnection):
                 return {"type": request.type}
             case InstanceRequest():
                 name, host = request.name(), request.host()
-                session = await self._session_of(caller) if host.ephemeral else ""
+                session = await self._session_of(principal) if host.ephemeral else ""
                 await server.registrations.register(name, host, session, self._visitor.address)
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
                 name, hosts = request.name(), request.instances or []
-                await server.registrations.replace_all(name, hosts, await self._session_of(caller))
+                await server.registrations.replace_all(
+                    name, hosts, await self._session_of(principal)
+                )
                 if self._standby is not None:
                     self._standby.forget_service(name, but={id_of(name, each) for each in hosts})
                 return {"type": "batchRegisterInstance"}
             case payloads.ServiceListRequest():
-                names = await server.view.names(request.namespace, request.group_name, caller)
+                names = await server.view.names(request.namespace, request.group_name, principal)
                 page = page_of(names, request.page_no, request.page_size)
                 return {"count": len(names), "serviceNames": page}
             case payloads.ConfigBatchListenRequest():
-                return {"changedConfigs": await self._listen(request, caller)}
+                return {"changedConfigs": await self._listen(request, principal)}
             case payloads.ConfigPublishRequest():
                 await configs.publish(server.registry, request)
             case payloads.ConfigRemoveRequest():
@@ -283,24 +289,27 @@ class ConnectedClient(GrpcConnection):
         return {}
 
     def _subscribe(
-        self, client: Subscriber, request: payloads.SubscribeServiceRequest, caller: Caller | None
+        self,
+        client: Subscriber,
+        request: payloads.SubscribeServiceRequest,
+        principal: Principal | None,
     ) -> bytes:
-        hosts = self._server.view.host_list(request.name(), caller)
+        hosts = self._server.view.host_list(request.name(), principal)
         clusters = request.clusters or ""
         info, key = hosts.service_info(clusters), (hosts.name, clusters)
         if request.subscribe:
             self._node.admit("watch")
-            client.subscribe(key, ServiceSubscription(client, caller, hosts, clusters))
+            client.subscribe(key, ServiceSubscription(client, principal, hosts, clusters))
         else:
             client.unsubscribe(key)
         return success(type(request), serviceInfo=info)
 
     async def _listen(
-        self, request: payloads.ConfigBatchListenRequest, caller: Caller | None
+        self, request: payloads.ConfigBatchListenRequest, principal: Principal | None
     ) -> list[dict[str, str]]:
         """Return the configurations that differ from what the client has."""
         changed: list[dict[str, str]] = []
-        reads = self._server.registry.view(caller)
+        reads = self._server.registry.view(principal)
         async for known in in_pieces(request.config_listen_contexts or ()):
             if (client := self._subscriber) is None:
                 break
@@ -309,7 +318,7 @@ class ConnectedClient(GrpcConnection):
                 continue
             pair = reads.catalog.keys.find(configs.key_of(known))
             client.subscribe(
-                configs.key_of(known), ConfigSubscription(client, caller, reads, known)
+                configs.key_of(known), ConfigSubscription(client, principal, reads, known)
             )
             if configs.md5_of(pair) != (known.md5 or ""):
                 changed.append(known.as_sent())
@@ -322,12 +331,14 @@ class ConnectedClient(GrpcConnection):
         if len(self._writes.waiting) == 1:
             self._server.run(self._writes.run())
 
-    async def _write_in_turn(self, call: int, request: Message, caller: Caller | None) -> None:
+    async def _write_in_turn(
+        self, call: int, request: Message, principal: Principal | None
+    ) -> None:
         with contextlib.suppress(WaypostError):  # the slow way meets it again, and reports it
-            if not self.is_closed and self._offer(call, request, caller):
+            if not self.is_closed and self._offer(call, request, principal):
                 return
         await self._writes.wait_for_offers()
-        await self._respond_later(call, request, caller)
+        await self._respond_later(call, request, principal)
 
     async def _deregister(self, name: NacosName, host: Host) -> None:
         registrations = self._server.registrations
@@ -348,30 +359,30 @@ class ConnectedClient(GrpcConnection):
         await self._writes.wait_for_offers()
         due = self._standby.take_due()
         try:
-            for caller, session in list(self._sessions.items()):
+            for principal, session in list(self._sessions.items()):
                 if commands := [each for each in due if each.session == session]:
-                    for outcome in (await write_for(self._node, caller, [*commands])).outcomes:
+                    for outcome in (await write_for(self._node, principal, [*commands])).outcomes:
                         unwrap(outcome)
         except WaypostError:
             self.send_away()  # on a new connection, the client registers everything itself
 
     # Registrations without a task: the log tells ``answered`` or ``failed``
 
-    def _offer(self, call: int, request: Message, caller: Caller | None) -> bool:
+    def _offer(self, call: int, request: Message, principal: Principal | None) -> bool:
         if type(request) is not InstanceRequest:
             return False
-        session, host = self._sessions.get(caller), request.instance
+        session, host = self._sessions.get(principal), request.instance
         if session is None or request.type != "registerInstance" or not host.ephemeral:
             return False
         commands = self._server.registrations.settled_commands(request.name(), host, session)
         if not commands:
             return False
         self._node.admit("register")
-        if caller is None:
+        if principal is None:
             self._node.offer(encode_part(commands), commands, self, call, None, NACOS)
         else:
-            caller.require(commands)
-            caller.offer(commands, self, call)
+            principal.require(commands)
+            principal.offer(commands, self, call)
         self._writes.offers += 1
         return True
 
@@ -392,24 +403,28 @@ class ConnectedClient(GrpcConnection):
 
     # Sessions
 
-    async def _session_of(self, caller: Caller | None) -> SessionId:
+    async def _session_of(self, principal: Principal | None) -> SessionId:
         """Open it at the first registration, so that a mere consumer costs the log nothing."""
-        if caller not in self._sessions:
+        if principal not in self._sessions:
             node, lease_ms = self._node, self._lease_ms
-            session = self._id if caller is None else session_of(caller.identity.name, self._id)
-            done = await write_for(node, caller, [Attach(session, node.name, lease_ms, lease_ms)])
+            session = (
+                self._id if principal is None else session_of(principal.identity.name, self._id)
+            )
+            done = await write_for(
+                node, principal, [Attach(session, node.name, lease_ms, lease_ms)]
+            )
             attachment = Attachment(unwrap(done.outcomes[0]))
             node.own_session(session, attachment, lease_ms, lease_ms, self)
-            self._sessions[caller] = session
+            self._sessions[principal] = session
         if self.is_closed:
             raise UnknownSession("the connection has ended")
-        return self._sessions[caller]
+        return self._sessions[principal]
 
     async def _end_sessions(self) -> None:
         PROTOCOL.set(NACOS)
-        for caller, session in list(self._sessions.items()):
+        for principal, session in list(self._sessions.items()):
             with contextlib.suppress(WaypostError):  # then its lease ends it
-                await write_for(self._node, caller, [Detach(session)])
+                await write_for(self._node, principal, [Detach(session)])
 
     def session_moved(self) -> None:
         self.send_away()

@@ -17,7 +17,7 @@ from waypost._server.api.nacos.grpc_connection import GrpcConnection
 from waypost._server.api.nacos.payloads import ConfigId, payload_of
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import Usage
-from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.reads.watches import Burst, WatchOptions
 from waypost._server.registry.views.interface import ReadView
@@ -52,9 +52,9 @@ class Pusher:
 class PushSubscription(ABC):
     """One client's interest in one service or configuration."""
 
-    def __init__(self, client: "Subscriber", caller: Caller | None) -> None:
+    def __init__(self, client: "Subscriber", principal: Principal | None) -> None:
         self.client = client
-        self.usage: Usage | None = None if caller is None else caller.usage
+        self.usage: Usage | None = None if principal is None else principal.usage
         self.is_due = False
         self.push_id = ""
         """Of the latest push."""
@@ -85,9 +85,9 @@ class ServiceSubscription(PushSubscription):
     is_slow = False
 
     def __init__(
-        self, client: "Subscriber", caller: Caller | None, hosts: HostList, clusters: str
+        self, client: "Subscriber", principal: Principal | None, hosts: HostList, clusters: str
     ) -> None:
-        super().__init__(client, caller)
+        super().__init__(client, principal)
         self._reads = hosts.reads
         self._hosts = hosts
         self._clusters = clusters
@@ -126,9 +126,9 @@ class ConfigSubscription(PushSubscription):
     """Says only that a configuration has changed; the client then asks for it."""
 
     def __init__(
-        self, client: "Subscriber", caller: Caller | None, reads: ReadView, config: ConfigId
+        self, client: "Subscriber", principal: Principal | None, reads: ReadView, config: ConfigId
     ) -> None:
-        super().__init__(client, caller)
+        super().__init__(client, principal)
         self._reads = reads
         self._key = key_of(config)
         self._fields = config.as_sent()

@@ -128,11 +128,11 @@ class NativeConnection(asyncio.Protocol):
             self._take(frames)
         else:
             self._held_back += frames
-        if self.visitor.caller is not None:
+        if self.visitor.principal is not None:
             self._count_unfinished(self._reader.unfinished_bytes)
 
     def _count_unfinished(self, count: int) -> None:
-        usage = None if self.visitor.caller is None else self.visitor.caller.usage
+        usage = None if self.visitor.principal is None else self.visitor.principal.usage
         if count != self._unfinished_bytes and usage is not None:
             try:
                 usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, count - self._unfinished_bytes)

@@ -45,7 +45,7 @@ from waypost._server.api.native.watch import NativeWatches
 from waypost._server.catalog import speedups
 from waypost._server.catalog.permissions import session_of
 from waypost._server.registry.auth.connections import NATIVE
-from waypost._server.registry.auth.principals import CALLER, PROTOCOL, Caller, caller_of
+from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import validate_check_command
 from waypost._server.registry.operations.incarnations import with_new_incarnation
@@ -93,10 +93,10 @@ class Conversation:
         "_attaching",
         "_audit_pieces",
         "_backup",
-        "_caller",
         "_connection",
         "_is_catching_up",
         "_node",
+        "_principal",
         "_reads",
         "_registry",
         "_session_name",
@@ -122,7 +122,7 @@ class Conversation:
         self._attaching = ""
         self._backup = Backup(registry)
         self._audit_pieces: Iterator[bytes] = iter(())
-        self._caller: Caller | None = None
+        self._principal: Principal | None = None
         """For whom the connection is; None if it is for nobody, and needs no permission."""
         self.has_greeted = False
         self.agent = ""
@@ -180,33 +180,33 @@ class Conversation:
 
     def reconsider(self) -> None:
         """Who may do what has changed: end the connection if it may not go on as it is."""
-        caller = self._caller
+        principal = self._principal
         if not self.has_greeted:
             return
         try:
-            self._connection.visitor.require_tls(caller)
-            if caller is None:
-                if caller_of(self._node, "") is not None:
+            self._connection.visitor.require_tls(principal)
+            if principal is None:
+                if principal_of(self._node, "") is not None:
                     raise Unavailable("this registry enforces its grants now: connect again")
                 return
-            caller.refresh()
+            principal.refresh()
             self._update_views()
-            if caller.identity.grants.admin != (caller.usage is None):
+            if principal.identity.grants.admin != (principal.usage is None):
                 raise Unavailable("the limits of this client have changed: connect again")
             if self.session:
-                caller.require([Detach(self.session)])
-            self._watches.reconsider(caller, self._reads)
+                principal.require([Detach(self.session)])
+            self._watches.reconsider(principal, self._reads)
         except WaypostError as error:
             self._connection.hang_up(error)
 
     def _update_views(self) -> None:
-        self._reads = self._registry.view(self._caller)
+        self._reads = self._registry.view(self._principal)
         self._across = self._reads.across_sites()
 
     # Writes
 
     def _write(self, frame_id: int, body: bytes) -> None:
-        node, caller = self._node, self._caller
+        node, principal = self._node, self._principal
         if self.client and not frame_id:
             raise Invalid("id: 0 tells no write from another: count from 1", field="id")
         origin = Origin(self.client, frame_id) if self.client else None
@@ -214,7 +214,7 @@ class Conversation:
         if node.catalog.is_compiled:
             session = self.session and self._session_name
             plain = speedups.extension.validate(body, session, node.catalog.services.by_name)
-        if plain and caller is None:
+        if plain and principal is None:
             node.admit("register")
             self._connection.write_began()
             node.offer(body, range(plain), self, frame_id, origin, NATIVE)
@@ -223,13 +223,13 @@ class Conversation:
         if plain:  # in the log, the session of an identity has another name
             commands = [replace(c, session=self.session) if c.session else c for c in commands]
         node.admit("register" if plain or self._prepare(commands) else "deregister")
-        if caller is None:
+        if principal is None:
             self._connection.write_began()
             node.offer(wire.encode(commands), commands, self, frame_id, origin, NATIVE)
         else:
-            caller.require(commands)
+            principal.require(commands)
             self._connection.write_began()
-            caller.offer(commands, self, frame_id, origin)
+            principal.offer(commands, self, frame_id, origin)
 
     def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """A write of this connection was committed."""
@@ -257,7 +257,7 @@ class Conversation:
             elif isinstance(command, RegisterChecked):
                 is_registering = True
                 validate_checks(command.checks)
-                checks = self._registry.checks_from(self._seen_as, command.checks, self._caller)
+                checks = self._registry.checks_from(self._seen_as, command.checks, self._principal)
                 checked = RegisterChecked(self._registration(command.register), checks)
                 commands[place] = with_new_incarnation(catalog, checked)
             elif isinstance(command, CheckCommand):
@@ -278,7 +278,7 @@ class Conversation:
         if command.why:
             validate_why(command.why)
         session = command.session
-        if self._caller is not None:
+        if self._principal is not None:
             is_attached = self.session and session == self._session_name
             session = self.session if is_attached else self._id_of(session)
         if session and session not in (self.session, self._attaching):
@@ -292,7 +292,7 @@ class Conversation:
     def _check_command(self, command: CheckCommand) -> CheckCommand:
         """The same command, for the service that its name means, with whose check it is."""
         if isinstance(command, PutCheck):
-            (check,) = self._registry.checks_from(self._seen_as, (command.check,), self._caller)
+            (check,) = self._registry.checks_from(self._seen_as, (command.check,), self._principal)
             command = replace(command, check=check)
         if isinstance(command, PutNode | DropNode) or not command.service:
             return command
@@ -302,8 +302,8 @@ class Conversation:
 
     def _require(self, kind: int, what: str, service: str = "") -> None:
         """Raise ``Denied`` unless the caller may ask this."""
-        if self._caller is not None:
-            self._caller.require_request(kind, what, service)
+        if self._principal is not None:
+            self._principal.require_request(kind, what, service)
 
     def _request(self, kind: int, frame_id: int, body: bytes) -> None:
         send = self._connection.send
@@ -327,7 +327,7 @@ class Conversation:
                 self._require(kind, "see the checks of", service)
                 send(wire.CHECKED, frame_id, wire.encode(checked_of(self._reads, service)))
             case wire.WATCH:
-                self._watches.begin(frame_id, wire.decode_watch(body), self._caller, self._reads)
+                self._watches.begin(frame_id, wire.decode_watch(body), self._principal, self._reads)
             case wire.UNWATCH:
                 self._watches.end(frame_id)
             case wire.DRAIN:
@@ -355,7 +355,7 @@ class Conversation:
                 ago_ms = wire.decode_number(body)
                 self._later(frame_id, wire.PIECE, lambda: self._audit(kind, ago_ms))
             case wire.STATUS:
-                send(wire.STATE, frame_id, wire.encode(self._registry.status(self._caller)))
+                send(wire.STATE, frame_id, wire.encode(self._registry.status(self._principal)))
             case wire.CERTIFICATE:
                 send(wire.PIECE, frame_id, wire.encode(self._certificate(body)))
             case _:
@@ -404,10 +404,10 @@ class Conversation:
             raise Unavailable(
                 f"{self._node.name} serves nobody before its registry is secured: ask again soon"
             )
-        if self.has_greeted and (hello.token or self._caller is not None):
+        if self.has_greeted and (hello.token or self._principal is not None):
             raise ProtocolViolation("token: the first HELLO says for whom a connection is")
         try:
-            self._caller = self._connection.visitor.identify(hello.token)
+            self._principal = self._connection.visitor.identify(hello.token)
         except Denied as error:  # a client keeps what it knew, and waits for another line
             raise Unauthenticated(error.message) from None
         self._update_views()
@@ -428,7 +428,7 @@ class Conversation:
             wire.DEADLINE_MS,
             self._node.native_addresses,
             self._node.leader,
-            0 if self._caller is None else self._node.left_ms(self._caller.until_ms),
+            0 if self._principal is None else self._node.left_ms(self._principal.until_ms),
             self._reads.site_names,
         )
         self._connection.send(wire.WELCOME, frame_id, wire.encode(wire.without_empty_end(welcome)))
@@ -441,11 +441,11 @@ class Conversation:
         self._later(frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address))
 
     def _cluster(self, frame_id: int, ask: wire.ClusterAsk) -> None:
-        is_admin = self._caller is not None and self._caller.identity.grants.admin
+        is_admin = self._principal is not None and self._principal.identity.grants.admin
         if ask.verb != "status":
             if not is_admin and self._node.catalog.mode != "open":
                 raise Denied("members: only an admin may change them: use the token of one")
-            if self._caller is not None:
+            if self._principal is not None:
                 self._connection.visitor.note(f"cluster-{ask.verb}", ask.name or ask.engine)
         self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(ask))
 
@@ -453,14 +453,16 @@ class Conversation:
         """That of the registry, or for a signing request one that stands for the caller's token."""
         if not body:
             return self._node.certificate
-        caller, secret = self._caller, self._node.keys.present
-        if secret is None or caller is None or not caller.identity.proofs:
+        principal, secret = self._principal, self._node.keys.present
+        if secret is None or principal is None or not principal.identity.proofs:
             raise Rejected(
                 "certificate: it stands for a token: set $WAYPOST to the whole line that 'waypost "
                 "allow' printed for this client"
             )
-        key = requested_key(wire.decode_bytes(body), caller.sha256)
-        return client_certificate(caller.sha256, key, secret.clients_key).public_bytes(Encoding.PEM)
+        key = requested_key(wire.decode_bytes(body), principal.sha256)
+        return client_certificate(principal.sha256, key, secret.clients_key).public_bytes(
+            Encoding.PEM
+        )
 
     async def _audit(self, kind: int, ago_ms: int) -> bytes:
         """The next piece of the audit trail, or the first one since a while ago."""
@@ -492,23 +494,23 @@ class Conversation:
             )
         self._node.admit("register")
         command = Attach(session, self._node.name, attach.ttl_ms, attach.grace_ms)
-        if self._caller is not None:
-            self._caller.require([command])
+        if self._principal is not None:
+            self._principal.require([command])
         self._attaching, self._session_name = session, attach.session
         self._connection.write_began()
         self._offer(command, Attaching(self, command), frame_id)
 
     def _id_of(self, session: str) -> str:
         """The id in the catalog of what the client calls so."""
-        if self._caller is None or not session:
+        if self._principal is None or not session:
             return session
-        return session_of(self._caller.identity.name, session)
+        return session_of(self._principal.identity.name, session)
 
     def _offer(self, command: Command, owner: Owner, frame_id: int) -> None:
-        if self._caller is None:
+        if self._principal is None:
             self._node.offer(encode_part([command]), [command], owner, frame_id, None, NATIVE)
         else:
-            self._caller.offer([command], owner, frame_id)
+            self._principal.offer([command], owner, frame_id)
 
     def attached(self, attach: Attach, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """The log has answered an ATTACH of this connection."""
@@ -628,7 +630,7 @@ class Conversation:
             raise Overloaded(f"{TASKS_MAX} slow requests are open on this connection: await some")
 
         async def run() -> None:
-            CALLER.set(self._caller)
+            PRINCIPAL.set(self._principal)
             PROTOCOL.set(NATIVE)
             try:
                 self._connection.send(kind, frame_id, wire.encode(await work()))

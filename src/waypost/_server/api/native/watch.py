@@ -12,7 +12,7 @@ from waypost._protocol.identities import Grants
 from waypost._server.catalog.permissions import denied, may_ask
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.limits import Usage
-from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.diagnostics.consumers import Consumer
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watches import ALL, Burst, Watcher, WatchOptions
@@ -93,27 +93,27 @@ class NativeWatches:
         """Whether all have confirmed what they were told."""
         return all(each.watcher.seen >= each.watcher.sent for each in self._open.values())
 
-    def reconsider(self, caller: Caller, reads: ReadView) -> None:
+    def reconsider(self, principal: Principal, reads: ReadView) -> None:
         """Raise ``Denied`` unless the caller may still watch all of them."""
-        if self._open and reads.site_names and self._was_limited != caller.is_limited:
+        if self._open and reads.site_names and self._was_limited != principal.is_limited:
             raise Unavailable("the mode of this registry has changed: connect again")
         for native in self._open.values():
             if native.grants is None:
-                _require_watching(reads, caller, native.watcher.service)
-            elif native.grants != caller.identity.grants or not caller.is_limited:
+                _require_watching(reads, principal, native.watcher.service)
+            elif native.grants != principal.identity.grants or not principal.is_limited:
                 raise Unavailable("the grants of this client have changed: connect again")
-            native.watcher.sees_by = caller.may_operate(native.watcher.service)
+            native.watcher.sees_by = principal.may_operate(native.watcher.service)
 
     def begin(
-        self, watch_id: int, watch: wire.Watch, caller: Caller | None, reads: ReadView
+        self, watch_id: int, watch: wire.Watch, principal: Principal | None, reads: ReadView
     ) -> None:
         """Open one, and bring it up to date."""
         service = watch.service if watch.service == ALL else validate_service(watch.service)
-        limited = caller if caller is not None and caller.is_limited else None
+        limited = principal if principal is not None and principal.is_limited else None
         self._was_limited = limited is not None
         is_partial = watch.partial and service == ALL
         if not is_partial:
-            _require_watching(reads, caller, service)
+            _require_watching(reads, principal, service)
         self._node.admit("watch")
         if watch_id in self._open:
             raise Invalid(f"id: a watch {watch_id} is open already: take another", field="id")
@@ -122,7 +122,7 @@ class NativeWatches:
                 f"{wire.WATCHES_PER_CONNECTION_MAX} watches are open on this connection: watch all "
                 "services at once, or open another connection"
             )
-        usage = self._usage = None if caller is None else caller.usage
+        usage = self._usage = None if principal is None else principal.usage
         if usage is not None:
             usage.take("watches", usage.limits.watches)
         native = NativeWatch(self._connection, watch_id, reads.across_sites())
@@ -131,7 +131,7 @@ class NativeWatches:
             native.grants = limited.identity.grants
         options = WatchOptions(
             confirms=True,
-            sees_by=caller is not None and caller.may_operate(service),
+            sees_by=principal is not None and principal.may_operate(service),
             may_be_ahead=bool(self._node.native_addresses),
             holds_other_sites=watch.holds_other_sites,
         )
@@ -140,7 +140,11 @@ class NativeWatches:
         if watch.weights and (limited is None or may_ask(limited.identity, wire.WATCH, service)):
             self._node.load_rounds.listen(service, native.send_weights)
         if watch.consumer and service:
-            said = caller.identity.name if caller and caller.has_token else watch.consumer[:128]
+            said = (
+                principal.identity.name
+                if principal and principal.has_token
+                else watch.consumer[:128]
+            )
             ask = partial(self._connection.send, wire.WHICH, watch_id, b"")
             native.consumer = Consumer(lambda: self._own_service() or said, ask)
             self._node.observers.consumers.add(service, native.consumer)
@@ -187,7 +191,7 @@ class NativeWatches:
             self.end(watch_id)
 
 
-def _require_watching(reads: ReadView, caller: Caller | None, name: str) -> None:
+def _require_watching(reads: ReadView, principal: Principal | None, name: str) -> None:
     """Raise ``Denied`` if the service that a name resolves to is hidden from the principal."""
-    if caller is not None and not reads.across_sites().catalog.shows(name):
-        raise denied(caller.identity, f"watch {name!r}" if name else "watch")
+    if principal is not None and not reads.across_sites().catalog.shows(name):
+        raise denied(principal.identity, f"watch {name!r}" if name else "watch")

@@ -44,7 +44,7 @@ from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady, problem_of
 from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition, family
 from waypost._server.api.rest.streams import EventStream
-from waypost._server.registry.auth.principals import CALLER
+from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.operations.incarnations import validate_incarnation
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.transport.dialer import NotDialled
@@ -273,7 +273,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
     # Of several services: one watch of all, filtered.  A watch for each would have revisions of its
     # own, and no single id from which all of them could resume.
     alone = next(iter(services)) if len(services) == 1 else ""
-    items = follow(call.reads.across_sites(), CALLER.get(), alone, since, services)
+    items = follow(call.reads.across_sites(), PRINCIPAL.get(), alone, since, services)
     return EventStream(streams, items, await anext(items), frozenset() if alone else services)
 
 

@@ -30,7 +30,7 @@ from waypost._server.api.xds.tls_front import INNER_HOST, TlsFront
 from waypost._server.pki.client_certificates import ClientCertificates
 from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.auth.limits import share_of
-from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
@@ -135,7 +135,7 @@ class XdsServer:
         self.streams.wake_all()
 
     @contextlib.contextmanager
-    def admitted(self, context: _Context, is_behind_front: bool) -> Generator[Caller | None]:
+    def admitted(self, context: _Context, is_behind_front: bool) -> Generator[Principal | None]:
         """Tell whose a stream is, and count it while it lasts; raises the error that refuses it."""
         sent = context.invocation_metadata() or ()
         metadata = {name: value for name, value in sent if isinstance(value, str)}
@@ -152,18 +152,20 @@ class XdsServer:
             visitor.is_relayed = not sender_of(visitor.address, metadata)
             proofs = self._certificates.proofs_of(shown) if shown else []
             try:
-                caller = visitor.identify(sent_token(metadata), proofs)
+                principal = visitor.identify(sent_token(metadata), proofs)
             except WaypostError as error:
                 visitor.note_refusal(error)
                 raise
-            with share_of(None if caller is None else caller.usage, "xDS streams", STREAMS_MAX):
-                yield None if self.mode == "open" else caller
+            with share_of(
+                None if principal is None else principal.usage, "xDS streams", STREAMS_MAX
+            ):
+                yield None if self.mode == "open" else principal
 
-    def seen_by(self, caller: Caller | None) -> Source:
+    def seen_by(self, principal: Principal | None) -> Source:
         """The resources that somebody may see."""
-        if caller is None:
+        if principal is None:
             return self.streams.cache
-        seen = self._registry.view(caller).across_sites()
+        seen = self._registry.view(principal).across_sites()
         if seen.catalog.shows(""):
             return self.streams.cache  # nothing is told of checks here
         return self.streams.cache.seen_in(lambda: seen.catalog)
@@ -198,7 +200,7 @@ class _Conversation:
         self._context = context
         self._make = make
         self.stream: SotwStream | DeltaStream
-        self._caller: Caller | None = None
+        self._principal: Principal | None = None
         self._client = ""
         self._due = asyncio.Event()
 
@@ -211,8 +213,8 @@ class _Conversation:
         status: tuple[grpc.StatusCode, str] | None = None
         streams = self._server.streams
         try:
-            with self._server.admitted(self._context, is_behind_front) as self._caller:
-                self.stream = self._make(self._server.seen_by(self._caller))
+            with self._server.admitted(self._context, is_behind_front) as self._principal:
+                self.stream = self._make(self._server.seen_by(self._principal))
                 streams.begin(self)
                 async with asyncio.TaskGroup() as group:
                     writing = group.create_task(self._write())
@@ -252,23 +254,23 @@ class _Conversation:
     async def _write(self) -> None:
         encode = encode_sotw if isinstance(self.stream, SotwStream) else encode_delta
         while True:
-            self._check_caller()
+            self._check_principal()
             self._due.clear()
             while (response := self.stream.take()) is not None:
                 self._server.streams.responses += 1
                 await self._context.write(encode(response, self._server.version))
             await self._due.wait()
 
-    def _check_caller(self) -> None:
+    def _check_principal(self) -> None:
         """Raise an error if the client may no longer see what it was told, or not only that."""
-        caller = self._caller
-        if caller is None:
+        principal = self._principal
+        if principal is None:
             if self._server.mode == "enforced":
                 raise Unavailable("this registry asks for a token now: connect again, with one")
             return
-        before = caller.identity.grants
-        caller.refresh()
-        if caller.identity.grants != before:
+        before = principal.identity.grants
+        principal.refresh()
+        if principal.identity.grants != before:
             raise Unavailable("what this client may see has changed: connect again")
 
 

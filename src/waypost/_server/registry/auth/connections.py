@@ -22,7 +22,7 @@ from waypost._protocol.ip import is_loopback
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
 from waypost._server.registry.auth.limits import Limits, Usage
-from waypost._server.registry.auth.principals import Caller, WritingNode, caller_of
+from waypost._server.registry.auth.principals import Principal, WritingNode, principal_of
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Unauthenticated, WaypostError
@@ -57,10 +57,10 @@ class Visitor:
         "_all",
         "_usage",
         "address",
-        "caller",
         "flaw",
         "is_exposed",
         "is_relayed",
+        "principal",
         "protocol",
         "transport",
     )
@@ -77,47 +77,47 @@ class Visitor:
         self.is_relayed = False
         """Whether it asks on behalf of somebody else, as a proxy does."""
         self.transport: asyncio.BaseTransport | None = None
-        self.caller: Caller | None = None
+        self.principal: Principal | None = None
         self.flaw = ""
         """Why an enforced registry would refuse it; empty if it would not."""
 
-    def identify(self, token: str, proofs: Sequence[bytes] = ()) -> Caller | None:
+    def identify(self, token: str, proofs: Sequence[bytes] = ()) -> Principal | None:
         """Find out for whom it asks, by a token or by what its certificate or login stands for.
 
         None means nobody, who needs no permission.  Raises ``Unauthenticated``, ``Denied`` for what
         should have come by TLS, and ``Overloaded`` for one connection too many.
         """
-        caller = self._find_caller(token, proofs)
-        if caller is not None:
-            caller.protocol, caller.address = self.protocol, caller.address or self.address
-            caller.usage = self._all.usage_of(caller, self.address)
-            self._count_for(caller.usage)
-        before, self.caller = self.caller, caller
-        if caller is not None and (before is None or before.identity is not caller.identity):
+        principal = self._find_principal(token, proofs)
+        if principal is not None:
+            principal.protocol, principal.address = self.protocol, principal.address or self.address
+            principal.usage = self._all.usage_of(principal, self.address)
+            self._count_for(principal.usage)
+        before, self.principal = self.principal, principal
+        if principal is not None and (before is None or before.identity is not principal.identity):
             self.note("log-in")
-        self.flaw = "without a token" if caller is None else "without TLS" * self.is_exposed
+        self.flaw = "without a token" if principal is None else "without TLS" * self.is_exposed
         if self.flaw and self.protocol != NATIVE:
             self._all.remember(self)
-        return caller
+        return principal
 
-    def _find_caller(self, token: str, proofs: Sequence[bytes]) -> Caller | None:
+    def _find_principal(self, token: str, proofs: Sequence[bytes]) -> Principal | None:
         node = self._all.node
         known = [each for each in proofs if each in node.catalog.identities.by_proof]
         is_local = not self.is_relayed and is_loopback(self.address)
         try:
             if proofs and not token:
-                caller: Caller | None = Caller(node, (known or proofs)[0])
+                principal: Principal | None = Principal(node, (known or proofs)[0])
             else:
-                caller = caller_of(node, token, is_local=is_local)
+                principal = principal_of(node, token, is_local=is_local)
         except Unauthenticated:
             self.require_tls(None)
             if self.protocol == NATIVE or node.catalog.identities.is_enforced:
                 raise
             return None  # other people's clients often still have a token of their former registry
-        self.require_tls(caller)
-        return caller
+        self.require_tls(principal)
+        return principal
 
-    def require_tls(self, caller: Caller | None) -> None:
+    def require_tls(self, principal: Principal | None) -> None:
         """Raise ``Denied`` if it came in clear, and may not."""
         node = self._all.node
         if not self.is_exposed or (mode := node.catalog.mode) == "open":
@@ -125,8 +125,8 @@ class Visitor:
         remedy = self._all.ways_to_tls.get(self.protocol)
         if remedy is None and not node.keys.fingerprint:
             return  # a node in memory that was started with --insecure has no other way
-        if caller is not None and caller.has_token:
-            self._all.exposed(caller, self.address)
+        if principal is not None and principal.has_token:
+            self._all.exposed(principal, self.address)
         elif mode == "mixed":
             return
         # It is not sent on: a client would follow, and go on sending its token in clear first.
@@ -153,7 +153,7 @@ class Visitor:
         """Tell the audit trail of something that does not go through the log."""
         trail = self._all.node.audit_trail
         if trail is not None:
-            by = by or (ANYONE if self.caller is None else self.caller.identity.name)
+            by = by or (ANYONE if self.principal is None else self.principal.identity.name)
             trail.saw(by, what, self.protocol, self.address, about)
 
     def note_refusal(self, error: WaypostError) -> None:
@@ -178,7 +178,7 @@ class Visitors:
         self._by_identity: dict[str, Usage] = {}
         self._by_network: WeakValueDictionary[str, Usage] = WeakValueDictionary()
         self._recent: dict[tuple[str, str, str], int] = {}
-        self._exposed: dict[str, tuple[Caller, str]] = {}
+        self._exposed: dict[str, tuple[Principal, str]] = {}
 
     def enter(self, protocol: str, address: str, *, is_exposed: bool = False) -> Visitor:
         """Count a new connection, until it says ``leave``."""
@@ -195,14 +195,14 @@ class Visitors:
         visitor.transport = transport
         return visitor
 
-    def usage_of(self, caller: Caller | None, address: str) -> Usage | None:
+    def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
         """What somebody's requests count against; None for an admin."""
-        if caller is None or not caller.has_token:
+        if principal is None or not principal.has_token:
             who = network_of(address)
             return self._by_network.get(who) or self._by_network.setdefault(who, self._new(who))
-        if caller.identity.grants.admin:
+        if principal.identity.grants.admin:
             return None
-        who = caller.identity.name
+        who = principal.identity.name
         return self._by_identity.get(who) or self._by_identity.setdefault(who, self._new(who))
 
     def _new(self, who: str) -> Usage:
@@ -216,12 +216,12 @@ class Visitors:
         if len(self._recent) > _RECENT_MAX:
             del self._recent[next(iter(self._recent))]
 
-    def exposed(self, caller: Caller, address: str) -> None:
+    def exposed(self, principal: Principal, address: str) -> None:
         """Warn of a token that came in clear, until it ends."""
-        name = caller.identity.name
+        name = principal.identity.name
         if name not in self._exposed:
             log.warning("%s", _exposure(name, address))
-        self._exposed[name] = caller, address
+        self._exposed[name] = principal, address
 
     def unsecured(self, flaw: str = "") -> list[str]:
         """Who still comes without a token or without TLS, or only with the given flaw."""
@@ -248,9 +248,9 @@ class Visitors:
         found = []
         if node.catalog.mode == "mixed":
             found = [f"{each}: give it a line of 'waypost allow'" for each in self.unsecured()]
-        for name, (caller, address) in self._exposed.items():
+        for name, (principal, address) in self._exposed.items():
             with contextlib.suppress(Unauthenticated):
-                caller.refresh()
+                principal.refresh()
                 found.append(_exposure(name, address))
         if node.keys.previous is not None:
             found.append(self._rotation())
@@ -265,7 +265,7 @@ class Visitors:
 
     def _rotation(self) -> str:
         outdated = {
-            f"{ANYONE if each.caller is None else each.caller.identity.name} at {each.address}"
+            f"{each.principal.identity.name if each.principal else ANYONE} at {each.address}"
             for each in self.present
             if each.transport is not None and self.node.keys.is_outdated(each.transport)
         }

@@ -77,7 +77,7 @@ class WritingNode(Protocol):
         ...
 
 
-class Caller:
+class Principal:
     """An identity, as the holder of one token."""
 
     __slots__ = (
@@ -175,7 +175,7 @@ class Caller:
             except Overloaded as error:
                 owner.failed(ticket, error)
                 return
-        write = _CallersWrite(self, commands, len(part), owner, origin, protocol, is_second)
+        write = _PrincipalWrite(self, commands, len(part), owner, origin, protocol, is_second)
         if origin is not None:
             # The log remembers that it refused a first attempt, so the second one needs a name.
             origin = Origin(f"{name}/{origin.client}{'!' * is_second}", origin.seq)
@@ -185,7 +185,7 @@ class Caller:
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
 
 
-class OperatorCaller(Caller):
+class OperatorPrincipal(Principal):
     """Who has the secret or came by the socket: he may do everything, whatever the log says."""
 
     __slots__ = ("_token", "changes_of_secret")
@@ -207,10 +207,10 @@ class OperatorCaller(Caller):
         self.identity = _OPERATOR
 
 
-class _CallersWrite(msgspec.Struct):  # not gc=False: it refers to the node that holds it
+class _PrincipalWrite(msgspec.Struct):  # not gc=False: it refers to the node that holds it
     """Stands in the log for the owner that the door knows."""
 
-    caller: Caller
+    principal: Principal
     commands: list[Command]
     size: int
     owner: Owner
@@ -220,8 +220,8 @@ class _CallersWrite(msgspec.Struct):  # not gc=False: it refers to the node that
 
     def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed, or refused because the identity has changed."""
-        if self.caller.usage is not None:
-            self.caller.usage.end_write(len(self.commands), self.size)
+        if self.principal.usage is not None:
+            self.principal.usage.end_write(len(self.commands), self.size)
         first = outcomes[0]
         if type(first) is not Refused or first.code != IDENTITY_CHANGED:
             self.owner.completed(ticket, revision, outcomes)
@@ -232,23 +232,23 @@ class _CallersWrite(msgspec.Struct):  # not gc=False: it refers to the node that
 
     def _decide_anew(self, ticket: int) -> None:
         try:
-            self.caller.refresh()
-            self.caller.require(self.commands)
+            self.principal.refresh()
+            self.principal.require(self.commands)
         except WaypostError as error:
             self.owner.failed(ticket, error)
         else:
-            self.caller.offer(
+            self.principal.offer(
                 self.commands, self.owner, ticket, self.origin, self.protocol, is_second=True
             )
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         """It was not committed, or may not have been."""
-        if self.caller.usage is not None:
-            self.caller.usage.end_write(len(self.commands), self.size)
+        if self.principal.usage is not None:
+            self.principal.usage.end_write(len(self.commands), self.size)
         self.owner.failed(ticket, error)
 
 
-def caller_of(node: WritingNode, token: str, *, is_local: bool = False) -> Caller | None:
+def principal_of(node: WritingNode, token: str, *, is_local: bool = False) -> Principal | None:
     """Find out for whom a request is; None if it is for nobody, and needs no permission.
 
     ``is_local`` says that it comes from this machine, and from nobody's proxy.  Raises
@@ -258,12 +258,16 @@ def caller_of(node: WritingNode, token: str, *, is_local: bool = False) -> Calle
     if not token:
         if not identities.is_enforced:
             return None
-        return Caller(node, b"", LOCAL if is_local and LOCAL in identities.by_name else ANYONE)
+        return Principal(node, b"", LOCAL if is_local and LOCAL in identities.by_name else ANYONE)
     uid = operator_of(token, node.operator_keys)
-    return Caller(node, sha256_of(token)) if uid is None else OperatorCaller(node, token, uid=uid)
+    return (
+        Principal(node, sha256_of(token))
+        if uid is None
+        else OperatorPrincipal(node, token, uid=uid)
+    )
 
 
-CALLER: Final[ContextVar[Caller | None]] = ContextVar("caller", default=None)
+PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("principal", default=None)
 """For whom the present task is.  ``NodeRegistry.write`` asks it for permission."""
 PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
 """The door that the present task's request came by, for the history."""
@@ -271,19 +275,19 @@ PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
 
 def require(*commands: Command) -> None:
     """Raise ``Denied`` unless the caller of this task may give these commands."""
-    caller = CALLER.get()
-    if caller is not None:
-        caller.require(commands)
+    principal = PRINCIPAL.get()
+    if principal is not None:
+        principal.require(commands)
 
 
 def require_request(kind: int, what: str, service: ServiceName = "") -> None:
     """Raise ``Denied`` unless the caller of this task may send a native request of this kind."""
-    caller = CALLER.get()
-    if caller is not None:
-        caller.require_request(kind, what, service)
+    principal = PRINCIPAL.get()
+    if principal is not None:
+        principal.require_request(kind, what, service)
 
 
 def is_allowed(command: Command) -> bool:
     """Whether the caller of this task may give a command."""
-    caller = CALLER.get()
-    return caller is None or not caller.is_limited or may(caller.identity, command)
+    principal = PRINCIPAL.get()
+    return principal is None or not principal.is_limited or may(principal.identity, command)

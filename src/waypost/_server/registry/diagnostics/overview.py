@@ -15,7 +15,7 @@ from waypost._protocol.diagnostics import (
     ServiceHealth,
 )
 from waypost._protocol.queries import select
-from waypost._server.registry.auth.principals import CALLER, require_request
+from waypost._server.registry.auth.principals import PRINCIPAL, require_request
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.diagnostics import history as past
 from waypost._server.registry.diagnostics.consensus_trace import AgreementEvent
@@ -49,8 +49,8 @@ class SampledCalls(msgspec.Struct, frozen=True):
 
 
 def _may_operate(service: str) -> bool:
-    caller = CALLER.get()
-    return caller is None or not caller.is_limited or caller.may_operate(service)
+    principal = PRINCIPAL.get()
+    return principal is None or not principal.is_limited or principal.may_operate(service)
 
 
 class Insight:
@@ -86,8 +86,8 @@ class Insight:
         services = await self.worst_first(missing, name, query) if limit else []
         down = sum(not each.pickable for each in services)
         degraded = sum(0 < each.pickable < each.instances for each in services)
-        caller = CALLER.get()
-        is_admin = caller is None or not caller.is_limited or caller.identity.grants.admin
+        principal = PRINCIPAL.get()
+        is_admin = principal is None or not principal.is_limited or principal.identity.grants.admin
         members = self._members(reports) if is_admin else []
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
         return Overview(status, members, quorum, down, degraded, len(services), services[:limit])

@@ -32,7 +32,7 @@ from waypost._protocol.health_checks import (
     validate_node_name,
 )
 from waypost._protocol.wire import Outcomes
-from waypost._server.registry.auth.principals import CALLER, Caller, require
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
@@ -48,15 +48,15 @@ class CheckVerbs:
         self._allowed = allowed
 
     def checks_from(
-        self, client: str, checks: Iterable[Check], caller: Caller | None = None
+        self, client: str, checks: Iterable[Check], principal: Principal | None = None
     ) -> tuple[Check, ...]:
         """Record in checks that a client at this address defined them.
 
         Every door calls this, because a client could write anything there.  ``client`` is empty
         if it sent them on behalf of somebody else.
         """
-        caller = caller or CALLER.get()
-        is_trusted = caller is not None and caller.may_operate("")
+        principal = principal or PRINCIPAL.get()
+        is_trusted = principal is not None and principal.may_operate("")
         host = ANYWHERE if is_trusted else self._allowed.registered_from(client)
         return tuple(
             structs.replace(check, registered_from=host if check.kind in DIALLED_KINDS else "")

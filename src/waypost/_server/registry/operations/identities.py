@@ -27,7 +27,7 @@ from waypost._protocol.identities import (
 )
 from waypost._protocol.wire import AccessAsk, AccessState, IdentityView
 from waypost._server.registry.auth.audit_log import time_text
-from waypost._server.registry.auth.principals import CALLER, OperatorCaller
+from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
 from waypost._server.registry.peer_interfaces import PeerSecurity
@@ -47,10 +47,10 @@ class IdentityVerbs:
     async def ask(self, ask: AccessAsk) -> AccessState:
         """Do what is asked, and tell how it is then."""
         self._require_admin()
-        node, caller = self._node, CALLER.get()
+        node, principal = self._node, PRINCIPAL.get()
         await node.barrier()
-        if caller is not None:
-            caller.refresh()
+        if principal is not None:
+            principal.refresh()
         self._require_admin()  # this node may have been behind
         outcome, sent_to = 0, list[str]()
         match ask.verb:
@@ -159,8 +159,8 @@ class IdentityVerbs:
         return max(map(unwrap, done.outcomes))
 
     def _require_admin(self) -> None:
-        caller, catalog = CALLER.get(), self._node.catalog
-        if caller is not None and caller.identity.grants.admin:
+        principal, catalog = PRINCIPAL.get(), self._node.catalog
+        if principal is not None and principal.identity.grants.admin:
             return
         if catalog.identities.has_admin or catalog.mode != "open":
             raise Denied(
@@ -176,7 +176,7 @@ class IdentityVerbs:
 
 
 def _require_operator(what: str) -> None:
-    if not isinstance(CALLER.get(), OperatorCaller):
+    if not isinstance(PRINCIPAL.get(), OperatorPrincipal):
         raise Denied(
             f"no token may {what}: use --secret-file FILE, or --data-dir DIR on the machine of a "
             "node"

@@ -47,7 +47,7 @@ from waypost._server.catalog.transactions import (
     is_read,
     rehearse,
 )
-from waypost._server.registry.auth.principals import CALLER, require
+from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import Write
 from waypost._server.registry.views.interface import ReadView
@@ -247,10 +247,10 @@ class KeyVerbs:
 
 def _new_lock_session_id() -> str:
     """Draw an id, which only the caller of this task can use if he has an identity."""
-    caller = CALLER.get()
-    if caller is None:
+    principal = PRINCIPAL.get()
+    if principal is None:
         return str(uuid.uuid4())
-    return lock_session_id_of(caller.identity.name, secrets.token_bytes(10))
+    return lock_session_id_of(principal.identity.name, secrets.token_bytes(10))
 
 
 def _validate_operations(operations: list[Operation]) -> None:

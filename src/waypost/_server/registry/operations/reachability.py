@@ -36,10 +36,10 @@ class Reachability:
             else "; is it listening, and does no firewall stand between?"
         )
         target = join_host_port(host, port)
-        caller = self._dialer.allowed.registered_from(seen_as)
+        origin = self._dialer.allowed.registered_from(seen_as)
         try:
             async with self._slots, asyncio.timeout(DIAL_TIMEOUT_S):
-                await self._dialer.dial(host, caller, lambda address: _connect(address, port))
+                await self._dialer.dial(host, origin, lambda address: _connect(address, port))
         except TimeoutError:
             return Verified(False, f"{target} did not answer within 1 s{hint}", seen_as)
         except OSError as error:

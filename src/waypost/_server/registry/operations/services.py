@@ -39,10 +39,10 @@ from waypost._protocol.wire import (
     Verified,
 )
 from waypost._server.registry.auth.principals import (
-    CALLER,
+    PRINCIPAL,
     PROTOCOL,
     SOCKET,
-    Caller,
+    Principal,
     require,
     require_request,
 )
@@ -119,17 +119,17 @@ class NodeRegistry:
         self.keys = KeyVerbs(node, self.write, self._visible)
         self.insight = Insight(node, self._visible)
 
-    def view(self, principal: Caller | None) -> ReadView:
+    def view(self, principal: Principal | None) -> ReadView:
         """Return this site as a principal may see it. None means that no grants apply."""
         return view_for(self.unfiltered, principal)
 
     def anonymous_view(self, identity: str) -> ReadView:
         """Return the view of an identity that needs no token, such as ``dns``."""
-        return self.view(Caller(self._node, b"", identity))
+        return self.view(Principal(self._node, b"", identity))
 
     def _visible(self) -> ReadView:
         """Return the view of this task's principal, so that a write's errors reveal nothing."""
-        return self.view(CALLER.get())
+        return self.view(PRINCIPAL.get())
 
     # Writes
 
@@ -296,7 +296,7 @@ class NodeRegistry:
 
         Raises ``Denied`` if the caller of this task may not give all of them.
         """
-        return await write_for(self._node, CALLER.get(), commands)
+        return await write_for(self._node, PRINCIPAL.get(), commands)
 
     # Sessions and the cluster
 
@@ -316,7 +316,7 @@ class NodeRegistry:
     async def backup(self, consistency: Consistency) -> tuple[Revision, Iterator[bytes]]:
         """Return the revision and the bytes of a snapshot file of the present state."""
         require_request(wire.BACKUP, "take a snapshot")
-        if CALLER.get() is None and self._node.catalog.mode == "mixed":
+        if PRINCIPAL.get() is None and self._node.catalog.mode == "mixed":
             raise Denied("take a snapshot: this needs the token of an admin")
         if consistency == "linearizable":
             await self._node.barrier()
@@ -335,11 +335,13 @@ class NodeRegistry:
             )
         return await peers.ask(ask)
 
-    def note_read(self, key: str, caller: Caller | None = None) -> None:
+    def note_read(self, key: str, principal: Principal | None = None) -> None:
         """Tell the audit trail that a caller, or that of this task, reads a key."""
-        caller, trail = caller or CALLER.get(), self._node.audit_trail
-        if caller is not None and trail is not None:
-            trail.saw(caller.identity.name, "read-key", caller.protocol, caller.address, key)
+        principal, trail = principal or PRINCIPAL.get(), self._node.audit_trail
+        if principal is not None and trail is not None:
+            trail.saw(
+                principal.identity.name, "read-key", principal.protocol, principal.address, key
+            )
 
     # The node itself
 
@@ -352,10 +354,10 @@ class NodeRegistry:
         instance = self._visible().record(service, instance_id).instance
         return await self._reachability.test(instance.host, instance.port, seen_as)
 
-    def status(self, caller: Caller | None = None) -> NodeStatus:
+    def status(self, principal: Principal | None = None) -> NodeStatus:
         """How this node is.  Only who may operate everything is told about other clients."""
-        caller = caller or CALLER.get()
-        is_told = caller is None or not caller.is_limited or caller.may_operate("")
+        principal = principal or PRINCIPAL.get()
+        is_told = principal is None or not principal.is_limited or principal.may_operate("")
         return status_of(self._node, self._sites, names_clients=is_told)
 
     def is_ready(self) -> tuple[bool, str]:
@@ -365,8 +367,8 @@ class NodeRegistry:
     @property
     def scripts_on(self) -> str:
         """This node's name if it runs scripts for the caller of this task, otherwise empty."""
-        caller = CALLER.get()
-        is_by_socket = caller is not None and caller.protocol == SOCKET
+        principal = PRINCIPAL.get()
+        is_by_socket = principal is not None and principal.protocol == SOCKET
         is_trusted = is_by_socket or self._node.catalog.mode == "open"
         return self._node.name if self._node.settings.runs_scripts and is_trusted else ""
 
@@ -384,16 +386,16 @@ class NodeRegistry:
         self._metrics.append(metrics)
 
 
-async def write_for(node: Node, caller: Caller | None, commands: list[Command]) -> Outcomes:
+async def write_for(node: Node, principal: Principal | None, commands: list[Command]) -> Outcomes:
     """Commit commands for a caller; see ``NodeRegistry.write``."""
-    if caller is not None:
-        caller.require(commands)
+    if principal is not None:
+        principal.require(commands)
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
     ticket, done = node.awaited.expect()
-    if caller is None:
+    if principal is None:
         node.offer(encode_part(commands), commands, node.awaited, ticket, None, PROTOCOL.get())
     else:
-        caller.offer(commands, node.awaited, ticket, None, PROTOCOL.get())
+        principal.offer(commands, node.awaited, ticket, None, PROTOCOL.get())
     return await done
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from waypost._protocol.wire import Resolve, ServiceSummary
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
 from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher, WatchOptions
@@ -21,7 +21,7 @@ from waypost._server.registry.writes.admission import Kind
 from waypost.model import Query, Record, Revision, ServiceName, Source
 
 
-def view_for(whole: ReadView, principal: Caller | None) -> ReadView:
+def view_for(whole: ReadView, principal: Principal | None) -> ReadView:
     """Return a view restricted to a principal's grants, or ``whole`` if no grants apply."""
     if principal is None or not principal.is_limited or principal.identity.grants.admin:
         return whole
@@ -31,7 +31,7 @@ def view_for(whole: ReadView, principal: Caller | None) -> ReadView:
 class FilteredView(ReadView):
     """The part of another view that a principal may see. It follows changes of the grants."""
 
-    def __init__(self, whole: ReadView, principal: Caller) -> None:
+    def __init__(self, whole: ReadView, principal: Principal) -> None:
         self._whole = whole
         self._principal = principal
         self._catalog = FilteredCatalog(whole.catalog, principal.identity)

@@ -14,7 +14,7 @@ import msgspec
 from waypost._protocol.wire import Changes
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import share_of
-from waypost._server.registry.auth.principals import Caller
+from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.watches import Burst, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 
@@ -78,7 +78,7 @@ class Feed:
 
 
 async def follow(
-    reads: ReadView, principal: Caller | None, service: str, since: int, only: Collection[str]
+    reads: ReadView, principal: Principal | None, service: str, since: int, only: Collection[str]
 ) -> AsyncGenerator[FeedItem, None]:
     """Yield a snapshot or the changes after ``since``, and then each later change.
 
