@@ -164,13 +164,13 @@ class ClusterSecurity:
 
     async def unsecured_clients(self, flaw: str) -> list[str]:
         """Who comes without a token or without TLS, at any node that is connected."""
-        found = self._node.visitors.unsecured(flaw)
+        found = self._node.connection_tracker.unsecured(flaw)
         for hello in self._peers.present:
             found += _decode_texts(await self._calls.call(hello.nid, UNSECURED, flaw.encode()))
         return found
 
     async def _unsecured_asked(self, _: int, body: bytes) -> bytes:
-        return encode(self._node.visitors.unsecured(body.decode()))
+        return encode(self._node.connection_tracker.unsecured(body.decode()))
 
     # The keys of nodes
 

@@ -21,7 +21,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.registry.auth.audit_log import AuditTrail
-from waypost._server.registry.auth.connections import Visitors
+from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.clients import Clients
 from waypost._server.registry.engine import Engine
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS, CUT_OFF_MS, Freshness
@@ -95,7 +95,7 @@ class Node:
         self._engine: Engine | None = None
         self._is_leaving = self.is_stopping = False
         self.keys = keys or NodeKeys("", name)
-        self.visitors = Visitors(self, self.settings.limits)
+        self.connection_tracker = ConnectionTracker(self, self.settings.limits)
         self.ports: dict[str, int] = {}
         """The ports of the open "http" and "https" listeners, which the status reports."""
         data_dir = self.settings.data_dir

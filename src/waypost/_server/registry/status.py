@@ -11,7 +11,9 @@ from waypost._server.registry.sites.all_sites import Sites
 
 def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = True) -> NodeStatus:
     """Return the status of a node. Warnings about clients are included if ``names_clients``."""
-    sources = [*node.on_status, node.visitors.warnings] if names_clients else node.on_status
+    sources = (
+        [*node.on_status, node.connection_tracker.warnings] if names_clients else node.on_status
+    )
     engine = node.engine.status
     trouble = node.trouble
     return NodeStatus(

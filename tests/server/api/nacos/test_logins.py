@@ -114,8 +114,8 @@ async def test_a_grant_for_the_hashed_name_is_not_enough_to_answer_for_a_service
 @pytest.mark.parametrize("is_secured", [True])
 async def test_other_machines_are_served_by_tls_alone(world: World):
     node, plain = world.server.standalone.node, await logged_in(world, "shop")
-    for visitor in node.visitors.present:
-        visitor.is_exposed = True
+    for client_info in node.connection_tracker.present:
+        client_info.is_exposed = True
     context = ssl.create_default_context(cadata=node.certificate.decode())
     by_tls = await world.connect(f"127.0.0.1:{node.ports['https'] + 1000}", ssl=context)
     by_tls.token = plain.token

@@ -77,11 +77,11 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        visitor = self._dispatcher.visitors.enter_by("http", transport)
+        client_info = self._dispatcher.connection_tracker.enter_by("http", transport)
         self._common |= {
-            "client": (visitor.address, 0),
-            "visitor": visitor,
-            "is_exposed": visitor.is_exposed,
+            "client": (client_info.address, 0),
+            "client_info": client_info,
+            "is_exposed": client_info.is_exposed,
         }
         if self._server.is_full:
             self._refuse(503, "this node has as many connections as it serves: try another node")
@@ -89,7 +89,7 @@ class HttpConnection(asyncio.Protocol):
         if self._common["operator"] is None:
             self._common["server"] = transport.get_extra_info("sockname")[:2]
             try:
-                visitor.count_as_stranger()
+                client_info.count_as_stranger()
             except Overloaded as error:
                 self._refuse(429, error.message)
                 return
@@ -99,8 +99,8 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._is_deaf = True
         self._server.connections.discard(self)
-        if "visitor" in self._common:
-            self._common["visitor"].leave()
+        if "client_info" in self._common:
+            self._common["client_info"].leave()
         if self._timer is not None:
             self._timer.cancel()
         for exchange in self._exchanges:

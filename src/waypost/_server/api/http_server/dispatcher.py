@@ -15,7 +15,7 @@ from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.proxies import Proxies
 from waypost._server.api.http_server.requests import sender_of
 from waypost._server.api.http_server.tokens import sent_token, token_of
-from waypost._server.registry.auth.connections import Visitor
+from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
 from waypost._server.registry.operations.services import NodeRegistry
@@ -47,7 +47,7 @@ class ApiDispatcher:
         self._mounted = mounted
         self._hosts = hosts
         self._proxies = proxies or Proxies()
-        self.visitors = registry.visitors
+        self.connection_tracker = registry.connection_tracker
         self._requests: dict[asyncio.Task[object], tuple[Principal | None, Grants | None]] = {}
         """Those that are not over yet, whose they are, and what he could do when they began."""
         self._seen: dict[tuple[str, AnyApi], AnyApi] = {}
@@ -85,7 +85,7 @@ class ApiDispatcher:
             return
         except WaypostError as error:
             if self.mode != "open":
-                scope["visitor"].note_refusal(error)
+                scope["client_info"].note_refusal(error)
             await api.error_response(error)(scope, receive, send)
             return
         task = asyncio.current_task()
@@ -110,10 +110,10 @@ class ApiDispatcher:
         principal: Principal | None = scope.get("operator")
         if principal is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
             headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
-            visitor: Visitor = scope["visitor"]
-            visitor.address, visitor.is_exposed = scope["client"][0], scope["is_exposed"]
-            visitor.is_relayed = not sender_of(visitor.address, headers)
-            principal = visitor.identify(
+            client_info: ClientInfo = scope["client_info"]
+            client_info.address, client_info.is_exposed = scope["client"][0], scope["is_exposed"]
+            client_info.is_relayed = not sender_of(client_info.address, headers)
+            principal = client_info.identify(
                 token_of(scope, headers) if self.mode == "enforced" else sent_token(headers), proofs
             )
         if principal is None or not principal.has_token:  # a page in a browser has none
@@ -136,7 +136,7 @@ class ApiDispatcher:
 
         async def send_noted(message: Message) -> None:
             if message.get("status") == 403:
-                scope["visitor"].note("denied", f"{scope['method']} {scope['path']}")
+                scope["client_info"].note("denied", f"{scope['method']} {scope['path']}")
             await send(message)
 
         try:

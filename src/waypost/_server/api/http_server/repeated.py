@@ -10,7 +10,7 @@ from starlette.types import Scope
 
 REPEATED_BYTES_MAX: Final = 1_024
 _REPEATED_MAX: Final = 1_024
-_OF_CONNECTION: Final = ("client", "server", "visitor", "is_exposed", "operator")
+_OF_CONNECTION: Final = ("client", "server", "client_info", "is_exposed", "operator")
 """The next connection that sends the same bytes may be somebody else's."""
 _HEAD_END: Final = b"\r\n\r\n"
 

@@ -81,7 +81,7 @@ class HttpServer:
         make = partial(HttpConnection, self, is_tls=True)
         self._tls_listener = TlsListener(self._listen(port), handshakes, certificate.context, make)
         address = self._tls_listener.address
-        self.dispatcher.visitors.ways_to_tls["http"] = (
+        self.dispatcher.connection_tracker.ways_to_tls["http"] = (
             f"use https and port {address[1]}, and let the client trust the certificate that "
             "'waypost ca' prints"
         )

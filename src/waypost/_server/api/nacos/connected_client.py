@@ -94,10 +94,10 @@ class ConnectedClient(GrpcConnection):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
-        self._visitor = self._node.visitors.enter_by(NACOS, transport)
-        self._usage = self._node.visitors.usage_of(None, self._visitor.address)
+        self._client_info = self._node.connection_tracker.enter_by(NACOS, transport)
+        self._usage = self._node.connection_tracker.usage_of(None, self._client_info.address)
         try:
-            self._visitor.count_as_stranger()
+            self._client_info.count_as_stranger()
             self._server.admit(self)
         except Unavailable:
             self.close()
@@ -107,7 +107,7 @@ class ConnectedClient(GrpcConnection):
         if (now_ns := self._node.clock()) - self.heard_ns < _SILENT_NS:
             self.heard_ns = now_ns  # its lease counts from here
         self._server.clients.discard(self)
-        self._visitor.leave()
+        self._client_info.leave()
         self.hold_unread(0)
         if self._subscriber is not None:
             self._subscriber.close()
@@ -167,7 +167,7 @@ class ConnectedClient(GrpcConnection):
         if token == known and node.wall_ms() < ends_ms:
             return principal
         proof, ends_ms = proof_of(node, token)
-        principal = self._visitor.identify("", [proof] if token else [])
+        principal = self._client_info.identify("", [proof] if token else [])
         principal = self._principals.setdefault(
             None if principal is None else principal.sha256, principal
         )
@@ -179,7 +179,7 @@ class ConnectedClient(GrpcConnection):
         self._login = "", 0, None
         try:
             for principal in self._principals.values():
-                self._visitor.require_tls(principal)
+                self._client_info.require_tls(principal)
                 if principal is not None:
                     before = principal.identity.grants, principal.is_limited
                     principal.refresh()
@@ -232,9 +232,9 @@ class ConnectedClient(GrpcConnection):
 
     def _refuse(self, call: int, kind: type[Message], error: WaypostError) -> None:
         if isinstance(error, Unauthenticated):
-            self._visitor.note_refusal(error)
+            self._client_info.note_refusal(error)
         elif isinstance(error, Denied):
-            self._visitor.note("denied", kind.__name__)
+            self._client_info.note("denied", kind.__name__)
         self.respond(call, payloads.failure(kind, error))
         if kind in _NAMING_WRITES and type(error) in _OF_THIS_NODE:
             self.send_away()  # Go's client repeats a registration only on a new connection
@@ -264,7 +264,7 @@ class ConnectedClient(GrpcConnection):
             case InstanceRequest():
                 name, host = request.name(), request.host()
                 session = await self._session_of(principal) if host.ephemeral else ""
-                await server.registrations.register(name, host, session, self._visitor.address)
+                await server.registrations.register(name, host, session, self._client_info.address)
                 return {"type": request.type}
             case payloads.BatchInstanceRequest():
                 name, hosts = request.name(), request.instances or []

@@ -66,7 +66,7 @@ class NacosServer:
     def start_tls(
         self, https_port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> None:
-        self.node.visitors.ways_to_tls[NACOS] = (
+        self.node.connection_tracker.ways_to_tls[NACOS] = (
             f"turn on TLS, give the client port {https_port}, and let it trust the certificate "
             "that 'waypost ca' prints"
         )

@@ -17,7 +17,7 @@ import msgspec
 from waypost._protocol import wire
 from waypost._protocol.frames import GREETING_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._server.api.native.handler import Conversation
-from waypost._server.registry.auth.connections import NATIVE, Visitor
+from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -65,13 +65,13 @@ class NativeConnection(asyncio.Protocol):
         "_under_way",
         "_unfinished_bytes",
         "_unsent",
+        "client_info",
         "echoed",
         "heard_ns",
         "is_slow",
         "is_tls",
         "is_told_to_go",
         "transport",
-        "visitor",
     )
 
     def __init__(self, node: Node, registry: NodeRegistry, server: "NativeServer") -> None:
@@ -92,7 +92,7 @@ class NativeConnection(asyncio.Protocol):
         self.is_tls = False
         self._is_pipelining = False
         """Whether its last requests came together, so that their answers probably will, too."""
-        self.visitor: Visitor
+        self.client_info: ClientInfo
         self.transport: asyncio.Transport | None = None
         self.is_slow = False
         self.is_told_to_go = False
@@ -110,7 +110,7 @@ class NativeConnection(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
         self._is_open = True
         self.is_tls = transport.get_extra_info("ssl_object") is not None
-        self.visitor = self._node.visitors.enter_by(NATIVE, transport)
+        self.client_info = self._node.connection_tracker.enter_by(NATIVE, transport)
         self._server.entered(self)
         self._node.clients.connected()
 
@@ -128,11 +128,11 @@ class NativeConnection(asyncio.Protocol):
             self._take(frames)
         else:
             self._held_back += frames
-        if self.visitor.principal is not None:
+        if self.client_info.principal is not None:
             self._count_unfinished(self._reader.unfinished_bytes)
 
     def _count_unfinished(self, count: int) -> None:
-        usage = None if self.visitor.principal is None else self.visitor.principal.usage
+        usage = None if self.client_info.principal is None else self.client_info.principal.usage
         if count != self._unfinished_bytes and usage is not None:
             try:
                 usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, count - self._unfinished_bytes)
@@ -162,7 +162,7 @@ class NativeConnection(asyncio.Protocol):
         self.transport = None
         self._reader = FrameReader(0)
         self._count_unfinished(0)
-        self.visitor.leave()
+        self.client_info.leave()
         self._server.left(self)
         self._node.clients.disconnected()
 
@@ -282,7 +282,7 @@ class NativeConnection(asyncio.Protocol):
             if self._is_one_too_many():
                 return
             try:
-                self.visitor.count_as_stranger()  # only now: another node would have spoken
+                self.client_info.count_as_stranger()  # only now: another node would have spoken
             except Overloaded as error:
                 self.hang_up(error)
             if self._node.clock() - self._opened_ns > wire.DEADLINE_MS * 1_000_000:
@@ -345,9 +345,9 @@ class NativeConnection(asyncio.Protocol):
     def fault(self, frame_id: int, error: WaypostError) -> None:
         """Say why a request failed, or with an id of 0 why the connection ends."""
         if isinstance(error, Denied):
-            self.visitor.note("denied", error.message.partition(": ")[0])
+            self.client_info.note("denied", error.message.partition(": ")[0])
         elif isinstance(error, Unauthenticated):
-            self.visitor.note_refusal(error)
+            self.client_info.note_refusal(error)
         fault = wire.Fault(
             error.code,
             error.message,

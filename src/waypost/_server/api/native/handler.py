@@ -184,7 +184,7 @@ class Conversation:
         if not self.has_greeted:
             return
         try:
-            self._connection.visitor.require_tls(principal)
+            self._connection.client_info.require_tls(principal)
             if principal is None:
                 if principal_of(self._node, "") is not None:
                     raise Unavailable("this registry enforces its grants now: connect again")
@@ -407,7 +407,7 @@ class Conversation:
         if self.has_greeted and (hello.token or self._principal is not None):
             raise ProtocolViolation("token: the first HELLO says for whom a connection is")
         try:
-            self._principal = self._connection.visitor.identify(hello.token)
+            self._principal = self._connection.client_info.identify(hello.token)
         except Denied as error:  # a client keeps what it knew, and waits for another line
             raise Unauthenticated(error.message) from None
         self._update_views()
@@ -446,7 +446,7 @@ class Conversation:
             if not is_admin and self._node.catalog.mode != "open":
                 raise Denied("members: only an admin may change them: use the token of one")
             if self._principal is not None:
-                self._connection.visitor.note(f"cluster-{ask.verb}", ask.name or ask.engine)
+                self._connection.client_info.note(f"cluster-{ask.verb}", ask.name or ask.engine)
         self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(ask))
 
     def _certificate(self, body: bytes) -> bytes:
@@ -621,7 +621,7 @@ class Conversation:
     @property
     def _seen_as(self) -> str:
         """The address of the client."""
-        return self._connection.visitor.address
+        return self._connection.client_info.address
 
     def _later(
         self, frame_id: int, kind: int, work: Callable[[], Coroutine[Any, Any, object]]

@@ -86,14 +86,14 @@ class XdsServer:
         inner_port = await self._serve(INNER_HOST, 0, is_behind_front=True)
         context = partial(certificate.context, "h2", clients.ask_for)
         self._front, self._certificates = (
-            TlsFront(self._node.visitors, inner_port, context),
+            TlsFront(self._node.connection_tracker, inner_port, context),
             clients,
         )
         self._node.keys.on_change.append(self._front.verify_again)
         self._listener = TlsListener(
             listen(self._host, port), handshakes, context, self._front.make_protocol
         )
-        self._node.visitors.ways_to_tls["xds"] = (
+        self._node.connection_tracker.ways_to_tls["xds"] = (
             f"use port {self._listener.address[1]}, as 'waypost xds-bootstrap --tls DIR' does"
         )
         return self._host, self._listener.address[1]
@@ -143,18 +143,21 @@ class XdsServer:
             if not is_behind_front:
                 host, _ = split_host_port(unquote(context.peer().partition(":")[2]))
                 is_near = is_loopback(host) or host == self._host
-                visitor, shown = self._node.visitors.enter("xds", host, is_exposed=not is_near), b""
-                at_end.callback(visitor.leave)
+                client_info, shown = (
+                    self._node.connection_tracker.enter("xds", host, is_exposed=not is_near),
+                    b"",
+                )
+                at_end.callback(client_info.leave)
             elif self._front is not None and context.peer() in self._front.clients:
-                visitor, shown = self._front.clients[context.peer()]
+                client_info, shown = self._front.clients[context.peer()]
             else:
                 raise Denied("this port is internal: use the one for xDS by TLS")
-            visitor.is_relayed = not sender_of(visitor.address, metadata)
+            client_info.is_relayed = not sender_of(client_info.address, metadata)
             proofs = self._certificates.proofs_of(shown) if shown else []
             try:
-                principal = visitor.identify(sent_token(metadata), proofs)
+                principal = client_info.identify(sent_token(metadata), proofs)
             except WaypostError as error:
-                visitor.note_refusal(error)
+                client_info.note_refusal(error)
                 raise
             with share_of(
                 None if principal is None else principal.usage, "xDS streams", STREAMS_MAX

@@ -14,7 +14,7 @@ import ssl
 from collections.abc import Callable
 from typing import Final, NamedTuple, cast
 
-from waypost._server.registry.auth.connections import Visitor, Visitors
+from waypost._server.registry.auth.connections import ClientInfo, ConnectionTracker
 from waypost._server.transport.relay import relay
 from waypost.errors import Overloaded
 
@@ -22,7 +22,7 @@ INNER_HOST: Final = "127.0.0.1"
 
 
 class TlsClient(NamedTuple):
-    visitor: Visitor
+    client_info: ClientInfo
     certificate: bytes
     """Empty if it has shown none."""
 
@@ -31,12 +31,15 @@ class TlsFront:
     """The connections by TLS to one xDS server."""
 
     def __init__(
-        self, visitors: Visitors, inner_port: int, context: Callable[[], ssl.SSLContext]
+        self,
+        connection_tracker: ConnectionTracker,
+        inner_port: int,
+        context: Callable[[], ssl.SSLContext],
     ) -> None:
         self._context = context
         self.clients: dict[str, TlsClient] = {}
         """By what gRPC calls their peer."""
-        self._visitors = visitors
+        self._connection_tracker = connection_tracker
         self._inner_port = inner_port
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -57,24 +60,24 @@ class TlsFront:
         if certificate and tls.context is not self._context():
             return  # the secret may have changed during the handshake
         with contextlib.suppress(OSError, Overloaded), contextlib.ExitStack() as at_end:
-            visitor = self._visitors.enter_by("xds", writer.transport)
-            at_end.callback(visitor.leave)
-            visitor.count_as_stranger()
+            client_info = self._connection_tracker.enter_by("xds", writer.transport)
+            at_end.callback(client_info.leave)
+            client_info.count_as_stranger()
             inner = at_end.enter_context(socket.socket())
             inner.setblocking(False)
             inner.bind((INNER_HOST, 0))
             peer = f"ipv4:{INNER_HOST}:{inner.getsockname()[1]}"
-            self.clients[peer] = TlsClient(visitor, certificate or b"")
+            self.clients[peer] = TlsClient(client_info, certificate or b"")
             at_end.callback(self.clients.pop, peer)
             await asyncio.get_running_loop().sock_connect(inner, (INNER_HOST, self._inner_port))
             await relay((reader, writer), await asyncio.open_connection(sock=inner.dup()))
 
     def verify_again(self) -> None:
         """The secret has changed: clients with a certificate must show it anew."""
-        for peer, (visitor, certificate) in list(self.clients.items()):
+        for peer, (client_info, certificate) in list(self.clients.items()):
             if certificate:
-                self.clients[peer] = TlsClient(visitor, b"")
-                cast("asyncio.Transport", visitor.transport).abort()
+                self.clients[peer] = TlsClient(client_info, b"")
+                cast("asyncio.Transport", client_info.transport).abort()
 
     async def close(self) -> None:
         for task in self._tasks:

@@ -50,7 +50,7 @@ class ServingNode(WritingNode, Protocol):
         ...
 
 
-class Visitor:
+class ClientInfo:
     """One connection of a client."""
 
     __slots__ = (
@@ -66,9 +66,14 @@ class Visitor:
     )
 
     def __init__(
-        self, visitors: "Visitors", protocol: str, address: str, *, is_exposed: bool
+        self,
+        connection_tracker: "ConnectionTracker",
+        protocol: str,
+        address: str,
+        *,
+        is_exposed: bool,
     ) -> None:
-        self._all = visitors
+        self._all = connection_tracker
         self._usage: Usage | None = None
         self.protocol = protocol
         self.address = address
@@ -166,13 +171,13 @@ class Visitor:
         self._all.present.discard(self)
 
 
-class Visitors:
+class ConnectionTracker:
     """All visitors of one node."""
 
     def __init__(self, node: ServingNode, limits: Limits) -> None:
         self.node = node
         self.limits = limits
-        self.present: set[Visitor] = set()
+        self.present: set[ClientInfo] = set()
         self.ways_to_tls: dict[str, str] = {}
         """For each door with a port for TLS, what a client must do to use it."""
         self._by_identity: dict[str, Usage] = {}
@@ -180,20 +185,20 @@ class Visitors:
         self._recent: dict[tuple[str, str, str], int] = {}
         self._exposed: dict[str, tuple[Principal, str]] = {}
 
-    def enter(self, protocol: str, address: str, *, is_exposed: bool = False) -> Visitor:
+    def enter(self, protocol: str, address: str, *, is_exposed: bool = False) -> ClientInfo:
         """Count a new connection, until it says ``leave``."""
-        visitor = Visitor(self, protocol, address, is_exposed=is_exposed)
-        self.present.add(visitor)
-        return visitor
+        client_info = ClientInfo(self, protocol, address, is_exposed=is_exposed)
+        self.present.add(client_info)
+        return client_info
 
-    def enter_by(self, protocol: str, transport: asyncio.BaseTransport) -> Visitor:
+    def enter_by(self, protocol: str, transport: asyncio.BaseTransport) -> ClientInfo:
         """The same for a connection of this event loop."""
         theirs, ours = (_host(transport.get_extra_info(end)) for end in ("peername", "sockname"))
         is_near = theirs == ours or is_loopback(theirs)
         is_plain = transport.get_extra_info("ssl_object") is None
-        visitor = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
-        visitor.transport = transport
-        return visitor
+        client_info = self.enter(protocol, theirs, is_exposed=is_plain and not is_near)
+        client_info.transport = transport
+        return client_info
 
     def usage_of(self, principal: Principal | None, address: str) -> Usage | None:
         """What somebody's requests count against; None for an admin."""
@@ -208,9 +213,9 @@ class Visitors:
     def _new(self, who: str) -> Usage:
         return Usage(who, self.limits, self.node.clock)
 
-    def remember(self, visitor: Visitor) -> None:
+    def remember(self, client_info: ClientInfo) -> None:
         """Keep a visitor with a flaw in mind for a while: it will probably come again."""
-        key = visitor.address, visitor.protocol, visitor.flaw
+        key = client_info.address, client_info.protocol, client_info.flaw
         self._recent.pop(key, None)
         self._recent[key] = self.node.clock()
         if len(self._recent) > _RECENT_MAX:

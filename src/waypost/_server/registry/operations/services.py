@@ -100,7 +100,7 @@ class NodeRegistry:
         self.unfiltered: ReadView = LocalView(node, sites)
         """The view without grants. Use it only to build caches that all principals share."""
         self.files = node.files
-        self.visitors = node.visitors
+        self.connection_tracker = node.connection_tracker
         self._dialer = dialer or Dialer()
         self._reachability = Reachability(self._dialer)
         self.backups = Backups()
