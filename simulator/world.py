@@ -12,6 +12,7 @@ import heapq
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from simulator.attackers import ATTACKERS_EVERY, Attackers
 from simulator.checkers.operations import Operation
 from simulator.clients import HistoryRecorder, SimulatedClient
 from simulator.cores import core_maker
@@ -31,7 +32,6 @@ from simulator.operator import EVERY, Operator
 from simulator.oracle import Oracle
 from simulator.plan import MS, Plan, Task, stream
 from simulator.quiescence import leaders, pending_requests, reason_for_unrest
-from simulator.strangers import STRANGERS_EVERY, Strangers
 from simulator.trace import Trace
 from simulator.violation import Violation
 from simulator.watchers import WATCHED, WATCHERS_EVERY, SimulatedWatcher
@@ -111,7 +111,7 @@ class World:
             self._machine_of_node[nid] = machine.number
             machine.new_disk(nid)
         self.operator = Operator(self.machines, self.oracle, self.marks, stream(seed, "operator"))
-        self._strangers = Strangers(self) if seed % STRANGERS_EVERY == 3 else None
+        self._attackers = Attackers(self) if seed % ATTACKERS_EVERY == 3 else None
         self.watchers = [
             SimulatedWatcher(service, self.machines, stream(seed, f"watcher {n}"), self.marks)
             for n, service in enumerate(WATCHED)
@@ -163,8 +163,8 @@ class World:
             self.call(fault.at, lambda _, fault=fault: inject(self, fault))  # type: ignore[misc]
         self.call(EVERY, self._operate)
         self.call(0, self._watch)
-        if self._strangers is not None:
-            self.call(EVERY, self._strangers.act)
+        if self._attackers is not None:
+            self.call(EVERY, self._attackers.act)
         self.call(self.plan.horizon, self._heal)
         events = self._events
         while events and not self._is_over:
@@ -175,15 +175,15 @@ class World:
         for watcher in self.watchers:
             watcher.catch_up()
         self._compare()
-        if self._strangers is not None:
-            self._strangers.check()
+        if self._attackers is not None:
+            self._attackers.check()
 
     # The network
 
     def post(self, source: int, target: Nid, parcel: object) -> None:
         """Send a message to the machine of node ``target``."""
-        if self._strangers is not None and isinstance(parcel, MemberMessage | PeerFrame):
-            self._strangers.overheard.append(parcel)
+        if self._attackers is not None and isinstance(parcel, MemberMessage | PeerFrame):
+            self._attackers.overheard.append(parcel)
         home = self._machine_of_node.get(target)
         if home is not None:
             self.network.send(self.now, source, home, parcel)

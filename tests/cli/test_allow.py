@@ -112,8 +112,8 @@ def test_who_reads_the_data_directory_lets_himself_in_when_every_admin_token_is_
     thread = StandaloneThread(ServerConfig(node=config, native_port=0, http_port=None)).start()
     address = thread.standalone.native_address
     try:
-        stranger = world.run("allow", "mallory", "--admin", server=address)
-        key = stranger.out.strip().removeprefix("WAYPOST=")
+        unauthenticated = world.run("allow", "mallory", "--admin", server=address)
+        key = unauthenticated.out.strip().removeprefix("WAYPOST=")
         if not has_secret:
             assert "'waypost secure' first" in world.run("secure", "--enforce", server=key).err
             assert world.run("secure", server=key).json["mode"] == "mixed"

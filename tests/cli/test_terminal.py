@@ -99,8 +99,8 @@ def test_a_stranger_who_asks_for_the_cluster_writes_no_line_of_his_own_into_the_
     asks = Genesis(PEER_VERSION, 5, NASTY, "nowhere", [])
     with world.serving("--data-dir", str(world.directory / "data")) as running:
         host, port = running.native.rsplit(":", 1)
-        with socket.create_connection((host, int(port))) as stranger:
-            stranger.sendall(encode_frame(GENESIS, 1, peer_frames.encode(asks)))
+        with socket.create_connection((host, int(port))) as unauthenticated:
+            unauthenticated.sendall(encode_frame(GENESIS, 1, peer_frames.encode(asks)))
             running.wait_for_error("asks for its cluster\n")
         log = running.stop().err
 

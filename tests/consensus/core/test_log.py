@@ -50,10 +50,10 @@ def test_a_hint_never_skips_the_place_where_two_logs_meet(
 
 def test_entries_that_do_not_continue_the_log_are_refused_and_change_nothing() -> None:
     log = log_of([1, 1])
-    stranger = encode(3, Ballot(1, 2, 1), KIND_BATCH, b"x", 12345)
+    foreign_entry = encode(3, Ballot(1, 2, 1), KIND_BATCH, b"x", 12345)
 
     with pytest.raises(ProtocolViolation, match="does not follow"):
-        log.put([stranger])
+        log.put([foreign_entry])
 
     assert log.last == 2
 

@@ -259,8 +259,8 @@ def test_a_garbled_sector_costs_what_is_in_it(sector: int) -> None:
 def test_a_wrong_chain_without_any_damage_is_not_trusted_either() -> None:
     scene = Scene()
     scene.write(scene.scribe.append(b"1", b"2", hard=True))
-    stranger = encode(3, Ballot(1, 1, 1), KIND_BATCH, b"3", 0xBAD)
-    scene.write(Write(2, entries=(stranger,)))
+    foreign_entry = encode(3, Ballot(1, 1, 1), KIND_BATCH, b"3", 0xBAD)
+    scene.write(Write(2, entries=(foreign_entry,)))
 
     wal, boot = opened(scene.disk, has_peers=True)
 

@@ -14,14 +14,14 @@ from waypost._server.pki.cluster_secret import draw_cluster_secret
 from waypost._server.transport.operator_socket import operator_line
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
-STRANGER = AccessAsk("allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32)))
+ALLOW_INTRUDER = AccessAsk("allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32)))
 
 
-async def let_a_stranger_try(address: str) -> None:
+async def try_unauthenticated(address: str) -> None:
     """Keep asking to become an admin; raises the refusal that is final."""
     while True:
         try:
-            await ask_access(address, STRANGER)
+            await ask_access(address, ALLOW_INTRUDER)
         except Unauthenticated:
             raise
         except Unavailable:
@@ -37,15 +37,17 @@ async def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
     async with scenario(tmp_path) as world:
         file = tmp_path / "secret"
         file.write_text(draw_cluster_secret())
-        strangers = [asyncio.create_task(let_a_stranger_try(world.line[n])) for n in names]
+        unauthenticated_clients = [
+            asyncio.create_task(try_unauthenticated(world.line[n])) for n in names
+        ]
         members = {name: world.line[name] for name in names} if len(names) > 1 else {}
         await world.start(
             *names, initial_cluster=members, secret_file=str(file), must_be_secured=True
         )
 
-        for stranger in strangers:
+        for unauthenticated in unauthenticated_clients:
             with pytest.raises(Unauthenticated):
-                await stranger
+                await unauthenticated
         operator = await asyncio.to_thread(operator_line, tmp_path / "a")
         state = await ask_access(operator, AccessAsk("list"))
         assert state.is_enforced
@@ -72,10 +74,10 @@ async def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path
         node.startup = node.startup._replace(waits_until_secured=True)
 
         with pytest.raises(Unavailable, match="before its registry is secured"):
-            await ask_access(world.line["a"], STRANGER)
+            await ask_access(world.line["a"], ALLOW_INTRUDER)
 
         node.mark_secured()
-        state = await ask_access(world.line["a"], STRANGER)
+        state = await ask_access(world.line["a"], ALLOW_INTRUDER)
         assert state.identities, "until then the registry was there for the taking"
 
 

@@ -62,13 +62,13 @@ async def test_nodes_that_share_nothing_but_a_secret_prove_their_keys_to_each_ot
 
 
 async def test_a_node_with_another_secret_is_refused_and_refuses(tmp_path: Path) -> None:
-    a, stranger = [await keys_of(tmp_path, name, draw_cluster_secret()) for name in "ab"]
+    a, other_cluster = [await keys_of(tmp_path, name, draw_cluster_secret()) for name in "ab"]
 
     with pytest.raises(ssl.SSLCertVerificationError):
-        await met(a, stranger.dials["ssl"])
-    stranger.dials["ssl"].verify_mode = ssl.CERT_NONE  # it may believe anybody
+        await met(a, other_cluster.dials["ssl"])
+    other_cluster.dials["ssl"].verify_mode = ssl.CERT_NONE  # it may believe anybody
     with pytest.raises((ssl.SSLError, ConnectionError)):
-        await met(a, stranger.dials["ssl"])
+        await met(a, other_cluster.dials["ssl"])
 
 
 async def test_a_client_without_a_certificate_is_served_and_has_proved_nothing(

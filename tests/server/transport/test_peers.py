@@ -241,15 +241,15 @@ async def test_peers_that_nobody_expects_cannot_fill_the_memory_with_unfinished_
     one.peers.want({2: two.address})
     await one.until(lambda: one.came == [2])
     await two.until(lambda: two.came == [1])
-    strangers: list[asyncio.StreamWriter] = []
+    unauthenticated_clients: list[asyncio.StreamWriter] = []
     for nid in range(10, 16):
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
         writer.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(_hello(nid))))
         await reader.read(1)  # it is welcome
-        strangers.append(writer)
+        unauthenticated_clients.append(writer)
 
     assert two.peers.send(1, MEMBER, bytes(UNFINISHED_BYTES_MAX))
-    for writer in strangers:
+    for writer in unauthenticated_clients:
         with contextlib.suppress(ConnectionError):
             writer.writelines([head, some])
             await writer.drain()
@@ -259,7 +259,7 @@ async def test_peers_that_nobody_expects_cannot_fill_the_memory_with_unfinished_
 
     assert 2 not in one.left
     assert len(one.said[0][1]) == UNFINISHED_BYTES_MAX
-    for writer in strangers:
+    for writer in unauthenticated_clients:
         writer.transport.abort()
     await one.stop()
     await two.stop()

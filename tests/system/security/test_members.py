@@ -349,12 +349,12 @@ async def test_a_forged_epoch_takes_over_an_open_registry_and_no_secured_one(
         epoch, first = engine.member_status.epoch, engine.member_status.last + 5
         forged = replace(epoch, number=2, engine="raft", members={5: Peer("x", "")}, first=first)
 
-        async with connected(world.up["a"]) as stranger:
-            stranger.raw(encode_frame(PEER_HELLO, 0, hello(world)))
-            await stranger.frame()
-            stranger.raw(encode_frame(MEMBER, 0, encode_message(EpochKnown(forged, True))))
+        async with connected(world.up["a"]) as unauthenticated:
+            unauthenticated.raw(encode_frame(PEER_HELLO, 0, hello(world)))
+            await unauthenticated.frame()
+            unauthenticated.raw(encode_frame(MEMBER, 0, encode_message(EpochKnown(forged, True))))
             if is_secured:
-                assert await stranger.hears_the_end()
+                assert await unauthenticated.hears_the_end()
                 await allow(world.up["a"], "orders")
             await until(lambda: engine.member_status.epoch.number == (1 if is_secured else 2))
 

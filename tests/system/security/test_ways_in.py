@@ -100,10 +100,10 @@ async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyon
 ) -> None:
     await administer(node, "open")
     await administer(node, "allow", "anyone", Grants(resolve=("web",)))
-    async with connected(node, "") as stranger:
+    async with connected(node, "") as unauthenticated:
         await administer(node, "enforce", anyway=True)
 
-        assert "connect again" in (await stranger.fault(0)).message
+        assert "connect again" in (await unauthenticated.fault(0)).message
 
 
 async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came_by(

@@ -63,7 +63,7 @@ def restore(
     if not source.is_file():
         raise Invalid(f"{source}: no such file: name one that 'snapshot save' made", field="file")
     disk = ReadOnlyDisk(source.parent)
-    stranger = read_snapshot_info(disk, source.name)
+    source_info = read_snapshot_info(disk, source.name)
     catalog = load(chunks_of(disk, source.name))
     _adopt_sessions(catalog, name)
     catalog.trust = Trust(is_secured=catalog.trust.is_secured)  # without old nodes and invites
@@ -76,7 +76,7 @@ def restore(
         shutil.rmtree(making)  # from a restore that was interrupted
     making.parent.mkdir(parents=True, exist_ok=True)
     cluster = secrets.token_hex(8)
-    _fill(making, catalog, Snap(stranger.snap.index, NO_BALLOT, KIND_BATCH, 0), cluster, name)
+    _fill(making, catalog, Snap(source_info.snap.index, NO_BALLOT, KIND_BATCH, 0), cluster, name)
     if catalog.mode != "open":
         secret = secret or draw_cluster_secret()
     if secret:
@@ -87,7 +87,7 @@ def restore(
         data_dir=str(data_dir),
         name=name,
         cluster=cluster,
-        from_cluster=f"{stranger.cluster:016x}",
+        from_cluster=f"{source_info.cluster:016x}",
         contents=contents_of(catalog),
         identities=sorted(set(identities.by_proof.values())),
     )

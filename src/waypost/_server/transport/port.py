@@ -80,7 +80,7 @@ class NativePort:
                 return "node"
             if secret.fingerprint.encode() in client_hello:
                 return "client"
-        return "stranger"
+        return "unauthenticated"
 
     def _made(self) -> asyncio.Protocol:
         return _WaitingConnection(self._waiting) if self._enter is None else self._enter()

@@ -35,7 +35,7 @@ _TLS: Final = b"\x16"
 """The first byte of TLS (RFC 8446, section 5.1)."""
 _RECORD_HEAD_BYTES: Final = 5
 
-Rank = Literal["node", "client", "stranger"]
+Rank = Literal["node", "client", "unauthenticated"]
 """What a connection claims to be in its first message.  That decides only how long it waits."""
 
 
@@ -106,7 +106,7 @@ class TlsListener:
         context: Callable[[], ssl.SSLContext | None],
         make_protocol: Callable[[], asyncio.Protocol],
         *,
-        rank: Callable[[bytes], Rank] = lambda _: "stranger",
+        rank: Callable[[bytes], Rank] = lambda _: "unauthenticated",
         takes_plain: bool = False,
     ) -> None:
         """Accept connections from now on.  With ``takes_plain``, the first byte tells TLS apart."""

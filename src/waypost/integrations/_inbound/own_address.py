@@ -44,7 +44,7 @@ class AddressSearch:
     def __init__(self, port: int | None) -> None:
         """If the user has named the ``port``, it is enough that it listens."""
         self._port = port
-        self._strangers: set[object] = set()
+        self._foreign_addresses: set[object] = set()
 
     def __call__(self) -> Listening | None:
         """Look once.  This blocks."""
@@ -55,12 +55,12 @@ class AddressSearch:
             if self._port is not None and found.port in (self._port, 0):
                 return found
         for name in names:
-            if Listening.at(name).port and name not in self._strangers:
+            if Listening.at(name).port and name not in self._foreign_addresses:
                 with suppress(TimeoutError):  # it listens, and does not accept yet
                     for is_tls in (False, True):
                         if _is_ours(name, is_tls):
                             return Listening.at(name, is_tls)
-                    self._strangers.add(name)
+                    self._foreign_addresses.add(name)
         return None
 
 

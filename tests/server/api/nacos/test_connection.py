@@ -74,14 +74,14 @@ async def test_an_endless_request_ends_its_connection(world: World):
 
 
 async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
-    stranger, frozen = await world.connect(sets_up=False), await world.connect()
+    unauthenticated, frozen = await world.connect(sets_up=False), await world.connect()
     await frozen.subscribe("web")
     await frozen.register("web", 1)
     frozen.transport.pause_reading()
 
     world.ahead_s += 31
 
-    await stranger.closed.wait()
+    await unauthenticated.closed.wait()
     await until(lambda: not world.records("web") and not world.server.registry.status().watchers)
 
 

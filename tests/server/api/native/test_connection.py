@@ -78,31 +78,31 @@ async def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connectio
 
 
 async def test_who_has_not_greeted_makes_the_node_keep_little(world: World) -> None:
-    greeted, stranger = await world.connect(), await world.connect(hello=False)
+    greeted, unauthenticated = await world.connect(), await world.connect(hello=False)
     unfinished = encode_frame(wire.WRITE, 1, bytes(MEGABYTE - 5))[:-1]
 
     greeted.raw(unfinished)
-    stranger.raw(unfinished)
+    unauthenticated.raw(unfinished)
 
-    assert "send HELLO first" in (await stranger.fault(0)).message
-    assert await stranger.hears_the_end()
+    assert "send HELLO first" in (await unauthenticated.fault(0)).message
+    assert await unauthenticated.hears_the_end()
     greeted.raw(b"\0")
     assert (await greeted.fault(1)).code == "invalid"
 
 
 async def test_who_only_talks_is_dropped_when_it_should_have_greeted(world: World) -> None:
-    stranger = await world.connect(hello=False)
+    unauthenticated = await world.connect(hello=False)
     hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1, "a slow one")))
 
     reader = world.connection._reader
 
     for said in range(wire.DEADLINE_MS // 1000 + 1):
-        stranger.raw(hello[said : said + 1])
+        unauthenticated.raw(hello[said : said + 1])
         while reader.unfinished_bytes <= said:
             await asyncio.sleep(0)
         await world.advance(1, look=True)
 
-    assert await stranger.hears_the_end()
+    assert await unauthenticated.hears_the_end()
 
 
 async def test_a_frame_as_large_as_allowed_is_taken(world: World) -> None:

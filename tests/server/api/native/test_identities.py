@@ -117,24 +117,24 @@ async def test_an_enforced_registry_welcomes_nobody_without_a_token(world: World
     await administer(world)
 
     for wrong in ("", token("nobody"), "x"):
-        stranger = await world.connect(hello=False)
+        unauthenticated = await world.connect(hello=False)
         with pytest.raises(Unauthenticated):
-            await stranger.hello(token=wrong)
+            await unauthenticated.hello(token=wrong)
 
 
 async def test_who_has_no_token_may_do_what_anyone_may(world: World) -> None:
     admin = await administer(world)
     await admin.peer.register("orders", "o-1")
     await admin.ask("allow", ANYONE, grants=Grants(resolve=("orders",)))
-    stranger = await world.connect()
+    unauthenticated = await world.connect()
 
-    assert len((await stranger.resolve("orders")).records) == 1
+    assert len((await unauthenticated.resolve("orders")).records) == 1
     with pytest.raises(Denied, match="needs a token"):
-        await stranger.resolve("pay")
+        await unauthenticated.resolve("pay")
     with pytest.raises(Denied):
-        await stranger.register("orders", "o-2")
+        await unauthenticated.register("orders", "o-2")
     with pytest.raises(Denied):
-        await stranger.attach("s")
+        await unauthenticated.attach("s")
 
 
 async def test_a_revoked_identity_is_gone_at_once_with_all_that_it_registered(

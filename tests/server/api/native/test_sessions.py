@@ -79,24 +79,24 @@ async def test_a_session_attached_again_on_its_connection_has_the_new_lease(worl
 
 
 async def test_nobody_registers_for_a_session_of_another_connection(world: World) -> None:
-    owner, stranger = await world.connect(), await world.connect()
+    owner, other_client = await world.connect(), await world.connect()
     await owner.attach("mine")
 
-    asked = stranger.ask(wire.WRITE, [Register(ORDERS, "mine")])
+    asked = other_client.ask(wire.WRITE, [Register(ORDERS, "mine")])
 
-    fault = await stranger.fault(asked)
+    fault = await other_client.fault(asked)
     assert (fault.code, fault.field) == ("invalid", "session")
     assert world.find("orders", "o-1") is None
 
 
 async def test_nobody_detaches_a_session_of_another_connection(world: World) -> None:
-    owner, stranger = await world.connect(), await world.connect()
+    owner, other_client = await world.connect(), await world.connect()
     await owner.attach("mine")
     await owner.register("orders", "o-1", "mine")
 
-    asked = stranger.ask(wire.DETACH, "mine")
+    asked = other_client.ask(wire.DETACH, "mine")
 
-    assert (await stranger.fault(asked)).field == "session"
+    assert (await other_client.fault(asked)).field == "session"
     assert usable(world) == ["o-1"]
 
 

@@ -89,7 +89,7 @@ class HttpConnection(asyncio.Protocol):
         if self._common["operator"] is None:
             self._common["server"] = transport.get_extra_info("sockname")[:2]
             try:
-                client_info.count_as_stranger()
+                client_info.count_as_unauthenticated()
             except Overloaded as error:
                 self._refuse(429, error.message)
                 return

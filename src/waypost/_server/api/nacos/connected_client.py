@@ -97,7 +97,7 @@ class ConnectedClient(GrpcConnection):
         self._client_info = self._node.connection_tracker.enter_by(NACOS, transport)
         self._usage = self._node.connection_tracker.usage_of(None, self._client_info.address)
         try:
-            self._client_info.count_as_stranger()
+            self._client_info.count_as_unauthenticated()
             self._server.admit(self)
         except Unavailable:
             self.close()

@@ -282,7 +282,8 @@ class NativeConnection(asyncio.Protocol):
             if self._is_one_too_many():
                 return
             try:
-                self.client_info.count_as_stranger()  # only now: another node would have spoken
+                # only now: another node would have spoken
+                self.client_info.count_as_unauthenticated()
             except Overloaded as error:
                 self.hang_up(error)
             if self._node.clock() - self._opened_ns > wire.DEADLINE_MS * 1_000_000:

@@ -62,7 +62,7 @@ class TlsFront:
         with contextlib.suppress(OSError, Overloaded), contextlib.ExitStack() as at_end:
             client_info = self._connection_tracker.enter_by("xds", writer.transport)
             at_end.callback(client_info.leave)
-            client_info.count_as_stranger()
+            client_info.count_as_unauthenticated()
             inner = at_end.enter_context(socket.socket())
             inner.setblocking(False)
             inner.bind((INNER_HOST, 0))

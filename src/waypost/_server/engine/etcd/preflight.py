@@ -72,7 +72,7 @@ async def require_private(settings: EtcdSettings, otherwise: str) -> None:
     for endpoint in settings.endpoints:
         if not endpoint.startswith("https://"):
             flaw = "speaks no TLS"
-        elif await _takes_strangers(
+        elif await _allows_anonymous_access(
             EtcdSettings(endpoints=(endpoint,), prefix=settings.prefix, ca=settings.ca)
         ):
             flaw = "takes a write without credentials"
@@ -85,7 +85,7 @@ async def require_private(settings: EtcdSettings, otherwise: str) -> None:
         )
 
 
-async def _takes_strangers(settings: EtcdSettings) -> bool:
+async def _allows_anonymous_access(settings: EtcdSettings) -> bool:
     key = f"{settings.prefix.rstrip('/')}/preflight/{new_ulid().decode()}".encode()
     with contextlib.closing(EtcdClient(settings)) as client:
         try:

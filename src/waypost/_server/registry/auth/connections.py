@@ -140,7 +140,7 @@ class ClientInfo:
             "alone: " + (remedy or "use the whole line that 'waypost allow' printed, with its '#'")
         )
 
-    def count_as_stranger(self) -> None:
+    def count_as_unauthenticated(self) -> None:
         """Count it for its network until it says who it is; raises ``Overloaded``."""
         if self._all.node.catalog.identities.is_enforced:
             self._count_for(self._all.usage_of(None, self.address))

@@ -48,7 +48,7 @@ from waypost.model import Instance
 if TYPE_CHECKING:
     from simulator.world import World
 
-STRANGERS_EVERY: Final = 4
+ATTACKERS_EVERY: Final = 4
 """One seed in this many includes attackers."""
 _PAUSE: Final[Ns] = 15 * MS
 _FINGERPRINT: Final = "ours"
@@ -60,7 +60,7 @@ _SESSION: Final = session_of(_OWNER, "known")
 _INVITE: Final = b"known"
 
 
-class Strangers:
+class Attackers:
     """The attackers of one run, and the admin and client that they target."""
 
     def __init__(self, world: "World") -> None:
@@ -156,13 +156,13 @@ class Strangers:
             for change in applied.entry.unpacked([_OWNER]):
                 written.add(int(change.record.instance.version))
                 if change.by not in ("", _OWNER):
-                    raise Violation("strangers", f"{change.by} changed the owner's instance")
+                    raise Violation("attackers", f"{change.by} changed the owner's instance")
             if catalog.service(_REVOKED) and _REVOKED not in catalog.identities.by_name:
-                raise Violation("strangers", f"entry {entry.index} obeyed a revoked identity")
+                raise Violation("attackers", f"entry {entry.index} obeyed a revoked identity")
         if lost := self._acknowledged - written:
-            raise Violation("strangers", f"the owner's write {min(lost)} never took effect")
+            raise Violation("attackers", f"the owner's write {min(lost)} never took effect")
         if len(catalog.trust.admitted) > 1:
-            raise Violation("strangers", "one invite has admitted several machines")
+            raise Violation("attackers", "one invite has admitted several machines")
         self._world.marks.hit("writes beside strangers", len(written))
 
 
