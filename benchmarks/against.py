@@ -137,9 +137,11 @@ def _tls(build: Build) -> Speeds:
     return speeds
 
 
-def _per_processor_s(registry: Ours, verb: str, line: str = "") -> float:
+def _per_processor_s(registry: Ours, operation: str, line: str = "") -> float:
     before = processor_s(registry.process.pid)
-    found = registry.bench(verb, "--connections", "8", "--window", "64", *_seconds(), line=line)
+    found = registry.bench(
+        operation, "--connections", "8", "--window", "64", *_seconds(), line=line
+    )
     return found["ops_per_s"] * found["seconds"] / (processor_s(registry.process.pid) - before)
 
 

@@ -101,9 +101,9 @@ class SimDisk:
 
     # Controls for tests
 
-    def fail(self, verb: str, *, nth: int = 1, errno: int = errnos.EIO) -> None:
+    def fail(self, operation: str, *, nth: int = 1, errno: int = errnos.EIO) -> None:
         """Make the ``nth`` next call of an operation raise ``OSError(errno)``."""
-        self._faults.append((verb, nth, errno))
+        self._faults.append((operation, nth, errno))
 
     def cut_after(self, calls: int) -> None:
         """Cut the power after ``calls`` more calls. Later calls raise ``PowerLost``."""
@@ -222,16 +222,16 @@ class SimDisk:
         if self.capacity is not None and size and self.used + size > self.capacity:
             raise OSError(errnos.ENOSPC, os.strerror(errnos.ENOSPC))
 
-    def _call(self, verb: str, name: str) -> None:
+    def _call(self, operation: str, name: str) -> None:
         if self._calls_left is not None:
             if self._calls_left <= 0:
                 raise PowerLost
             self._calls_left -= 1
         self.calls += 1
         if self.before is not None:
-            self.before(verb, name)
+            self.before(operation, name)
         for position, (which, nth, errno) in enumerate(self._faults):
-            if which == verb:
+            if which == operation:
                 if nth == 1:
                     del self._faults[position]
                     raise OSError(errno, os.strerror(errno), name)

@@ -42,7 +42,7 @@ ON_SERVER_LOOP = (
     "server/api",
     "server/probes",
     "server/registry/sites",
-    "server/registry/test_check_verbs.py",
+    "server/registry/test_check_operations.py",
     "system/processes/test_fanout.py",
     "system/security/test_limits.py",
     "system/security/test_ways_in.py",

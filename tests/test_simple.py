@@ -193,13 +193,13 @@ def test_a_url_comes_back_as_it_was_given(registry: ServiceRegistry, url: str) -
 def test_a_url_that_is_none_is_refused_with_an_example(
     registry: ServiceRegistry, url: str, complaint: str
 ) -> None:
-    for verb in (
+    for method in (
         lambda: registry.register("s4", url),
         lambda: registry.deregister("s4", url),
         lambda: ServiceProvider("s4", url, registry),
     ):
         with pytest.raises(Invalid, match=complaint):
-            verb()
+            method()
 
 
 def test_an_instance_that_says_nothing_of_a_scheme_is_taken_for_http() -> None:

@@ -45,8 +45,8 @@ def test_a_name_that_nobody_has_is_answered_with_the_one_that_was_meant(
     for arguments in ("resolve paymnets", "drain paymnets p-one", "deregister paymnets p-one"):
         refused = world.run(*arguments.split(), server=server)
         assert (refused.code, "did you mean 'payments'?" in refused.err) == (1, True), refused
-    for verb in ("drain", "undrain", "deregister"):
-        refused = world.run(verb, "payments", "p-oen", server=server)
+    for operation in ("drain", "undrain", "deregister"):
+        refused = world.run(operation, "payments", "p-oen", server=server)
         assert (refused.code, "did you mean 'p-one'?" in refused.err) == (1, True), refused
 
 

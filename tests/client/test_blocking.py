@@ -162,9 +162,9 @@ def test_closing_deregisters_and_closing_twice_does_nothing(
         assert ports(registry, "b7") == set()
         with registration:
             pass
-        for verb in (other.services, other.status, view.pick):
+        for method in (other.services, other.status, view.pick):
             with pytest.raises(Unavailable, match="closed"):
-                verb()
+                method()
     other.close()
 
 

@@ -335,9 +335,9 @@ async def test_what_is_out_of_bounds_is_refused_before_anything_is_sent(
 
 async def test_a_name_that_is_none_is_refused_by_every_verb(address: str) -> None:
     async with scenario(address) as registry:
-        for verb in (registry.service, registry.watch, lambda n: registry.register(n, port=1)):
+        for method in (registry.service, registry.watch, lambda n: registry.register(n, port=1)):
             with pytest.raises(Invalid):
-                verb("not\na name")
+                method("not\na name")
         with pytest.raises(Invalid):
             await registry.resolve("not\na name")
         with pytest.raises(Invalid, match="policy"):
@@ -443,7 +443,7 @@ async def test_without_a_registry_the_error_names_the_address_and_the_remedy() -
         dead = gone.getsockname()[1]
 
     async with scenario(f"127.0.0.1:{dead}") as registry:
-        for verb in (
+        for method in (
             registry.status(),
             registry.resolve("r26"),
             registry.services(),
@@ -452,7 +452,7 @@ async def test_without_a_registry_the_error_names_the_address_and_the_remedy() -
             anext(registry.watch("r26")),
         ):
             with pytest.raises(Unavailable, match=f"{dead}: connection refused.*waypost serve"):
-                await verb
+                await method
         with pytest.raises(Unavailable, match="connection refused"):
             await registry.register("r26", port=1, wait=0)
         with pytest.raises(Unavailable, match="connection refused"):

@@ -229,7 +229,7 @@ async def _secure(server: str, ask: AccessAsk) -> int:
                 f"Its secret went to {', '.join(state.sent_to)} in clear: whoever has read that "
                 "traffic is an admin now."
             )
-        elif ask.verb == "secure":
+        elif ask.operation == "secure":
             say("Its secret did not cross the network.")
     else:
         output.print_json(

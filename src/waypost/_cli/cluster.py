@@ -18,7 +18,7 @@ from waypost._cli.terminal import say, warn
 from waypost._client.admin import ask_access, ask_cluster
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
-from waypost._protocol.wire import AccessAsk, ClusterAsk, ClusterState, ClusterVerb, MemberView
+from waypost._protocol.wire import AccessAsk, ClusterAsk, ClusterOperation, ClusterState, MemberView
 from waypost._server.pki.cluster_secret import draw_cluster_secret, draw_invite, read_cluster_secret
 
 _STYLES: Final = {
@@ -224,11 +224,11 @@ def switch(
     return _ask(server, f"switch to {engine}", "switch", engine=engine, settings=settings)
 
 
-def _ask(server: str, what: str, verb: ClusterVerb, **details: Any) -> int | None:
+def _ask(server: str, what: str, operation: ClusterOperation, **details: Any) -> int | None:
     async def ask() -> int:
-        state = await ask_cluster(server, ClusterAsk(verb, **details))
+        state = await ask_cluster(server, ClusterAsk(operation, **details))
         _print(state)
-        return exits.NOT_AS_WANTED if verb == "status" and state.trouble else exits.OK
+        return exits.NOT_AS_WANTED if operation == "status" and state.trouble else exits.OK
 
     return run(ask(), what, server)
 

@@ -26,7 +26,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 
 @click.command()
-@click.argument("verb", type=Word(["diff", "remove"]), required=False, metavar="[diff|remove]")
+@click.argument("operation", type=Word(["diff", "remove"]), required=False, metavar="[diff|remove]")
 @click.option("--from", "from_url", required=True, metavar="URL", help="The registry to read.")
 @click.option(
     "--to",
@@ -58,7 +58,7 @@ _FILE: Final = click.Path(exists=True, dir_okay=False)
 @click.option("-v", "--verbose", count=True, help="Log each write.")
 @json_option
 def sync(
-    verb: str | None,
+    operation: str | None,
     both_ways: bool,
     services: tuple[str, ...],
     hold: float,
@@ -93,18 +93,18 @@ def sync(
     )
     work = Sync(source, target, both_ways=both_ways, hold_s=hold, services=services)
     log_to_stderr(verbose)
-    if verb == "remove":
+    if operation == "remove":
         steps = asyncio.run(work.remove_copies(dry_run=dry_run))
         _print_steps(steps, "There are no copies.")
         return exits.REFUSED if any(step.action == "skip" for _, step in steps) else exits.OK
-    if verb == "diff" or dry_run:
+    if operation == "diff" or dry_run:
         steps = asyncio.run(work.differences())
         # A wrong layout must not look like a finished sync.
         is_blind = source.unreadable and all(
             entry.source for each in source.services.values() for entry in each.values()
         )
         _print_steps(steps, "No instance could be read." if is_blind else "Nothing differs.")
-        return exits.NOT_AS_WANTED if verb and (steps or is_blind) else exits.OK
+        return exits.NOT_AS_WANTED if operation and (steps or is_blind) else exits.OK
     asyncio.run(run_until_stopped(work))
     return exits.OK
 

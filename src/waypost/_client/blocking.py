@@ -46,14 +46,14 @@ class _Blocking(Protocol[_Wrapped_co]):
 
 
 def _waits_for(
-    verb: Callable[Concatenate[_Wrapped, _P], Coroutine[Any, Any, _T]],
+    method: Callable[Concatenate[_Wrapped, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[_Blocking[_Wrapped], _P], _T]:
     """Make the blocking form of a method that is awaited: the same arguments, the same result."""
 
-    @wraps(verb)
+    @wraps(method)
     def wait(self: _Blocking[_Wrapped], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         wrapped = self._wrapped()  # pyright: ignore[reportPrivateUsage]
-        return client_loop_of(wrapped).wait(verb(wrapped, *args, **kwargs))
+        return client_loop_of(wrapped).wait(method(wrapped, *args, **kwargs))
 
     return wait
 

@@ -128,13 +128,13 @@ _C = TypeVar("_C", bound=Client)
 
 
 def on_client_loop(
-    verb: Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]],
+    method: Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[_L, _P], Coroutine[Any, Any, _T]]:
     """Have a method run on the client loop, wherever it is awaited."""
 
-    @wraps(verb)
+    @wraps(method)
     async def run(self: _L, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        return await client_loop_of(self).run(verb(self, *args, **kwargs))
+        return await client_loop_of(self).run(method(self, *args, **kwargs))
 
     return run
 

@@ -105,7 +105,7 @@ def covers_all(patterns: Collection[str], beginning: str) -> bool:
 
 def grants_text(grants: Grants) -> str:
     """Complete the sentence "it may ..." for people."""
-    by_verb = {
+    by_permission = {
         "register": grants.register,
         "resolve": grants.resolve,
         "operate": grants.operate,
@@ -113,7 +113,9 @@ def grants_text(grants: Grants) -> str:
         "read the keys": grants.keys_read,
     }
     told = ["do everything"] if grants.admin else []
-    told += [f"{verb} {' '.join(names)}" for verb, names in by_verb.items() if names]
+    told += [
+        f"{permission} {' '.join(names)}" for permission, names in by_permission.items() if names
+    ]
     return "; ".join(told) or "do nothing"
 
 

@@ -384,13 +384,13 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     sites: list[SiteStatus] = []
 
 
-ClusterVerb = Literal["status", "add", "remove", "replace", "transfer", "switch"]
+ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "switch"]
 
 
 class ClusterAsk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ask about the members or change them.  ``ClusterState`` answers once the change is done."""
 
-    verb: ClusterVerb
+    operation: ClusterOperation
     name: str = ""
     """The node to add, remove or replace, or the one that shall lead."""
     other: str = ""
@@ -438,7 +438,7 @@ class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Why the answering node takes no writes now, as a sentence; empty while it does."""
 
 
-AccessVerb = Literal[
+AccessOperation = Literal[
     "list",
     "allow",
     "rotate",
@@ -456,7 +456,7 @@ AccessVerb = Literal[
 class AccessAsk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ask who may do what, or change it.  ``AccessState`` answers, as it is after the change."""
 
-    verb: AccessVerb
+    operation: AccessOperation
     name: str = ""
     """The identity; with ``list``, an empty name stands for all."""
     grants: Grants = Grants()

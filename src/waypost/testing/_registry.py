@@ -15,7 +15,7 @@ from waypost.testing._controller import FakeClock, RegistryController
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
-_Verb = Callable[Concatenate[RegistryController, _P], Coroutine[Any, Any, _T]]
+_Method = Callable[Concatenate[RegistryController, _P], Coroutine[Any, Any, _T]]
 
 
 class _Running:
@@ -41,16 +41,16 @@ class _Controls:
         self._running = running
 
 
-def _blocking(verb: _Verb[_P, _T]) -> Callable[Concatenate[_Controls, _P], _T]:
+def _blocking(method: _Method[_P, _T]) -> Callable[Concatenate[_Controls, _P], _T]:
     """Make a verb that blocks until it is done."""
 
-    @wraps(verb)
+    @wraps(method)
     def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         try:
             asyncio.get_running_loop()
         except RuntimeError:
             running = self._running  # pyright: ignore[reportPrivateUsage]
-            return running.thread.submit(verb(running.controller, *args, **kwargs)).result()
+            return running.thread.submit(method(running.controller, *args, **kwargs)).result()
         raise RuntimeError(
             "This call would block the event loop of the test. Use the waypost_async_registry "
             "fixture or 'async with waypost.testing.registry()'."
@@ -60,14 +60,14 @@ def _blocking(verb: _Verb[_P, _T]) -> Callable[Concatenate[_Controls, _P], _T]:
 
 
 def _awaited(
-    verb: _Verb[_P, _T],
+    method: _Method[_P, _T],
 ) -> Callable[Concatenate[_Controls, _P], Coroutine[Any, Any, _T]]:
     """Make a verb that is awaited."""
 
-    @wraps(verb)
+    @wraps(method)
     async def call(self: _Controls, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         running = self._running  # pyright: ignore[reportPrivateUsage]
-        work = verb(running.controller, *args, **kwargs)
+        work = method(running.controller, *args, **kwargs)
         return await asyncio.wrap_future(running.thread.submit(work))
 
     return call

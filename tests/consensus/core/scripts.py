@@ -174,7 +174,7 @@ class Stage:
         self.installs: list[tuple[int, int, int]] = []
         self.snaps: dict[int, Snap] = {}
         self.names: dict[int, str] = {}
-        self.verbs: dict[str, Callable[[list[str]], None]] = {
+        self.commands: dict[str, Callable[[list[str]], None]] = {
             name.removeprefix("do_"): getattr(self, name)
             for name in dir(self)
             if name.startswith("do_")
@@ -184,9 +184,9 @@ class Stage:
         """Do one line of commands; what it printed."""
         self.lines = []
         for line in command.strip().splitlines():
-            verb, *words = line.split()
+            operation, *words = line.split()
             try:
-                self.verbs[verb](words)
+                self.commands[operation](words)
             except Exception as error:
                 error.add_note(f"in {line!r}, after {self.lines}")
                 raise

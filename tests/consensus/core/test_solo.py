@@ -423,8 +423,8 @@ def test_the_same_inputs_give_the_same_outputs(inputs: list[tuple[str, bytes]]) 
         core = SoloCore(1, Boot())
         outputs: list[Ready | None] = []
         seq = 0
-        for token, (verb, payload) in enumerate(inputs):
-            match verb:
+        for token, (operation, payload) in enumerate(inputs):
+            match operation:
                 case "propose":
                     core.propose(token, payload, token)
                 case "read":

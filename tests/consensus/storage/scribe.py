@@ -173,7 +173,7 @@ def segments(disk: SimDisk) -> list[str]:
 def calls_of(disk: SimDisk) -> list[str]:
     """The verbs from now on, as they are called."""
     calls: list[str] = []
-    disk.before = lambda verb, name: calls.append(verb)
+    disk.before = lambda operation, name: calls.append(operation)
     return calls
 
 

@@ -201,13 +201,13 @@ def test_the_power_goes_again_at_every_call_of_a_recovery(seed: int) -> None:
         assert second > 5
 
 
-@pytest.mark.parametrize("verb", ["write", "sync", "rename", "sync_names", "unlink", "create"])
-def test_the_process_dies_at_every_failing_call_and_then_the_power_goes(verb: str) -> None:
+@pytest.mark.parametrize("operation", ["write", "sync", "rename", "sync_names", "unlink", "create"])
+def test_the_process_dies_at_every_failing_call_and_then_the_power_goes(operation: str) -> None:
     for nth in range(1, 500):
         disk = SimDisk()
         node = Node(disk, Scribe())
         node.start()
-        disk.fail(verb, nth=nth)
+        disk.fail(operation, nth=nth)
         try:
             node.run()
         except StorageFailed:
@@ -217,4 +217,4 @@ def test_the_process_dies_at_every_failing_call_and_then_the_power_goes(verb: st
         disk.crash(random.Random(nth).randrange)
 
         node.start()
-    raise AssertionError(f"{verb} never ran out of calls to fail")
+    raise AssertionError(f"{operation} never ran out of calls to fail")

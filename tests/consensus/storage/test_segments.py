@@ -51,7 +51,7 @@ def test_a_prepared_segment_is_filled_with_zeros_that_are_durable() -> None:
     disk = SimDisk()
     wal, _ = opened(disk, segment_bytes=3 << 20)
     written: list[str] = []
-    disk.before = lambda verb, name: written.append(verb)
+    disk.before = lambda operation, name: written.append(operation)
 
     wal.prepare()
 
@@ -123,11 +123,11 @@ def test_a_failed_sync_while_a_segment_starts_loses_nothing_that_was_reported(nt
         assert read_back(disk) in scribe.states[durable:]
 
 
-@pytest.mark.parametrize("verb", ["rename", "sync_names"])
-def test_a_failure_while_a_segment_gets_its_name_ends_the_log(verb: str) -> None:
+@pytest.mark.parametrize("operation", ["rename", "sync_names"])
+def test_a_failure_while_a_segment_gets_its_name_ends_the_log(operation: str) -> None:
     disk, scribe = SimDisk(), Scribe()
     wal, _ = opened(disk)
-    disk.fail(verb)
+    disk.fail(operation)
 
     with pytest.raises(StorageFailed, match=r"writing wal-\w+\.log failed"):
         wal.write([scribe.append(payload(9000, 1))])
@@ -233,8 +233,8 @@ def test_the_next_segment_is_prepared_on_another_thread_while_writes_go_on() -> 
     stalled, go_on = threading.Event(), threading.Event()
     main = threading.get_ident()
 
-    def stall(verb: str, name: str) -> None:
-        if verb == "create" and threading.get_ident() != main:
+    def stall(operation: str, name: str) -> None:
+        if operation == "create" and threading.get_ident() != main:
             stalled.set()
             assert go_on.wait(10)
 

@@ -157,7 +157,7 @@ def test_when_the_power_is_gone_every_call_says_so() -> None:
 def test_a_hook_sees_every_call_before_it_happens() -> None:
     disk, file = disk_with()
     calls: list[tuple[str, str]] = []
-    disk.before = lambda verb, name: calls.append((verb, name))
+    disk.before = lambda operation, name: calls.append((operation, name))
 
     disk.write(file, (b"x",), 0)
     disk.sync(file)

@@ -226,8 +226,8 @@ def test_a_snapshot_that_reads_back_wrong_never_counts() -> None:
     writer = store.begin(snap_at(20), EPOCH)
     writer.add(b"chunk")
 
-    def rot(verb: str, name: str) -> None:
-        if verb == "open" and name.endswith(".tmp"):
+    def rot(operation: str, name: str) -> None:
+        if operation == "open" and name.endswith(".tmp"):
             disk.flip(name, BODY + 9)
 
     disk.before = rot
@@ -280,12 +280,12 @@ def test_a_full_disk_gives_up_the_snapshot_and_nothing_else() -> None:
 
 
 @pytest.mark.parametrize(
-    "verb", ["create", "write", "sync", "rename", "sync_names", "open", "read"]
+    "operation", ["create", "write", "sync", "rename", "sync_names", "open", "read"]
 )
-def test_a_failing_disk_is_not_hidden(verb: str) -> None:
+def test_a_failing_disk_is_not_hidden(operation: str) -> None:
     disk = SimDisk()
     store = stored(disk)
-    disk.fail(verb)
+    disk.fail(operation)
 
     with pytest.raises(StorageFailed):
         taken(store, 10, b"x")
@@ -320,7 +320,7 @@ def test_a_long_snapshot_is_synced_on_the_way_so_that_the_log_never_waits_for_al
     disk = SimDisk()
     calls: list[str] = []
     writer = stored(disk).begin(snap_at(10), EPOCH)
-    disk.before = lambda verb, name: calls.append(verb)
+    disk.before = lambda operation, name: calls.append(operation)
     for _ in range(20):
         writer.add(bytes(1 << 20))
 

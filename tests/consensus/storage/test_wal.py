@@ -225,12 +225,12 @@ def test_a_mark_outlives_the_segment_that_it_was_written_in() -> None:
 # Failing disks.
 
 
-@pytest.mark.parametrize("verb", ["write", "sync"])
-def test_a_failed_write_or_sync_ends_the_log_and_is_never_tried_again(verb: str) -> None:
+@pytest.mark.parametrize("operation", ["write", "sync"])
+def test_a_failed_write_or_sync_ends_the_log_and_is_never_tried_again(operation: str) -> None:
     disk, scribe = SimDisk(), Scribe()
     wal, _ = opened(disk)
     wal.write([scribe.append(b"a", hard=True)])
-    disk.fail(verb)
+    disk.fail(operation)
 
     with pytest.raises(StorageFailed, match="The process must exit"):
         wal.write([scribe.append(b"b")])
@@ -248,10 +248,10 @@ def test_a_failed_write_or_sync_ends_the_log_and_is_never_tried_again(verb: str)
     assert read_back(disk) in scribe.states[1:3]
 
 
-@pytest.mark.parametrize("verb", ["unlink", "sync_names"])
-def test_a_failure_while_segments_are_deleted_ends_the_log(verb: str) -> None:
+@pytest.mark.parametrize("operation", ["unlink", "sync_names"])
+def test_a_failure_while_segments_are_deleted_ends_the_log(operation: str) -> None:
     disk, _, wal, _ = snapshotted(8)
-    disk.fail(verb)
+    disk.fail(operation)
 
     with pytest.raises(StorageFailed, match="deleting old segments failed"):
         wal.drop_below(8)

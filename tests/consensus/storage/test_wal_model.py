@@ -180,9 +180,9 @@ class LogMachine(RuleBasedStateMachine):
         self.disk.cut_after(calls)
 
     @precondition(lambda self: not self.is_dead)
-    @rule(verb=st.sampled_from(["write", "sync", "rename"]), nth=st.integers(1, 4))
-    def disk_will_fail(self, verb: str, nth: int) -> None:
-        self.disk.fail(verb, nth=nth, errno=errno.EIO)
+    @rule(operation=st.sampled_from(["write", "sync", "rename"]), nth=st.integers(1, 4))
+    def disk_will_fail(self, operation: str, nth: int) -> None:
+        self.disk.fail(operation, nth=nth, errno=errno.EIO)
 
     @rule(rng=st.randoms(use_true_random=False))
     def lose_power(self, rng: random.Random) -> None:

@@ -140,8 +140,10 @@ CONSUL: dict[str, Sequence[Attempt]] = {
     ],
     "PUT agent/check/deregister/{rest}": [Attempt("change", "agent/check/deregister/web")],
     **{
-        f"PUT agent/check/{verb}/{{rest}}": [Attempt("change", f"agent/check/{verb}/beat")]
-        for verb in ("pass", "warn", "fail")
+        f"PUT agent/check/{operation}/{{rest}}": [
+            Attempt("change", f"agent/check/{operation}/beat")
+        ]
+        for operation in ("pass", "warn", "fail")
     },
     "PUT agent/check/update/{rest}": [
         Attempt("change", "agent/check/update/beat", {"Status": "critical"})

@@ -102,10 +102,10 @@ def test_the_revision_of_a_prefix_never_goes_back_and_misses_no_change(
     keys = KeyTable()
     shown = dict.fromkeys(PREFIXES, ((), 0))
 
-    for revision, (verb, key) in enumerate(steps, 1):
-        if verb == "put":
+    for revision, (operation, key) in enumerate(steps, 1):
+        if operation == "put":
             keys.put(pair(key, revision))
-        elif verb == "drop":
+        elif operation == "drop":
             keys.drop(key, revision)
         else:
             keys.drop_under(key, revision)

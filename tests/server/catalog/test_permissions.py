@@ -135,20 +135,20 @@ REQUESTS: dict[int, set[str]] = {
 """Of each request, which grants are enough to send it about the service ``orders``."""
 GRANTS = [
     *(
-        f"{verb} {service}"
-        for verb in ("register", "resolve", "operate")
+        f"{permission} {service}"
+        for permission in ("register", "resolve", "operate")
         for service in ("orders", "pay")
     ),
-    *(f"{verb} {key}" for verb in ("keys", "keys_read") for key in ("ci/a", "ci/b")),
+    *(f"{permission} {key}" for permission in ("keys", "keys_read") for key in ("ci/a", "ci/b")),
 ]
 
 
 def identity(*grants: str, name: str = "me") -> Identity:
-    by_verb: dict[str, tuple[str, ...]] = {}
+    by_permission: dict[str, tuple[str, ...]] = {}
     for grant in grants:
-        verb, _, pattern = grant.partition(" ")
-        by_verb[verb] = (*by_verb.get(verb, ()), pattern)
-    return Identity(name, Grants(**by_verb), 1)  # type: ignore[arg-type]
+        permission, _, pattern = grant.partition(" ")
+        by_permission[permission] = (*by_permission.get(permission, ()), pattern)
+    return Identity(name, Grants(**by_permission), 1)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
@@ -165,9 +165,9 @@ def test_a_command_is_for_those_who_were_granted_it_and_for_admins(kind: type[An
             is_enough = grant.startswith("keys ")
         assert may(identity(grant), command) == is_enough, grant
     for grant in enough - {ANYTHING}:
-        verb = grant.partition(" ")[0]
+        permission = grant.partition(" ")[0]
         assert may(identity(grant), command)
-        assert may(identity(f"{verb} *"), command)
+        assert may(identity(f"{permission} *"), command)
 
 
 @pytest.mark.parametrize(

@@ -102,15 +102,15 @@ def test_an_instance_is_operated_by_keyboard_alone_below_a_proxys_path(
         press(page, "o-1")
         expect(page.locator("h1")).to_contain_text("o-1")
         page.reload()
-        for verb, typed, state in (
+        for operation, typed, state in (
             ("Drain", "", [("draining", None)]),
             ("Undrain", "", [("passing", None)]),
             ("Set weight", "3", [("passing", 3)]),
             ("Begin maintenance", "a new disk", [("critical", 3)]),
             ("End maintenance", "", [("passing", 3)]),
         ):
-            press(page, verb)
-            expect(page.locator("dialog")).to_contain_text(f"{verb}: o-1")
+            press(page, operation)
+            expect(page.locator("dialog")).to_contain_text(f"{operation}: o-1")
             page.keyboard.type(f"{typed}\n")
             expect(page.locator("dialog")).to_be_hidden()
             assert [

@@ -18,14 +18,14 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import NodeEntry
 from waypost._server.catalog.tables.keys import Pair
-from waypost._server.registry.operations.keys import KeyVerbs
+from waypost._server.registry.operations.keys import KeyOperations
 from waypost.errors import Unavailable, UnknownLockSession, WaypostError
 from waypost.model import Instance
 
 TTL_MS = 1_000
 
 
-def keys(cluster: Cluster, name: str) -> KeyVerbs:
+def keys(cluster: Cluster, name: str) -> KeyOperations:
     return cluster.up[name].registry.keys
 
 
@@ -79,11 +79,11 @@ async def test_of_all_who_want_a_key_at_once_one_gets_it(cluster: Cluster, servi
 
 
 async def test_a_transaction_is_seen_whole_or_not_at_all(cluster: Cluster, service: str) -> None:
-    verbs = keys(cluster, cluster.names[-1])
+    operations = keys(cluster, cluster.names[-1])
     a, b = f"{service}/a", f"{service}/b"
 
-    revision, done = await verbs.transact([PutKey(a, b"1"), PutKey(b, b"1"), ReadKey(a)])
-    _, failed = await verbs.transact([PutKey(a, b"2"), CheckKey(b, revision=revision + 1)])
+    revision, done = await operations.transact([PutKey(a, b"1"), PutKey(b, b"1"), ReadKey(a)])
+    _, failed = await operations.transact([PutKey(a, b"2"), CheckKey(b, revision=revision + 1)])
 
     assert [pair.value for pair in done.pairs] == [b"", b"", b"1"]
     assert [number for number, _ in failed.missed] == [1]
@@ -96,12 +96,14 @@ async def test_a_transaction_is_seen_whole_or_not_at_all(cluster: Cluster, servi
 async def test_a_transaction_registers_a_node_and_a_service_with_a_key_or_none_of_them(
     cluster: Cluster, service: str
 ) -> None:
-    verbs, ids = keys(cluster, cluster.names[-1]), ("i",)
+    operations, ids = keys(cluster, cluster.names[-1]), ("i",)
     node, key = f"node-of-{service}", f"{service}/key"
     given = OnService("set", node, ids, Instance(service, "i", "127.1.0.1", 80, node=node))
 
-    _, failed = await verbs.transact([PutKey(key, b""), given])
-    revision, done = await verbs.transact([OnNode("set", NodeEntry(node)), given, PutKey(key, b"")])
+    _, failed = await operations.transact([PutKey(key, b""), given])
+    revision, done = await operations.transact(
+        [OnNode("set", NodeEntry(node)), given, PutKey(key, b"")]
+    )
 
     assert [(number, miss.kind) for number, miss in failed.missed] == [(1, "no-node")]
     assert done.missed == []
@@ -181,11 +183,11 @@ async def test_a_node_that_is_cut_off_confirms_no_lease_and_ends_none(
     holder = await opened(rough, name, 2 * TTL_MS)
     assert await acquired(rough, name, service, holder)
     await rough.cut_off(name)
-    verbs, ended = keys(rough, name), time.monotonic() + 5 * TTL_MS / 1_000
+    operations, ended = keys(rough, name), time.monotonic() + 5 * TTL_MS / 1_000
 
     async def is_refused() -> bool:
         try:
-            await verbs.renew(holder)
+            await operations.renew(holder)
         except Unavailable:
             return True
         return False

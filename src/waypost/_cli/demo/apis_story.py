@@ -330,8 +330,8 @@ class _ApisStory:
         stdin.flush()
         return began
 
-    async def _post(self, verb: str, body: dict[str, str]) -> float:
-        path = f"/api/v1/services/{SERVICE}/instances/{BY_EUREKA}/{verb}"
+    async def _post(self, operation: str, body: dict[str, str]) -> float:
+        path = f"/api/v1/services/{SERVICE}/instances/{BY_EUREKA}/{operation}"
         self._screen.say(f"POST {path}")
         began = time.monotonic()
         async with httpx2.AsyncClient(timeout=CALL_S_MAX) as http:

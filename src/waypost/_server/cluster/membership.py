@@ -80,12 +80,12 @@ class Membership:
 
     async def ask(self, ask: ClusterAsk) -> ClusterState:
         """Answer a question of one of this node's clients, or make the change that it asks for."""
-        if ask.verb != "status":
+        if ask.operation != "status":
             await self._until(lambda: self._engine.member_status.leader != 0, LEADERLESS_S)
         leader = self._engine.member_status.leader
         if leader == self._me.nid:
             return await self._perform(ask)
-        if ask.verb == "status" and not self._peers.is_up(leader):
+        if ask.operation == "status" and not self._peers.is_up(leader):
             return self.state()
         if leader == 0:
             raise Unavailable(
@@ -103,10 +103,10 @@ class Membership:
         return wire.encode(await self._perform(ask))
 
     async def _perform(self, ask: ClusterAsk) -> ClusterState:
-        if ask.verb == "status":
+        if ask.operation == "status":
             return self.state()  # also while a change is under way
         async with self._one_at_a_time:
-            match ask.verb:
+            match ask.operation:
                 case "add":
                     await self._add(self._learner(ask.name), ask.engine)
                 case "remove":
@@ -157,7 +157,9 @@ class Membership:
     async def _transfer(self, name: str) -> None:
         epoch = self._engine.member_status.epoch
         if epoch.engine == ETCD:
-            raise Invalid("transfer: on an etcd nobody leads: stop any node as it is", field="verb")
+            raise Invalid(
+                "transfer: on an etcd nobody leads: stop any node as it is", field="operation"
+            )
         to = self._member(name) if name else 0
         if to == self._me.nid:
             return

@@ -54,24 +54,24 @@ class PeerCalls:
 
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._verbs: dict[str, CallHandler] = {}
+        self._handlers: dict[str, CallHandler] = {}
         self._waiting: dict[int, tuple[int, asyncio.Future[bytes]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_token = 0
 
-    def serve(self, verb: str, handler: CallHandler) -> None:
+    def serve(self, method: str, handler: CallHandler) -> None:
         """Answer this verb from now on."""
-        self._verbs[verb] = handler
+        self._handlers[method] = handler
 
     async def call(
-        self, nid: int, verb: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
+        self, nid: int, method: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
     ) -> bytes:
         self._last_token += 1
         token = self._last_token
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._waiting[token] = (nid, future)
         try:
-            if not self._send(nid, CALL, peer_frames.encode(PeerCall(token, verb, body))):
+            if not self._send(nid, CALL, peer_frames.encode(PeerCall(token, method, body))):
                 raise Unavailable(f"node {nid:08x} is out of reach: ask again in a moment")
             async with asyncio.timeout(within_s):
                 return await future
@@ -80,9 +80,9 @@ class PeerCalls:
         finally:
             del self._waiting[token]
 
-    def tell(self, nid: int, verb: str, body: bytes) -> None:
+    def tell(self, nid: int, method: str, body: bytes) -> None:
         """Call a verb, and do not wait for what comes of it."""
-        self._send(nid, CALL, peer_frames.encode(PeerCall(0, verb, body)))
+        self._send(nid, CALL, peer_frames.encode(PeerCall(0, method, body)))
 
     def take(self, src: int, kind: int, body: bytes) -> None:
         """Handle a frame with a call or an answer."""
@@ -130,17 +130,17 @@ class PeerCalls:
         task.add_done_callback(self._tasks.discard)
 
     async def _respond(self, src: int, call: PeerCall) -> None:
-        verb = self._verbs.get(call.verb)
+        handler = self._handlers.get(call.method)
         try:
-            if verb is None:
-                raise Unavailable(f"this node does not know how to {call.verb}: upgrade it")
-            body = await verb(src, call.body)
+            if handler is None:
+                raise Unavailable(f"this node does not know how to {call.method}: upgrade it")
+            body = await handler(src, call.body)
         except WaypostError as error:
             await self._send_response(src, CALL_FAULT, _fault(call.token, error))
         except Exception:  # the caller waits for an answer
-            log.exception("the call %r of node %08x failed unexpectedly", call.verb, src)
+            log.exception("the call %r of node %08x failed unexpectedly", call.method, src)
             mistake = Unavailable(
-                f"{call.verb} failed at the node that was asked, whose log says why"
+                f"{call.method} failed at the node that was asked, whose log says why"
             )
             await self._send_response(src, CALL_FAULT, _fault(call.token, mistake))
         else:

@@ -110,12 +110,12 @@ class Cluster:
         """Renew a session at the node that owns it."""
         await self.call(name, RENEW, session.encode())
 
-    async def call(self, name: str, verb: str, body: bytes) -> bytes:
+    async def call(self, name: str, method: str, body: bytes) -> bytes:
         """Call a verb of another node, by its name."""
         nids = [hello.nid for hello in self.peers.present if hello.name == name]
         if not nids:
             raise Unavailable(f"{name} is not connected: ask again in a moment")
-        return await self.calls.call(nids[0], verb, body)
+        return await self.calls.call(nids[0], method, body)
 
     async def _renewed(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         node = self._node

@@ -289,12 +289,12 @@ class MemberEngine:
     # Inputs of the driver
 
     def _tell(
-        self, verb: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
+        self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
     ) -> None:
         """Give the member an input and perform its steps; an unexpected error stops the node."""
         now = self._time.see()
         try:
-            verb(now, *args, **options)
+            method(now, *args, **options)
             self._driver.run(now)
         except CorruptData as error:
             self.fail(error)

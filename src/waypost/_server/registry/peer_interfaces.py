@@ -81,11 +81,11 @@ class PeerNodes(Protocol):
         """Renew a session at the node that owns it."""
         ...
 
-    async def call(self, name: str, verb: str, body: bytes) -> bytes:
+    async def call(self, name: str, method: str, body: bytes) -> bytes:
         """Call a verb of another node, which that node offers with ``serve``."""
         ...
 
-    def serve(self, verb: str, handler: Callable[[int, bytes], Awaitable[bytes]]) -> None:
+    def serve(self, method: str, handler: Callable[[int, bytes], Awaitable[bytes]]) -> None:
         """Answer a verb that other nodes call."""
         ...
 

@@ -138,7 +138,7 @@ class PeerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request with one answer; ``waypost._server.cluster.peer_calls`` has the verbs."""
 
     token: int
-    verb: str
+    method: str
     body: bytes = b""
 
 

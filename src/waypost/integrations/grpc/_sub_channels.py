@@ -195,12 +195,12 @@ class GrpcCall(BalancedCall[Any]):
     def name_of(self, error: Any) -> str:
         return str(error.code().name)
 
-    def open(self, verb: str = "__call__") -> tuple[StartedCall, Any]:
+    def open(self, method: str = "__call__") -> tuple[StartedCall, Any]:
         """Begin the only attempt of a call that its caller drives, such as a stream."""
         started = None
         try:
             started = self.begin(self.first())
-            start = getattr(self.method.at(self.route, started.endpoint), verb)
+            start = getattr(self.method.at(self.route, started.endpoint), method)
             return started, start(self.request, timeout=self.left_s, **self.options)
         except BaseException:
             if started is not None:

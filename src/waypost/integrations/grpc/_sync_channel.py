@@ -95,9 +95,9 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
     def no_instance(self, why: str) -> Exception:
         return _NoInstanceError(self.code_of_none, why)
 
-    def start(self, verb: str) -> Any:
+    def start(self, method: str) -> Any:
         try:
-            started, call = self.open(verb)
+            started, call = self.open(method)
         except _NoInstanceError as failed:
             return failed
         # Only weakly, because gRPC cancels a stream that its caller has dropped.

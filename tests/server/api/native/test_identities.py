@@ -28,8 +28,10 @@ class Holder:
         self.world = world
         self.peer = peer
 
-    async def ask(self, verb: wire.AccessVerb, name: str = "", **more: Any) -> wire.AccessState:
-        asked = self.peer.ask(wire.ACCESS, wire.AccessAsk(verb, name, **more))
+    async def ask(
+        self, operation: wire.AccessOperation, name: str = "", **more: Any
+    ) -> wire.AccessState:
+        asked = self.peer.ask(wire.ACCESS, wire.AccessAsk(operation, name, **more))
         return wire.decode_access_state(await self.peer.hear(wire.ALLOWED, asked))
 
     async def allow(self, name: str, grants: Grants | None = None, **more: Any) -> Peer:
@@ -240,9 +242,9 @@ async def test_the_first_admin_is_made_by_anybody_and_all_others_by_admins(world
         await nobody.ask("enforce")
     await nobody.allow("ann", Grants(admin=True))
 
-    for verb in ("allow", "list", "revoke", "enforce"):
+    for operation in ("allow", "list", "revoke", "enforce"):
         with pytest.raises(Denied, match="only an admin"):
-            await nobody.ask(verb, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
+            await nobody.ask(operation, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
 
     await nobody.peer.register("orders", "o-1")
 

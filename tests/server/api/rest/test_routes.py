@@ -178,25 +178,25 @@ async def test_a_drained_instance_can_be_put_back(world: World) -> None:
 
 
 async def test_what_is_not_registered_cannot_be_changed(world: World) -> None:
-    for verb, body in (
+    for operation, body in (
         ("renew", None),
         ("health", {"health": "passing"}),
         ("drain", None),
         ("undrain", None),
     ):
-        problem = await world.post(f"{WEB_1}/{verb}", body, 404)
-        assert problem["code"] == "unknown-service", verb
+        problem = await world.post(f"{WEB_1}/{operation}", body, 404)
+        assert problem["code"] == "unknown-service", operation
     assert (await world.delete(WEB_1, 404))["code"] == "unknown-service"
 
     await world.register("web", "web-2")
-    for verb, body in (
+    for operation, body in (
         ("renew", None),
         ("health", {"health": "passing"}),
         ("drain", None),
         ("undrain", None),
     ):
-        problem = await world.post(f"{WEB_1}/{verb}", body, 404)
-        assert problem["code"] == "unknown-instance", verb
+        problem = await world.post(f"{WEB_1}/{operation}", body, 404)
+        assert problem["code"] == "unknown-instance", operation
     assert (await world.delete(WEB_1, 404))["code"] == "unknown-instance"
 
 

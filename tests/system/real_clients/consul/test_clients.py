@@ -96,9 +96,13 @@ def test_the_node_js_client(
 class Words:
     """What a library calls what every story needs."""
 
-    def __init__(self, **verbs: Any) -> None:
-        self.report, self.rest, self.services = verbs["report"], verbs["rest"], verbs["services"]
-        self.own, self.leave, self.leader = verbs["own"], verbs["leave"], verbs["leader"]
+    def __init__(self, **methods: Any) -> None:
+        self.report, self.rest, self.services = (
+            methods["report"],
+            methods["rest"],
+            methods["services"],
+        )
+        self.own, self.leave, self.leader = methods["own"], methods["leave"], methods["leader"]
 
 
 def story(

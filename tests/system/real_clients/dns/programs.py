@@ -51,16 +51,16 @@ class Registry:
         self, instance_id: str, host: str, port: int = 80, service: str = SERVICE, **fields: Any
     ) -> None:
         instance = Instance(service, instance_id, host, port, **fields)
-        verbs = self._thread.standalone.registry
-        self._thread.submit(verbs.register(instance, ttl_ms=0)).result()
+        registry = self._thread.standalone.registry
+        self._thread.submit(registry.register(instance, ttl_ms=0)).result()
 
     def say(self, instance_id: str, health: Health) -> None:
-        verbs = self._thread.standalone.registry
-        self._thread.submit(verbs.set_health(SERVICE, instance_id, health)).result()
+        registry = self._thread.standalone.registry
+        self._thread.submit(registry.set_health(SERVICE, instance_id, health)).result()
 
     def deregister(self, instance_id: str) -> None:
-        verbs = self._thread.standalone.registry
-        self._thread.submit(verbs.deregister(SERVICE, instance_id)).result()
+        registry = self._thread.standalone.registry
+        self._thread.submit(registry.deregister(SERVICE, instance_id)).result()
 
 
 class Backends:

@@ -299,9 +299,9 @@ class Etcd(Server):
         values = [base64.b64decode(each["value"]).decode() for each in pairs]
         return [int(self.address(value).split(":")[1]) for value in values]
 
-    def keys(self, verb: str, **texts: str) -> Any:
+    def keys(self, operation: str, **texts: str) -> Any:
         body = {name: base64.b64encode(text.encode()).decode() for name, text in texts.items()}
-        return self.ask("POST", f"/v3/kv/{verb}", json=body)
+        return self.ask("POST", f"/v3/kv/{operation}", json=body)
 
 
 class GoZero(Etcd):

@@ -87,7 +87,9 @@ class McpRegistryApi(DirectoryApi):
             ("DELETE", one, api._refuse),
             ("POST", "/publish", api._refuse),
         ]
-        routes = [Route(verb, v + path, do) for v in ("/v0.1", "/v0") for verb, path, do in paths]
+        routes = [
+            Route(method, v + path, do) for v in ("/v0.1", "/v0") for method, path, do in paths
+        ]
         super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), reads, directory)
 
     async def _list(self, request: Request) -> AsgiResponse:

@@ -442,11 +442,13 @@ class Conversation:
 
     def _cluster(self, frame_id: int, ask: wire.ClusterAsk) -> None:
         is_admin = self._principal is not None and self._principal.identity.grants.admin
-        if ask.verb != "status":
+        if ask.operation != "status":
             if not is_admin and self._node.catalog.mode != "open":
                 raise Denied("members: only an admin may change them: use the token of one")
             if self._principal is not None:
-                self._connection.client_info.note(f"cluster-{ask.verb}", ask.name or ask.engine)
+                self._connection.client_info.note(
+                    f"cluster-{ask.operation}", ask.name or ask.engine
+                )
         self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(ask))
 
     def _certificate(self, body: bytes) -> bytes:

@@ -41,7 +41,7 @@ from waypost.model import InstanceId, Revision, ServiceName
 Write = Callable[[list[Command]], Awaitable[Outcomes]]
 
 
-class CheckVerbs:
+class CheckOperations:
     def __init__(self, node: Node, write: Write, allowed: AllowedAddresses) -> None:
         self._node = node
         self._write = write

@@ -37,7 +37,7 @@ from waypost.errors import Denied, Invalid, Rejected
 INVITE_MS: Final = 3_600_000
 
 
-class IdentityVerbs:
+class IdentityOperations:
     """Who may do what, as one node offers it to its doors."""
 
     def __init__(self, node: Node, write: Write) -> None:
@@ -53,7 +53,7 @@ class IdentityVerbs:
             principal.refresh()
         self._require_admin()  # this node may have been behind
         outcome, sent_to = 0, list[str]()
-        match ask.verb:
+        match ask.operation:
             case "list":
                 pass
             case "secure":
@@ -138,9 +138,9 @@ class IdentityVerbs:
             )
         if self._node.catalog.mode == "open":  # where anybody can make himself an admin
             _require_operator("hand out the secret of an open registry")
-        if ask.verb == "rotate-secret":
+        if ask.operation == "rotate-secret":
             return await security.rotate(ask.secret, ask.without, ask.learners)
-        if ask.verb == "invite":
+        if ask.operation == "invite":
             await self._commit(PutInvite(ask.sha256, ask.name, INVITE_MS))
         else:
             await self._commit(FinishRotation())
@@ -193,7 +193,7 @@ def _refuse_lockout(clients: list[str]) -> None:
 
 def _ends_implied(ask: AccessAsk) -> bool:
     """Whether it ends an identity that would be there again if it was only forgotten."""
-    return ask.verb == "revoke" and ask.name in IMPLIED
+    return ask.operation == "revoke" and ask.name in IMPLIED
 
 
 def _command_of(ask: AccessAsk, *, has_operators: bool) -> Command:
@@ -201,7 +201,7 @@ def _command_of(ask: AccessAsk, *, has_operators: bool) -> Command:
     validate_identity_name(ask.name)
     if _ends_implied(ask):
         return PutIdentity(ask.name, Grants(), b"", replaces=True)
-    if ask.verb == "revoke":
+    if ask.operation == "revoke":
         return RevokeIdentity(ask.name, has_operators)
     if len(ask.sha256) not in (0, 32) or (ask.name in WITHOUT_TOKEN and ask.sha256):
         raise Invalid(
@@ -211,7 +211,7 @@ def _command_of(ask: AccessAsk, *, has_operators: bool) -> Command:
         )
     if ask.ms < 0:
         raise Invalid("ms: a token cannot end in the past", field="ms")
-    if ask.verb == "rotate":
+    if ask.operation == "rotate":
         if not ask.sha256:
             raise Invalid("sha256: a new token is needed", field="sha256")
         return AddProof(ask.name, ask.sha256, ask.ms)

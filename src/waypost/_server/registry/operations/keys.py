@@ -65,7 +65,7 @@ class Full(Rejected):
     """The keys take as much space as they may."""
 
 
-class KeyVerbs:
+class KeyOperations:
     """The verbs for keys as one node offers them to its doors."""
 
     def __init__(self, node: Node, write: Write, visible: Callable[[], ReadView]) -> None:

@@ -51,13 +51,13 @@ from waypost._server.registry.diagnostics.node_reports import missing_services
 from waypost._server.registry.diagnostics.overview import Insight
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
-from waypost._server.registry.operations.checks import CheckVerbs
-from waypost._server.registry.operations.identities import IdentityVerbs
+from waypost._server.registry.operations.checks import CheckOperations
+from waypost._server.registry.operations.identities import IdentityOperations
 from waypost._server.registry.operations.incarnations import (
     validate_incarnation,
     with_new_incarnation,
 )
-from waypost._server.registry.operations.keys import KeyVerbs
+from waypost._server.registry.operations.keys import KeyOperations
 from waypost._server.registry.operations.reachability import Reachability
 from waypost._server.registry.sessions.leases import LEASE_PREFIX
 from waypost._server.registry.sites.all_sites import Sites
@@ -109,14 +109,14 @@ class NodeRegistry:
         self._metrics: list[Callable[[], list[Metric]]] = [lambda: metrics_of(node)]
         if sites is not None:
             self._metrics.append(sites.metrics)
-        self.identities = IdentityVerbs(node, self.write)
-        checks = CheckVerbs(node, self.write, self._dialer.allowed)
+        self.identities = IdentityOperations(node, self.write)
+        checks = CheckOperations(node, self.write, self._dialer.allowed)
         self.checks_from = checks.checks_from
         self.put_check = checks.put_check
         self.drop_check = checks.drop_check
         self.report_check = checks.report_check
         self.put_node, self.drop_node = checks.put_node, checks.drop_node
-        self.keys = KeyVerbs(node, self.write, self._visible)
+        self.keys = KeyOperations(node, self.write, self._visible)
         self.insight = Insight(node, self._visible)
 
     def view(self, principal: Principal | None) -> ReadView:

@@ -32,7 +32,7 @@ class CheckEvents:
     def __init__(self) -> None:
         self.local_checks: LocalChecks | None = None
         self.listeners: list[CheckListener] = []
-        """Called for each entry that changed a check or a node; see ``CheckVerbs.on_checks``."""
+        """Called when an entry changes a check or a node; see ``CheckOperations.on_checks``."""
 
     def applied(self, index: Revision, applied: Applied, catalog: Catalog) -> None:
         if applied.rechecked:

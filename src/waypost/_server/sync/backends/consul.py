@@ -227,9 +227,9 @@ class ConsulSide(HttpSide):
         node, service_id = entry.key.split("\n", 1)
         await self._change("deregister", {"Node": node, "ServiceID": service_id})
 
-    async def _change(self, verb: str, body: dict[str, object]) -> None:
+    async def _change(self, operation: str, body: dict[str, object]) -> None:
         datacenter = {"Datacenter": self._scope.get("dc", "")}
-        await self.ask("PUT", f"/v1/catalog/{verb}", json=body | datacenter)
+        await self.ask("PUT", f"/v1/catalog/{operation}", json=body | datacenter)
 
 
 def _entry_of(row: _Row) -> SideEntry:

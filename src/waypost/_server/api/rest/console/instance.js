@@ -65,8 +65,8 @@ function details(instance) {
 }
 
 function actions({ id, incarnation, health, weight }, checks, path) {
-  const action = (verb, effect, act, fields = () => []) =>
-    button(verb, () => confirm(verb, id, effect, act, ...fields()));
+  const action = (label, effect, act, fields = () => []) =>
+    button(label, () => confirm(label, id, effect, act, ...fields()));
   const life = `?incarnation=${incarnation}`; // not a newer process that has taken the id meanwhile
   const check = `${path}/checks/${MAINTENANCE}${life}`;
   const comesBack = t(

@@ -83,10 +83,10 @@ export function conditions({ health, tag, zone, meta = "" }) {
 }
 
 /** Asks once, and says what will happen.  `act` gets the fields, and may return what came of it. */
-export function confirm(verb, what, effect, act, ...fields) {
+export function confirm(label, what, effect, act, ...fields) {
   const dialog = document.querySelector("dialog");
   const problem = h("p.bad", { role: "alert" });
-  const submit = h("button.primary", { autofocus: !fields.length }, verb);
+  const submit = h("button.primary", { autofocus: !fields.length }, label);
   async function onsubmit(event) {
     event.preventDefault();
     if (submit.ariaDisabled) return;
@@ -110,7 +110,7 @@ export function confirm(verb, what, effect, act, ...fields) {
     h(
       "form",
       { onsubmit },
-      h("h2", { id: "question" }, t(`${verb}: ${what}`, `${verb}：${what}`)),
+      h("h2", { id: "question" }, t(`${label}: ${what}`, `${label}：${what}`)),
       h("p", effect),
       fields,
       problem,
