@@ -48,7 +48,7 @@ from waypost.model import Instance, validate_host, validate_service
 if TYPE_CHECKING:
     import httpx2
 
-    from waypost._server.app import StandaloneThread
+    from waypost._server.app import ServerThread
 
 __all__ = ["RequestOptions", "ServiceConsumer", "ServiceProvider", "ServiceRegistry"]
 
@@ -93,7 +93,7 @@ class ServiceRegistry:
         give its ``address`` to the other processes.  ``timeout`` is for how many seconds a call may
         wait for the registry before it raises ``Unavailable``.
         """
-        self._embedded: StandaloneThread | None = None
+        self._embedded: ServerThread | None = None
         self.address = address or ""
         """Where the registry is; empty for the default."""
         if embedded:
@@ -104,7 +104,7 @@ class ServiceRegistry:
                     field="address",
                 )
             self._embedded = _start_embedded()
-            self.address = self._embedded.standalone.native_address
+            self.address = self._embedded.server.native_address
             atexit.register(self.close)
         # What an embedded registry knows ends with it: nothing of it is worth keeping on disk.
         self._client = connect(
@@ -516,9 +516,9 @@ def _origin(url: str) -> str:
     return f"{parts.scheme}://{parts.netloc}"
 
 
-def _start_embedded() -> "StandaloneThread":
+def _start_embedded() -> "ServerThread":
     require_server()
-    from waypost._server.app import StandaloneThread
+    from waypost._server.app import ServerThread
     from waypost._server.config import ServerConfig
 
-    return StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
+    return ServerThread(ServerConfig(native_port=0, http_port=None)).start()

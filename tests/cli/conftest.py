@@ -6,7 +6,7 @@ from tests.cli.programs import World
 
 import waypost
 from waypost._client.blocking import BlockingRegistry
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 
 
@@ -18,8 +18,8 @@ def world(tmp_path: Path) -> World:
 @pytest.fixture(scope="module")
 def server() -> Iterator[str]:
     """The native address of a registry that a module uses: each test has services of its own."""
-    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.standalone.native_address
+    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
+    yield thread.server.native_address
     thread.stop()
 
 

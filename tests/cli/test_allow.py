@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import World
 
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
@@ -19,8 +19,8 @@ OWN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
 @pytest.fixture
 def open_server() -> Iterator[str]:
     """A registry of its own for each test, in which there is no identity yet."""
-    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.standalone.native_address
+    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
+    yield thread.server.native_address
     thread.stop()
 
 
@@ -109,8 +109,8 @@ def test_who_reads_the_data_directory_lets_himself_in_when_every_admin_token_is_
     config = NodeConfig(
         data_dir=str(tmp_path / "data"), secret_file=str(secret) if has_secret else ""
     )
-    thread = StandaloneThread(ServerConfig(node=config, native_port=0, http_port=None)).start()
-    address = thread.standalone.native_address
+    thread = ServerThread(ServerConfig(node=config, native_port=0, http_port=None)).start()
+    address = thread.server.native_address
     try:
         unauthenticated = world.run("allow", "mallory", "--admin", server=address)
         key = unauthenticated.out.strip().removeprefix("WAYPOST=")
@@ -138,7 +138,7 @@ def test_the_first_admin_can_be_made_by_who_reads_the_data_directory_and_the_tra
 ) -> None:
     data = world.directory / "data"
     config = NodeConfig(data_dir=str(data), must_be_secured=True)
-    thread = StandaloneThread(ServerConfig(node=config, native_port=0, http_port=None)).start()
+    thread = ServerThread(ServerConfig(node=config, native_port=0, http_port=None)).start()
     try:
         made = world.run("allow", "ann", "--admin", "--expires", "30d", "--data-dir", str(data))
         assert made.code == 0, made.err

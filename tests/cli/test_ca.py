@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.cli.programs import World
 
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
@@ -18,13 +18,13 @@ def test_a_client_that_knows_what_ca_prints_trusts_https_and_each_way_to_ask_say
     secret, data = tmp_path / "secret", tmp_path / "data"
     secret.write_text(draw_cluster_secret())
     config = NodeConfig(data_dir=str(data), secret_file=str(secret))
-    thread = StandaloneThread(
+    thread = ServerThread(
         ServerConfig(node=config, native_port=0, http_port=0, https_port=0)
     ).start()
     try:
-        asked = world.run("ca", server=thread.standalone.native_address)
+        asked = world.run("ca", server=thread.server.native_address)
         context = ssl.create_default_context(cadata=asked.out)
-        url = f"https://{thread.standalone.addresses['https']}/healthz"
+        url = f"https://{thread.server.addresses['https']}/healthz"
         with urllib.request.urlopen(url, context=context, timeout=10) as response:
             assert response.status == 200
         assert world.run("ca", "--data-dir", str(data)).out == asked.out

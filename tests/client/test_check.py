@@ -9,7 +9,7 @@ import pytest
 import waypost
 from waypost._client.check import Check, complete_checks
 from waypost._protocol.health_checks import Check as Declared
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.errors import Invalid
 
@@ -97,8 +97,8 @@ async def test_what_is_out_of_bounds_is_refused_before_anything_is_asked(
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.standalone.native_address
+    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
+    yield thread.server.native_address
     thread.stop()
 
 

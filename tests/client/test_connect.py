@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 import waypost
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.errors import Invalid, Unavailable
 
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.standalone.native_address
+    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
+    yield thread.server.native_address
     thread.stop()
 
 

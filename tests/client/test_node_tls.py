@@ -18,7 +18,7 @@ from waypost._protocol import certificates
 from waypost._protocol.certificates import node_certificate, registry_key
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.identities import token_of
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
@@ -185,7 +185,7 @@ async def test_who_passes_everything_on_to_the_registry_learns_nothing_and_canno
     config = NodeConfig(data_dir=str(tmp_path / "a"), secret_file=str(tmp_path / "secret"))
     heard, sent = bytearray(), bytearray()
 
-    node = Standalone(ServerConfig(node=config, native_port=0, http_port=None))
+    node = Server(ServerConfig(node=config, native_port=0, http_port=None))
     await node.start()
     token = operator_token(node.node.operator_keys[0])
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 
 pytestmark = pytest.mark.processes
@@ -22,8 +22,8 @@ BLOCKS = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.MULTILINE | r
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.standalone.native_address
+    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
+    yield thread.server.native_address
     thread.stop()
 
 

@@ -10,7 +10,7 @@ import pytest
 
 import waypost
 from waypost._client.registry import Registry
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.errors import (
     Invalid,
@@ -24,8 +24,8 @@ from waypost.errors import (
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
-    yield thread.standalone.native_address
+    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
+    yield thread.server.native_address
     thread.stop()
 
 

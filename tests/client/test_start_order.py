@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 
 import waypost
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.errors import Invalid, Unavailable
 from waypost.model import Change
@@ -23,8 +23,8 @@ def port() -> int:
 
 
 @contextmanager
-def started(port: int) -> Iterator[StandaloneThread]:
-    thread = StandaloneThread(ServerConfig(native_port=port, http_port=None)).start()
+def started(port: int) -> Iterator[ServerThread]:
+    thread = ServerThread(ServerConfig(native_port=port, http_port=None)).start()
     try:
         yield thread
     finally:

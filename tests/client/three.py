@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 
@@ -19,7 +19,7 @@ class Three:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self.addresses = dict(zip(NAMES, _free_addresses(len(NAMES)), strict=True))
-        self.up: dict[str, Standalone] = {}
+        self.up: dict[str, Server] = {}
 
     @property
     def address(self) -> str:
@@ -45,12 +45,12 @@ class Three:
     async def kill(self, *names: str) -> None:
         """Stop these without a word to anybody: no client is told, no other node takes over."""
         for name in names:
-            standalone = self.up.pop(name)
-            standalone.native.shut()
-            for connection in standalone.native.connections:
+            server = self.up.pop(name)
+            server.native.shut()
+            for connection in server.native.connections:
                 connection.abort()
-            await standalone.stop_listeners()
-            await standalone.node.stop()
+            await server.stop_listeners()
+            await server.node.stop()
 
     async def stop(self, *names: str) -> None:
         """Stop these as a restart does."""
@@ -61,7 +61,7 @@ class Three:
         """Which node is there."""
         return next(name for name, each in self.addresses.items() if each == str(address))
 
-    def _node(self, name: str) -> Standalone:
+    def _node(self, name: str) -> Server:
         address = self.addresses[name]
         config = NodeConfig(
             name=name,
@@ -69,7 +69,7 @@ class Three:
             address=address,
             initial_cluster=self.addresses,
         )
-        return Standalone(
+        return Server(
             ServerConfig(node=config, native_port=int(address.rpartition(":")[2]), http_port=None)
         )
 

@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 
 ROOT = Path(__file__).parents[2]
@@ -55,15 +55,15 @@ def blocks_of(page: str) -> list[Block]:
 def environment(directory: Path) -> Iterator[dict[str, str]]:
     """A registry, named in the environment as a reader would have it."""
     ports = {"native_port": 0, "http_port": 0, "dns_port": 0, "xds_port": 0}
-    thread = StandaloneThread(ServerConfig(**ports)).start()
+    thread = ServerThread(ServerConfig(**ports)).start()
     try:
         yield {
             **os.environ,
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
-            "WAYPOST": thread.standalone.native_address,
-            "WAYPOST_HTTP": thread.standalone.http_address,
-            "WAYPOST_DNS": thread.standalone.addresses["dns"],
-            "WAYPOST_XDS": thread.standalone.addresses["xds"],
+            "WAYPOST": thread.server.native_address,
+            "WAYPOST_HTTP": thread.server.http_address,
+            "WAYPOST_DNS": thread.server.addresses["dns"],
+            "WAYPOST_XDS": thread.server.addresses["xds"],
             "XDG_CACHE_HOME": str(directory / "cache"),
         }
     finally:

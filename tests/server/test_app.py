@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import HTTPS_PORT, ServerConfig
 from waypost._server.listeners import DnsListener
 
 
-def listening(server: Standalone) -> set[str]:
+def listening(server: Server) -> set[str]:
     """Return the names of the server's ports that still accept connections."""
     names = set()
     for name, address in server.addresses.items():
@@ -36,14 +36,14 @@ async def test_failed_start_releases_ports_and_data_directory(
     node = NodeConfig(data_dir=str(tmp_path), must_be_secured=True)
     ports = dict.fromkeys(("native_port", "http_port", "dns_port", "https_port", "dns_tls_port"), 0)
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        server = Standalone(ServerConfig(node=node, **ports | {option: taken.getsockname()[1]}))
+        server = Server(ServerConfig(node=node, **ports | {option: taken.getsockname()[1]}))
         with pytest.raises(OSError, match="in use"):
             await server.start()
 
     assert started <= server.addresses.keys()
     assert listening(server) == set()
     assert not any(path.is_socket() for path in tmp_path.iterdir())
-    restarted = Standalone(ServerConfig(node=node, **ports))
+    restarted = Server(ServerConfig(node=node, **ports))
     await restarted.start()
     await restarted.stop()
 
@@ -58,7 +58,7 @@ async def test_listener_that_fails_to_stop_does_not_keep_others_open(
         raise RuntimeError
 
     monkeypatch.setattr(DnsListener, "stop", stop_and_fail)
-    server = Standalone(ServerConfig(native_port=0, http_port=0, dns_port=0))
+    server = Server(ServerConfig(native_port=0, http_port=0, dns_port=0))
     await server.start()
     assert listening(server) >= {"native", "http", "dns"}
 

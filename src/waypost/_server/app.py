@@ -1,6 +1,6 @@
 """A complete server in this process: one node and its listeners.
 
-``Standalone`` runs on the current event loop. ``StandaloneThread`` runs it on a thread with its own
+``Server`` runs on the current event loop. ``ServerThread`` runs it on a thread with its own
 event loop, for tests and for programs that do not use asyncio.
 """
 
@@ -59,7 +59,7 @@ WARN_EVERY_NS: Final = 5_000_000_000
 """How often it logs that it is still waiting. A normal election finishes well before that."""
 
 
-class Standalone:
+class Server:
     """One node and its listeners, on the current event loop.
 
     ``node``, ``registry`` and ``native`` are available after ``start``.
@@ -302,20 +302,20 @@ def _certificate_names(config: ServerConfig) -> set[str]:
     return {name for name in names - _ALL_ADDRESSES if name.isascii()}
 
 
-class StandaloneThread:
-    """A ``Standalone`` on a thread and an event loop of its own."""
+class ServerThread:
+    """A ``Server`` on a thread and an event loop of its own."""
 
     def __init__(
         self, config: ServerConfig, *, clock: Callable[[], int] = time.monotonic_ns
     ) -> None:
-        self.standalone = Standalone(config, clock=clock)
+        self.server = Server(config, clock=clock)
         self._started = threading.Event()
         self._failure: BaseException | None = None
         self._loop: asyncio.AbstractEventLoop
         self._stopping: asyncio.Event
         self._thread = threading.Thread(target=self._run, name="waypost-registry", daemon=True)
 
-    def start(self) -> "StandaloneThread":
+    def start(self) -> "ServerThread":
         """Start the registry.  Returns once its doors are open, or raises the error that it met."""
         self._thread.start()
         self._started.wait()
@@ -345,10 +345,10 @@ class StandaloneThread:
     async def _serve(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._stopping = asyncio.Event()
-        await self.standalone.start()
+        await self.server.start()
         self._started.set()
         await self._stopping.wait()
-        await self.standalone.stop()
+        await self.server.stop()
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:

@@ -14,7 +14,7 @@ from waypost._protocol.json_views import InstanceView, instance_view
 from waypost._protocol.wire import DEADLINE_MS
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.api.native.server import NativeServer
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.registry.sessions.leases import PINGS_PER_LEASE
 from waypost._server.registry.views.pull_watch import follow
 from waypost.errors import Invalid, UnknownInstance
@@ -69,10 +69,10 @@ Provider = str | RegisteredInstance | Providing
 class RegistryController:
     """The verbs of ``TemporaryRegistry``."""
 
-    def __init__(self, standalone: Standalone, clock: FakeClock) -> None:
-        self._standalone = standalone
-        self._native: NativeServer = standalone.native
-        self._node = standalone.node
+    def __init__(self, server: Server, clock: FakeClock) -> None:
+        self._server = server
+        self._native: NativeServer = server.native
+        self._node = server.node
         self._clock = clock
         self._cuts: dict[NativeConnection, tuple[Cut, list[Record]]] = {}
         self._pings = 0
@@ -221,7 +221,7 @@ class RegistryController:
         """
         try:
             async with asyncio.timeout(timeout):
-                async for _ in follow(self._standalone.registry.unfiltered, None, service, 0, ()):
+                async for _ in follow(self._server.registry.unfiltered, None, service, 0, ()):
                     if len(self._select(service)) == instances:
                         break
         except TimeoutError:
@@ -235,9 +235,9 @@ class RegistryController:
 
     async def open_http(self) -> str:
         """Open the HTTP API, if it is not open, and return its address, as ``host:port``."""
-        if not self._standalone.http_address:
-            await self._standalone.open_http(0)
-        return self._standalone.http_address
+        if not self._server.http_address:
+            await self._server.open_http(0)
+        return self._server.http_address
 
     def _records(self) -> Iterator[Record]:
         for name in self._node.catalog.service_names():

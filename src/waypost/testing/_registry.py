@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.testing._controller import FakeClock, RegistryController
 
@@ -23,10 +23,10 @@ class _Running:
 
     def __init__(self) -> None:
         clock = FakeClock()
-        thread = StandaloneThread(ServerConfig(native_port=0, http_port=None), clock=clock)
+        thread = ServerThread(ServerConfig(native_port=0, http_port=None), clock=clock)
         self.thread = thread.start()
         self._is_stopped = False
-        self.controller = RegistryController(thread.standalone, clock)
+        self.controller = RegistryController(thread.server, clock)
         thread.submit(self.controller.take_over()).result()
 
     def stop(self) -> None:
@@ -84,7 +84,7 @@ class TemporaryRegistry(_Controls):
 
     def __init__(self, running: _Running) -> None:
         super().__init__(running)
-        self.address = running.thread.standalone.native_address
+        self.address = running.thread.server.native_address
         """Where clients connect, as ``host:port``."""
         self.clock = Clock(running)
 
@@ -117,7 +117,7 @@ class AsyncTemporaryRegistry(_Controls):
 
     def __init__(self, running: _Running) -> None:
         super().__init__(running)
-        self.address = running.thread.standalone.native_address
+        self.address = running.thread.server.native_address
         """Where clients connect, as ``host:port``."""
         self.clock = AsyncClock(running)
 

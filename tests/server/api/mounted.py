@@ -7,7 +7,7 @@ from typing import Any
 
 import httpx2
 
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.registry.operations.services import NodeRegistry
@@ -17,11 +17,11 @@ from waypost.model import Health, Instance
 class Mounted:
     """It, and a client of it."""
 
-    def __init__(self, standalone: Standalone) -> None:
-        self.standalone = standalone
-        self.registry: NodeRegistry = standalone.registry
+    def __init__(self, server: Server) -> None:
+        self.server = server
+        self.registry: NodeRegistry = server.registry
         self.client = httpx2.AsyncClient(
-            base_url=f"http://{standalone.http_address}", timeout=10, verify=False
+            base_url=f"http://{server.http_address}", timeout=10, verify=False
         )
 
     async def ask(
@@ -43,16 +43,16 @@ async def mounted(
     config: NodeConfig | None = None, clock: Callable[[], int] = time.monotonic_ns, **options: Any
 ) -> AsyncIterator[Mounted]:
     failures: list[BaseException] = []
-    standalone = Standalone(
+    server = Server(
         ServerConfig(node=config or NodeConfig(), native_port=0, http_port=0, **options),
         clock=clock,
         on_fatal=failures.append,
     )
-    await standalone.start()
-    there = Mounted(standalone)
+    await server.start()
+    there = Mounted(server)
     try:
         yield there
     finally:
         await there.client.aclose()
-        await standalone.stop()
+        await server.stop()
     assert not failures

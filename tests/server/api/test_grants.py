@@ -298,7 +298,7 @@ class Stage:
         await ask(AccessAsk("enforce"))
 
     def act_for(self, name: str) -> None:
-        PRINCIPAL.set(principal_of(self.there.standalone.node, TOKENS[name]))
+        PRINCIPAL.set(principal_of(self.there.server.node, TOKENS[name]))
 
     async def set(self) -> None:
         """Put everything there, whatever became of it."""
@@ -309,7 +309,7 @@ class Stage:
                 await registry.deregister(other, instance_id)
         await registry.put_node(NodeEntry("machine", "127.1.0.1"))
         self.act_for("orders")
-        url = f"http://{self.there.standalone.http_address}/healthz?{SECRET}"
+        url = f"http://{self.there.server.http_address}/healthz?{SECRET}"
         checks = (
             Check("beat", kind="ttl", ttl_ms=3_600_000),
             Check("web", "", "http", url, headers={"a": SECRET}, registered_from="127.0.0.1"),

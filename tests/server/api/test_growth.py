@@ -50,7 +50,7 @@ async def costs(
     """The least that each request costs: the first builds indexes, and timers fall into some."""
     async with mounted(dns_port=0) as server:
         await server.registry.write(list(contents(count)))
-        node = server.standalone
+        node = server.server
         clients = ApiClients(node.native_address, node.http_address, node.addresses["dns"])
         await asyncio.to_thread(clients.__enter__)
         found: dict[str, list[tuple[int, int]]] = {}

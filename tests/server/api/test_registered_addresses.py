@@ -29,7 +29,7 @@ Attack = Callable[[Mounted, str], Awaitable[object]]
 
 
 async def native(server: Mounted) -> Peer:
-    _, _, port = server.standalone.native_address.rpartition(":")
+    _, _, port = server.server.native_address.rpartition(":")
     peer = await Peer.connect(("127.0.0.1", int(port)), 0)
     peer.is_polite = True
     await peer.hello()

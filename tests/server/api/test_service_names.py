@@ -5,7 +5,7 @@ from tests.server.api.mounted import Mounted
 
 import waypost
 from waypost._server.api.dns.names import Names, OfService
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Instance, validate_instance
 
@@ -79,9 +79,9 @@ def test_dns_looks_for_every_name_that_can_be_asked(asked: str) -> None:
 
 
 def test_a_client_finds_a_service_in_any_case_and_sees_its_name() -> None:
-    thread = StandaloneThread(ServerConfig(native_port=0, http_port=None)).start()
+    thread = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
     with (
-        waypost.connect(thread.standalone.native_address, cache_dir=None) as client,
+        waypost.connect(thread.server.native_address, cache_dir=None) as client,
         client.register("OrderService", port=80, host="127.1.0.1", id="o1"),
     ):
         view = client.service("orderSERVICE")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from waypost._cli.demo.ports import free_ports
 from waypost._protocol.wire import ClusterAsk, ClusterState
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost.errors import Unavailable
@@ -22,11 +22,11 @@ class World:
         self.directory = directory
         ports = free_ports(5)
         self.line = {n: f"127.0.0.1:{p}" for n, p in zip("abcde", ports, strict=True)}
-        self.up: dict[str, Standalone] = {}
+        self.up: dict[str, Server] = {}
 
     async def start(self, *names: str, engine: str = "raft", **options: object) -> None:
         """Start these nodes; without options they are the initial cluster."""
-        nodes: dict[str, Standalone] = {}
+        nodes: dict[str, Server] = {}
         given = options or {"initial_cluster": {name: self.line[name] for name in "abc"}}
         for name in names:
             config = NodeConfig(
@@ -37,7 +37,7 @@ class World:
                 **given,  # type: ignore[arg-type]
             )
             port = int(self.line[name].rpartition(":")[2])
-            nodes[name] = Standalone(ServerConfig(node=config, native_port=port, http_port=None))
+            nodes[name] = Server(ServerConfig(node=config, native_port=port, http_port=None))
         await asyncio.gather(*(node.start() for node in nodes.values()))
         self.up |= nodes
 

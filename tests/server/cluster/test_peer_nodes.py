@@ -12,7 +12,7 @@ import pytest
 from waypost._cli.demo.ports import free_ports
 from waypost._consensus.core.settings import Settings
 from waypost._protocol.wire import ClusterAsk, Resolve
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.config import ServerConfig
@@ -32,7 +32,7 @@ class World:
         ports = free_ports(3)
         line = {name: f"127.0.0.1:{port}" for name, port in zip("abc", ports, strict=True)}
         self.nodes = {
-            name: Standalone(
+            name: Server(
                 ServerConfig(
                     node=NodeConfig(
                         name=name,
@@ -57,7 +57,7 @@ class World:
     async def stop(self) -> None:
         await asyncio.gather(*(node.stop() for node in self.nodes.values()))
 
-    async def crash(self, node: Standalone) -> None:
+    async def crash(self, node: Server) -> None:
         """Stop a node without a farewell."""
         del self.nodes[node.node.name]
         others, node.node.peers = node.node.peers, None
@@ -65,7 +65,7 @@ class World:
         await others.close()
         await node.stop()
 
-    async def leader(self) -> Standalone:
+    async def leader(self) -> Server:
         async with asyncio.timeout(10):
             while True:
                 for node in self.nodes.values():
@@ -73,7 +73,7 @@ class World:
                         return node
                 await asyncio.sleep(0.01)
 
-    async def follower(self) -> Standalone:
+    async def follower(self) -> Server:
         leader = await self.leader()
         return next(node for node in self.nodes.values() if node is not leader)
 
@@ -95,12 +95,12 @@ async def scenario(
         await world.stop()
 
 
-def has(node: Standalone, instance: str) -> bool:
+def has(node: Server, instance: str) -> bool:
     found = node.node.catalog.service("orders")
     return found is not None and instance in found
 
 
-async def register(node: Standalone, name: str, ttl_ms: int = 0) -> int:
+async def register(node: Server, name: str, ttl_ms: int = 0) -> int:
     instance = Instance("orders", name, "127.1.0.1", 8000)
     return (await node.registry.register(instance, ttl_ms=ttl_ms)).revision
 

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 import waypost
 from tests.system.console.browser import VIEWS, chromium, demo, faults_of
 from tests.system.processes.cluster import ClusterProcesses
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Instance
 from waypost.testing._registry import TemporaryRegistry
@@ -54,14 +54,14 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
 
 def test_another_site_is_shown_with_its_services_and_with_what_spills_over() -> None:
     with ExitStack() as stack, chromium() as page:
-        b = StandaloneThread(ServerConfig(native_port=0, http_port=0)).start()
+        b = ServerThread(ServerConfig(native_port=0, http_port=0)).start()
         stack.callback(b.stop)
         instance = Instance("orders", "far", "127.0.0.2", 80)
-        b.submit(b.standalone.registry.register(instance, ttl_ms=0)).result()
-        sites = {"b": b.standalone.native_address}
-        a = StandaloneThread(ServerConfig(native_port=0, http_port=0, sites=sites)).start()
+        b.submit(b.server.registry.register(instance, ttl_ms=0)).result()
+        sites = {"b": b.server.native_address}
+        a = ServerThread(ServerConfig(native_port=0, http_port=0, sites=sites)).start()
         stack.callback(a.stop)
-        url, main = f"http://{a.standalone.http_address}/", page.locator("main")
+        url, main = f"http://{a.server.http_address}/", page.locator("main")
 
         page.goto(f"{url}#/service?service=orders")
         expect(main).to_contain_text("Calls go to other sites (1)")

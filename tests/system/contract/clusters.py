@@ -20,7 +20,7 @@ from waypost._cli.demo.ports import free_ports
 from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
 from waypost._protocol.wire import NodeStatus, Resolve
-from waypost._server.app import Standalone, new_event_loop
+from waypost._server.app import Server, new_event_loop
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.external_log import EtcdEpoch
@@ -42,7 +42,7 @@ class Cluster:
         self.addresses = {
             name: f"127.0.0.1:{port}" for name, port in zip(engine.nodes, ports, strict=True)
         }
-        self.up: dict[str, Standalone] = {}
+        self.up: dict[str, Server] = {}
         self.failures: list[BaseException] = []
         self._directory = directory
         self._etcd = EtcdServer(directory).start() if engine.asks == "etcd" else None
@@ -217,7 +217,7 @@ class Cluster:
         leaders = {node.leader for node in nodes}
         return not self.engine.elects or (len(leaders) == 1 and leaders <= set(self.up))
 
-    def _node(self, name: str) -> Standalone:
+    def _node(self, name: str) -> Server:
         engine, address = self.engine, self.addresses[name]
         config = NodeConfig(
             name=name,
@@ -229,13 +229,13 @@ class Cluster:
             etcd=EtcdSettings(endpoints=(self._etcd.endpoint,) if self._etcd else ()),
         )
         port = int(address.rpartition(":")[2])
-        return Standalone(
+        return Server(
             ServerConfig(node=config, native_port=port, http_port=None),
             on_fatal=self.failures.append,
         )
 
 
-def _crash(node: Standalone, part: EtcdEpoch) -> None:
+def _crash(node: Server, part: EtcdEpoch) -> None:
     """What a node is to etcd whose process is gone."""
     node.node.ticker.stop()
     part.node_leases.vanish()

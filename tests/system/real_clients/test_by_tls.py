@@ -17,7 +17,7 @@ from tests.system.real_clients.over_http import eventually
 from tests.system.real_clients.prometheus.program import Prometheus
 from tests.system.real_clients.xds.providers import Provider
 from waypost._server.api.xds.server import SERVICE
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 
@@ -29,14 +29,14 @@ class Secured:
         self.world, self.users = World(directory), Certificates(directory / "users")
         self._data = str(directory / "data")
         ports = ("native", "http", "https", "dns", "dns_tls", "xds_tls")
-        self.thread = StandaloneThread(
+        self.thread = ServerThread(
             ServerConfig(
                 node=NodeConfig(data_dir=self._data, must_be_secured=True),
                 client_ca=self.users.path("ca.crt"),
                 **{f"{name}_port": 0 for name in ports},
             )
         ).start()
-        self.node = self.thread.standalone
+        self.node = self.thread.server
         self.https, self.ca = self.node.addresses["https"], str(directory / "ca.pem")
         Path(self.ca).write_text(self.operate("ca"))
         self.line = self.operate("allow", "shop", "--register", "shop", "--resolve", "web").strip()

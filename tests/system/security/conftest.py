@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from tests.server.api.mounted import Mounted, mounted
 
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 
 
@@ -24,5 +24,5 @@ async def server(tmp_path: Path, server_options: dict[str, Any]) -> AsyncIterato
 
 
 @pytest.fixture
-def node(server: Mounted) -> Standalone:
-    return server.standalone
+def node(server: Mounted) -> Server:
+    return server.server

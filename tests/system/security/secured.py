@@ -10,21 +10,21 @@ from tests.server.api.native.peer import Peer
 from waypost._client.admin import ask_access
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._protocol.wire import AccessAsk, AccessState
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.pki.operator_token import operator_token
 
 
-def line_of(node: Standalone, token: str = "") -> str:
+def line_of(node: Server, token: str = "") -> str:
     """The connection string of a token, or of the operator."""
     token = token or operator_token(node.node.operator_keys[0])
     return f"{token}@{node.native_address}#{node.node.fingerprint}".removesuffix("#")
 
 
-async def administer(node: Standalone, *ask: Any, **more: Any) -> AccessState:
+async def administer(node: Server, *ask: Any, **more: Any) -> AccessState:
     return await ask_access(line_of(node), AccessAsk(*ask, **more))
 
 
-async def allow(node: Standalone, name: str, **grants: Any) -> str:
+async def allow(node: Server, name: str, **grants: Any) -> str:
     """Make an identity, and return its token."""
     token, usual = secrets.token_hex(), {"register": (name,), "resolve": ("*",)}
     await administer(node, "allow", name, Grants(**usual | grants), sha256_of(token))
@@ -36,7 +36,7 @@ def bearer(token: str) -> dict[str, str]:
 
 
 @contextlib.asynccontextmanager
-async def connected(node: Standalone, token: str | None = None) -> AsyncIterator[Peer]:
+async def connected(node: Server, token: str | None = None) -> AsyncIterator[Peer]:
     """A raw connection to the native port, greeted if there is a token."""
     host, _, port = node.native_address.rpartition(":")
     peer = await Peer.connect((host, int(port)), 0)

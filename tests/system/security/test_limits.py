@@ -13,7 +13,7 @@ from tests.system.security.secured import allow, bearer, connected
 
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.catalog import history
 from waypost._server.registry.auth.limits import UNFINISHED_BYTES_MAX, Limits, Usage
 from waypost._server.transport.tls_listener import HandshakeQueue
@@ -30,7 +30,7 @@ async def put(server: Mounted, token: str, path: str, **body: object) -> httpx2.
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(instances=2)}])
-async def test_instances_stop_at_the_limit_at_every_api(node: Standalone, server: Mounted) -> None:
+async def test_instances_stop_at_the_limit_at_every_api(node: Server, server: Mounted) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     async with connected(node, pay) as peer:
         await peer.register("pay", "1")
@@ -64,7 +64,7 @@ async def test_instances_stop_at_the_limit_at_every_api(node: Standalone, server
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(bytes=100_000, checks=100)}])
-async def test_memory_and_probes_stop_at_the_limit(node: Standalone, server: Mounted) -> None:
+async def test_memory_and_probes_stop_at_the_limit(node: Server, server: Mounted) -> None:
     pay, ddos = await allow(node, "pay", keys=("pay/",)), await allow(node, "ddos")
     meta = {str(n): "x" * 500 for n in range(60)}
     checks = [{"id": f"c{n}", "kind": "tcp", "target": "127.0.0.1:9"} for n in range(40)]
@@ -80,7 +80,7 @@ async def test_memory_and_probes_stop_at_the_limit(node: Standalone, server: Mou
 
 
 async def test_one_large_instance_that_keeps_changing_does_not_fill_the_history(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     async with connected(node, await allow(node, "pay")) as peer:
         for number in range(50):
@@ -91,7 +91,7 @@ async def test_one_large_instance_that_keeps_changing_does_not_fill_the_history(
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2, watches=1)}])
 async def test_connections_and_watches_count_by_identity_and_not_by_address(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     async with connected(node, pay) as one, connected(node, pay) as two:
@@ -109,7 +109,7 @@ async def test_connections_and_watches_count_by_identity_and_not_by_address(
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
-async def test_idle_strangers_count_by_their_address(node: Standalone, server: Mounted) -> None:
+async def test_idle_strangers_count_by_their_address(node: Server, server: Mounted) -> None:
     host, port = node.http_address.split(":")
     idle = [
         await asyncio.open_connection(host, int(port), local_addr=("127.0.0.9", 0))
@@ -122,7 +122,7 @@ async def test_idle_strangers_count_by_their_address(node: Standalone, server: M
         writer.close()
 
 
-async def test_unfinished_frames_stop_at_the_limit(node: Standalone, server: Mounted) -> None:
+async def test_unfinished_frames_stop_at_the_limit(node: Server, server: Mounted) -> None:
     pay, size = await allow(node, "pay"), wire.REQUEST_BYTES_MAX
     async with contextlib.AsyncExitStack() as stack:
         count = UNFINISHED_BYTES_MAX // size + 1
@@ -139,9 +139,7 @@ async def test_unfinished_frames_stop_at_the_limit(node: Standalone, server: Mou
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(writes=1)}])
-async def test_who_writes_too_fast_is_told_how_long_to_wait(
-    node: Standalone, server: Mounted
-) -> None:
+async def test_who_writes_too_fast_is_told_how_long_to_wait(node: Server, server: Mounted) -> None:
     pay, many = await allow(node, "pay"), [Register(Instance("pay", "1", "127.1.0.1", 80))] * 100
     async with connected(node, pay) as peer:
         await peer.write(*many)

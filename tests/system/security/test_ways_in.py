@@ -15,7 +15,7 @@ from waypost._client.admin import read_audit, read_certificate
 from waypost._protocol import wire
 from waypost._protocol.certificates import draw_key, signing_request
 from waypost._protocol.identities import Grants, sha256_of
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.transport.operator_socket import SOCKET_FILE
 from waypost.errors import Invalid, Rejected
@@ -23,13 +23,13 @@ from waypost.errors import Invalid, Rejected
 SERVICES = "/v1/catalog/services"
 
 
-async def trail(node: Standalone, kind: int = wire.AUDIT) -> list[dict[str, object]]:
+async def trail(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]:
     pieces = [piece async for piece in read_audit(line_of(node), 600_000, kind)]
     return [json.loads(line) for line in b"".join(pieces).splitlines()]
 
 
 async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     await server.ask(SERVICES, 401)
     await administer(node, "allow", "local", Grants(resolve=("*",)))
@@ -43,7 +43,7 @@ async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
 
 @pytest.mark.parametrize("server_options", [{"proxy_from": ["127.0.0.1"]}])
 async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     pay = bearer(await allow(node, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}
 
@@ -55,7 +55,7 @@ async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
-async def test_a_script_is_taken_by_the_socket_alone(node: Standalone, server: Mounted) -> None:
+async def test_a_script_is_taken_by_the_socket_alone(node: Server, server: Mounted) -> None:
     path, check = "/v1/agent/check/register", {"Name": "s", "Args": ["true"], "Interval": "1h"}
     admin = bearer(await allow(node, "ann", admin=True))
     assert (await server.client.put(path, json=check, headers=admin)).is_error
@@ -73,7 +73,7 @@ async def test_a_script_is_taken_by_the_socket_alone(node: Standalone, server: M
 
 
 async def test_no_token_of_an_operator_can_be_made_without_the_secret(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     real = operator_token(node.node.operator_keys[0], 1_000)
 
@@ -83,7 +83,7 @@ async def test_no_token_of_an_operator_can_be_made_without_the_secret(
 
 
 async def test_a_request_does_not_inherit_the_token_of_the_one_before_it(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     await administer(node, "open")
     admin = bearer(await allow(node, "ann", admin=True))
@@ -96,7 +96,7 @@ async def test_a_request_does_not_inherit_the_token_of_the_one_before_it(
 
 
 async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyone_may(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     await administer(node, "open")
     await administer(node, "allow", "anyone", Grants(resolve=("web",)))
@@ -107,7 +107,7 @@ async def test_a_connection_from_before_the_enforcement_keeps_no_more_than_anyon
 
 
 async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came_by(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     pay = bearer(await allow(node, "pay", keys=("pay/",)))
     await server.ask("/v1/agent/service/register", method="PUT", headers=pay, json={"Name": "pay"})
@@ -123,7 +123,7 @@ async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came
 
 
 async def test_a_watch_says_who_made_a_change_to_operators_alone(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     async with (
         connected(node, await allow(node, "orders")) as orders,
@@ -144,7 +144,7 @@ async def test_a_watch_says_who_made_a_change_to_operators_alone(
 
 
 async def test_log_ins_refusals_and_reads_of_keys_are_in_the_trail(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     token = await allow(node, "pay", keys_read=("pay/",))
     await server.ask("/v1/kv/pay/a", 404, headers=bearer(token))
@@ -160,7 +160,7 @@ async def test_log_ins_refusals_and_reads_of_keys_are_in_the_trail(
 
 
 async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     await administer(node, "allow", "ci", Grants(), sha256_of("its token"), 48 * 3_600_000)
     pay = bearer(await allow(node, "pay"))
@@ -173,7 +173,7 @@ async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
 
 
 async def test_a_certificate_is_signed_only_for_the_token_that_asks(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     request = signing_request(draw_key(), sha256_of(orders))
@@ -187,7 +187,7 @@ async def test_a_certificate_is_signed_only_for_the_token_that_asks(
 
 @pytest.mark.parametrize("server_options", [{"https_port": 0}])
 async def test_the_page_gets_what_its_user_may_see_and_nobody_else_gets_it(
-    node: Standalone, server: Mounted
+    node: Server, server: Mounted
 ) -> None:
     token = await allow(node, "orders")
     async with connected(node, token) as peer:

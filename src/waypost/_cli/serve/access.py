@@ -18,7 +18,7 @@ from waypost._protocol.connection_string import (
 )
 from waypost._protocol.identities import INVITE_PREFIX, sha256_of
 from waypost._protocol.ip import is_loopback
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.directory_identity import has_cluster
 from waypost._server.config import NATIVE_PORT
 from waypost._server.pki.cluster_secret import draw_invite
@@ -78,9 +78,9 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
 _AND_SO = "to let everybody who reaches it read and change everything"
 
 
-async def lines_for_others(standalone: Standalone, data_dir: str) -> str:
+async def lines_for_others(server: Server, data_dir: str) -> str:
     """What to type next, so that services and further nodes can use a secured registry."""
-    node, native = standalone.node, standalone.native_address
+    node, native = server.node, server.native_address
     where = f" --data-dir {shlex.quote(data_dir)}"
     if not data_dir:
         way = f" --server {native} --secret-file FILE"

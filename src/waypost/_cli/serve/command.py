@@ -41,7 +41,7 @@ from waypost._cli.serve.options import (
 from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs
 from waypost._cli.terminal import warn
 from waypost._protocol.host_port import join_host_port
-from waypost._server.app import Standalone, new_event_loop
+from waypost._server.app import Server, new_event_loop
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
 from waypost._server.transport.fd_limits import raise_files_max
@@ -232,11 +232,11 @@ def serve(
 
 
 def _serve(config: ServerConfig, *, is_insecure: bool) -> int:
-    standalone = Standalone(config, on_fatal=_die)
+    server = Server(config, on_fatal=_die)
     gc.disable()
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            return runner.run(_run(standalone, config.node.data_dir, is_insecure=is_insecure))
+            return runner.run(_run(server, config.node.data_dir, is_insecure=is_insecure))
         except OSError as error:
             ports = {
                 "--port": config.native_port,
@@ -302,7 +302,7 @@ def _end_on_signals() -> None:
     signal.signal(signal.SIGHUP, ignore)
 
 
-async def _run(standalone: Standalone, data_dir: str, *, is_insecure: bool) -> int:
+async def _run(server: Server, data_dir: str, *, is_insecure: bool) -> int:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
 
@@ -312,16 +312,16 @@ async def _run(standalone: Standalone, data_dir: str, *, is_insecure: bool) -> i
         stopping.set()
 
     raise_files_max()
-    await standalone.start()
+    await server.start()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop, number)
     tune_gc()
-    if is_insecure and standalone.node.catalog.mode != "open":
+    if is_insecure and server.node.catalog.mode != "open":
         warn("--insecure is ignored: this registry is secured, and stays so")
-    await _print_ready(standalone, data_dir)
-    tasks = [asyncio.create_task(_back_up(standalone))]
+    await _print_ready(server, data_dir)
+    tasks = [asyncio.create_task(_back_up(server))]
     for arguments in click.get_current_context().meta["syncs"]:
-        sync = OwnedSync(standalone.node, standalone.native_address, arguments)
+        sync = OwnedSync(server.node, server.native_address, arguments)
         tasks.append(asyncio.create_task(sync.run()))
     _notify_systemd("READY=1")
     await stopping.wait()
@@ -330,20 +330,20 @@ async def _run(standalone: Standalone, data_dir: str, *, is_insecure: bool) -> i
         task.cancel()
     try:
         async with asyncio.timeout(STOP_S_MAX):
-            await standalone.stop()
+            await server.stop()
     except TimeoutError:
         warn(f"not stopped within {STOP_S_MAX:g} s: ending at once")
         os._exit(1)
     return exits.OK
 
 
-async def _back_up(standalone: Standalone) -> None:
+async def _back_up(server: Server) -> None:
     options = click.get_current_context().params
     if options["backup_dir"] is not None:
         from waypost._server.cluster.scheduled_backups import ScheduledBackups
 
         await ScheduledBackups(
-            standalone.node, standalone.registry, options["backup_dir"], options["backup_every"]
+            server.node, server.registry, options["backup_dir"], options["backup_every"]
         ).run()
 
 
@@ -367,8 +367,8 @@ def tune_gc() -> None:
     gc.enable()
 
 
-async def _print_ready(standalone: Standalone, data_dir: str) -> None:
-    status, addresses = standalone.registry.status(), standalone.addresses
+async def _print_ready(server: Server, data_dir: str) -> None:
+    status, addresses = server.registry.status(), server.addresses
     if not sys.stdout.isatty():
         ready = {
             "event": "ready",
@@ -384,8 +384,8 @@ async def _print_ready(standalone: Standalone, data_dir: str) -> None:
         with contextlib.suppress(BrokenPipeError):  # nobody reads it
             print(json.dumps(ready), flush=True)
         return
-    native = standalone.native_address
-    is_secured = standalone.node.catalog.identities.is_enforced
+    native = server.native_address
+    is_secured = server.node.catalog.identities.is_enforced
     dns = f", {addresses['dns']} (DNS)" if "dns" in addresses else ""
     https = f", https://{addresses['https']}" if "https" in addresses else ""
     xds_addresses = " and ".join(filter(None, map(addresses.get, ("xds", "xds_tls"))))
@@ -397,10 +397,10 @@ async def _print_ready(standalone: Standalone, data_dir: str) -> None:
         else "in memory: nothing survives a restart; --data-dir keeps it"
     )
     print(
-        f"Waypost is ready: {native} (native), http://{standalone.http_address}{https} (HTTP)"
+        f"Waypost is ready: {native} (native), http://{server.http_address}{https} (HTTP)"
         f"{dns}{xds}{nacos}\n"
         f"{keeps}\n"
-        f"\n{await lines_for_others(standalone, data_dir) if is_secured else _examples(native)}"
+        f"\n{await lines_for_others(server, data_dir) if is_secured else _examples(native)}"
         "\nCtrl-C stops it.",
         flush=True,
     )

@@ -1,6 +1,6 @@
 """The options of ``waypost serve`` for its doors and for an etcd, and the types of their values.
 
-The names of the doors' options are those of ``Standalone``'s arguments.
+The names of the doors' options are those of ``Server``'s arguments.
 """
 
 import ipaddress

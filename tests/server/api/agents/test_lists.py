@@ -194,7 +194,7 @@ async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(
     assert found["identifier"] == "urn:air:example.com:sky"
     assert found["score"] in range(1, 101)
     assert type(found["score"]) is int
-    assert found["source"] == f"http://{scenario.standalone.http_address}"
+    assert found["source"] == f"http://{scenario.server.http_address}"
     results = (await scenario.post("/search", {"query": query | {"filter": {}}})).json()["results"]
     assert [each["displayName"] for each in results] == ["sky", "Planner"]
 
@@ -242,7 +242,7 @@ async def test_a_wrong_parameter_is_named(scenario: Scene) -> None:
 async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenario: Scene) -> None:
     port = (await scenario.add()).port
     server = {"name": "com.example/own", "description": "", "version": "1"}
-    async with waypost.connect(scenario.standalone.native_address, cache_dir=None) as client:
+    async with waypost.connect(scenario.server.native_address, cache_dir=None) as client:
         own = await client.register("own", port=port, mcp=server, checks=[waypost.Check(tcp=True)])
         await own.update(meta={"a": "b"})
         await until(
@@ -306,7 +306,7 @@ async def test_url_omits_the_secrets_of_the_check(scenario: Scene) -> None:
     replica = await scenario.add()
     server = {"name": "com.example/own", "description": "", "version": "1"}
     check = waypost.Check(mcp="/tools?key=secret")
-    async with waypost.connect(scenario.standalone.native_address, cache_dir=None) as client:
+    async with waypost.connect(scenario.server.native_address, cache_dir=None) as client:
         own = await client.register(
             "own", host="127.0.0.1", port=replica.port, mcp=server, checks=[check]
         )

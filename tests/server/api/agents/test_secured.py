@@ -19,7 +19,7 @@ async def secure(scenario: Scene) -> None:
         await scenario.registry.identities.ask(
             AccessAsk("allow", name, grants, sha256_of(TOKENS[name]))
         )
-        PRINCIPAL.set(principal_of(scenario.standalone.node, TOKENS["ann"]))
+        PRINCIPAL.set(principal_of(scenario.server.node, TOKENS["ann"]))
     await scenario.registry.identities.ask(AccessAsk("enforce"))
 
 

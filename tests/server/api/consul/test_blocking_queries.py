@@ -16,7 +16,7 @@ WEB = "/v1/health/service/web"
 
 
 def waits_of(server: Mounted) -> Waits:
-    api = server.standalone.listener(HttpListener).server.dispatcher._mounted["v1"]  # type: ignore[union-attr]
+    api = server.server.listener(HttpListener).server.dispatcher._mounted["v1"]  # type: ignore[union-attr]
     assert isinstance(api, ConsulApi)
     return api.state.waits
 
@@ -318,7 +318,7 @@ async def test_a_api_that_closes_answers_all_who_wait() -> None:
         asked.append(await begin(server, "/v1/catalog/services"))
 
         begun = time.monotonic()
-        await server.standalone.listener(HttpListener).stop()  # type: ignore[union-attr]
+        await server.server.listener(HttpListener).stop()  # type: ignore[union-attr]
 
         for each in asked:
             assert (await woken(each)).status_code == 200

@@ -256,7 +256,7 @@ async def test_catalog_node_has_services_by_id_and_as_a_list(server: Mounted) ->
 async def test_the_service_consul_is_every_server(server: Mounted) -> None:
     (entry,) = await read(server, "/v1/health/service/consul?passing")
 
-    port = int(server.standalone.native_address.rpartition(":")[2])
+    port = int(server.server.native_address.rpartition(":")[2])
     assert (entry["Service"]["ID"], entry["Service"]["Port"]) == ("consul", port)
     assert entry["Checks"] == [serf_of(server.registry.unfiltered.name)]
     assert len(await read(server, "/v1/catalog/service/consul")) == 1

@@ -6,10 +6,10 @@ from tests.server.api.mounted import Mounted, mounted
 async def test_status_names_the_leader_as_a_json_string(server: Mounted) -> None:
     response = await server.ask("/v1/status/leader")
 
-    assert response.json() == server.standalone.native_address
+    assert response.json() == server.server.native_address
     assert response.headers["content-type"] == "application/json"
     assert "x-consul-index" not in response.headers
-    assert (await server.ask("/v1/status/peers")).json() == [server.standalone.native_address]
+    assert (await server.ask("/v1/status/peers")).json() == [server.server.native_address]
 
 
 async def test_an_unknown_path_is_404_in_plain_text(server: Mounted) -> None:
@@ -44,7 +44,7 @@ async def test_a_path_with_empty_parts_leads_to_the_one_without(server: Mounted)
         ("/v1/kv/%2Fa", "/v1/kv/a"),
     ):
         for method in ("GET", "PUT"):
-            url = f"http://{server.standalone.http_address}{path}"
+            url = f"http://{server.server.http_address}{path}"
             response = await server.ask(url, 301, method=method)
             assert response.headers["location"] == location
     assert (await server.ask("/v1/kv/?keys")).json() == []

@@ -159,7 +159,7 @@ async def test_a_value_over_512_kib_is_413(server: Mounted) -> None:
 
 
 async def test_keys_take_no_more_than_they_may(server: Mounted) -> None:
-    node = server.standalone.node
+    node = server.server.node
     await put(server, "old", bytes(2_000))
     node.settings = replace(node.settings, keys_bytes_max=node.catalog.keys.size + 1_000)
 
@@ -197,7 +197,7 @@ async def test_one_session_holds_a_lock(server: Mounted) -> None:
 
 async def blocked(server: Mounted, path: str, index: int) -> "asyncio.Task[object]":
     """Begin a blocking query, and return when it waits."""
-    key_waits = server.standalone.node.observers.key_waits
+    key_waits = server.server.node.observers.key_waits
     before = len(key_waits._by_key) + len(key_waits._by_prefix) + len(key_waits._by_topic)
     task = asyncio.ensure_future(
         server.client.get(f"/v1/{path}{'&' if '?' in path else '?'}index={index}&wait=60s")
@@ -308,7 +308,7 @@ async def test_who_comes_back_to_a_missing_key_is_answered_if_any_key_changed_me
 
 
 async def test_who_gives_up_waiting_leaves_nothing_behind(server: Mounted) -> None:
-    waits = server.standalone.node.observers.key_waits
+    waits = server.server.node.observers.key_waits
     tasks = [await blocked(server, path, 1) for path in ("kv/a", "kv/b?recurse", "session/list")]
     for task in tasks:
         task.cancel()

@@ -37,14 +37,14 @@ async def test_a_ttl_that_nobody_renews_runs_out(server: Mounted) -> None:
 
 
 async def test_an_http_check_is_made(server: Mounted) -> None:
-    url = f"http://{server.standalone.http_address}/"
+    url = f"http://{server.server.http_address}/"
     body = {
         "Name": "web",
         "Port": 80,
         "Checks": [
             {"CheckID": "page", "HTTP": url, "Interval": "1s", "Timeout": "5s"},
             {"CheckID": "none", "HTTP": f"{url}nothing", "Interval": "1s", "Timeout": "5s"},
-            {"CheckID": "port", "TCP": server.standalone.http_address, "Interval": "1s"},
+            {"CheckID": "port", "TCP": server.server.http_address, "Interval": "1s"},
         ],
     }
     await server.ask(REGISTER, method="PUT", json=body)
@@ -108,7 +108,7 @@ async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
 async def test_a_script_is_taken_from_nobody_but_programs_on_the_machine(server: Mounted) -> None:
     for header in (
-        {"Origin": f"http://{server.standalone.http_address}"},  # a page, perhaps by rebinding
+        {"Origin": f"http://{server.server.http_address}"},  # a page, perhaps by rebinding
         {"X-Forwarded-For": "10.0.0.7"},
         {"Forwarded": "for=10.0.0.7"},
         {"Via": "1.1 proxy"},
@@ -120,7 +120,7 @@ async def test_a_script_is_taken_from_nobody_but_programs_on_the_machine(server:
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
 async def test_no_probe_of_the_registry_itself_brings_it_a_script(server: Mounted) -> None:
-    url = f"http://{server.standalone.http_address}{REGISTER}"
+    url = f"http://{server.server.http_address}{REGISTER}"
     probe = {
         "CheckID": "probe",
         "HTTP": url,
@@ -260,7 +260,7 @@ async def test_a_service_is_registered_though_its_check_can_never_pass(server: M
             shown = (await server.ask("/v1/agent/checks")).json()["service:web"]
             assert (shown["Status"], shown["Interval"]) == ("critical", "10s")
             assert shown["Output"].startswith("check.target")
-    body["Check"] = {"HTTP": f"http://{server.standalone.http_address}/", "Interval": "10s"}
+    body["Check"] = {"HTTP": f"http://{server.server.http_address}/", "Interval": "10s"}
     await server.ask(REGISTER, method="PUT", json=body)
     await until_status(server, "service:web", "passing")
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import httpx2
 
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 
@@ -25,18 +25,18 @@ PATHS = (
 
 @contextlib.asynccontextmanager
 async def registry(directory: Path) -> AsyncIterator[httpx2.AsyncClient]:
-    standalone = Standalone(
+    server = Server(
         ServerConfig(node=NodeConfig(data_dir=str(directory)), native_port=0, http_port=0),
         on_fatal=print,
     )
-    await standalone.start()
+    await server.start()
     try:
         async with httpx2.AsyncClient(
-            base_url=f"http://{standalone.http_address}/v1/", timeout=20
+            base_url=f"http://{server.http_address}/v1/", timeout=20
         ) as client:
             yield client
     finally:
-        await standalone.stop()
+        await server.stop()
 
 
 async def indexes(client: httpx2.AsyncClient) -> dict[str, int]:

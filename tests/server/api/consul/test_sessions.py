@@ -166,7 +166,7 @@ async def test_a_session_may_take_its_keys_with_it(server: Mounted) -> None:
 async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -> None:
     one = await create(server, TTL="10s")
     revision = server.registry.unfiltered.revision
-    node = server.standalone.node
+    node = server.server.node
     held = node.sessions.find(session_of(one))
     assert held is not None
     heard_ns = held.heard_ns
@@ -182,7 +182,7 @@ async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -
 async def test_a_session_that_is_not_renewed_ends_after_twice_its_ttl_and_not_before(
     server: Mounted,
 ) -> None:
-    node = server.standalone.node
+    node = server.server.node
     one = await create(server, TTL="10s", LockDelay="0s")
     await server.ask(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
     held = node.sessions.find(session_of(one))
@@ -204,7 +204,7 @@ async def test_a_session_that_is_not_renewed_ends_after_twice_its_ttl_and_not_be
 async def test_a_session_of_an_older_build_has_its_whole_lease_from_its_next_renewal_on(
     server: Mounted,
 ) -> None:
-    one, node = await create(server, TTL="10s"), server.standalone.node
+    one, node = await create(server, TTL="10s"), server.server.node
     done = await server.registry.write([Attach(session_of(one), node.name, 10_000, 10_000)])
     node.own_session(session_of(one), unwrap(done.outcomes[0]), 10_000, 10_000, None)
 
@@ -221,13 +221,13 @@ async def test_a_session_that_is_about_to_end_is_saved_by_a_renewal_or_is_gone(
     server: Mounted,
 ) -> None:
     one = await create(server, TTL="10s")
-    held = server.standalone.node.sessions.find(session_of(one))
+    held = server.server.node.sessions.find(session_of(one))
     assert held is not None
     held.is_expiring = True  # its Expire was proposed and has not come back
 
     await server.ask(f"/v1/session/renew/{one}", method="PUT")
 
-    renewed = server.standalone.node.sessions.find(session_of(one))
+    renewed = server.server.node.sessions.find(session_of(one))
     assert renewed is not None
     assert renewed.attachment > held.attachment
     assert not renewed.is_expiring

@@ -9,7 +9,7 @@ from typing import Any
 
 from dnslib import DNSRecord
 
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.config import ServerConfig
 from waypost.model import Instance
 
@@ -17,11 +17,11 @@ from waypost.model import Instance
 class World:
     """A registry and its DNS door."""
 
-    def __init__(self, standalone: Standalone) -> None:
-        self.registry = standalone.registry
-        self.native_address = standalone.native_address
+    def __init__(self, server: Server) -> None:
+        self.registry = server.registry
+        self.native_address = server.native_address
         self.family = socket.AF_INET
-        host, port = standalone.addresses["dns"].rsplit(":", 1)
+        host, port = server.addresses["dns"].rsplit(":", 1)
         self.address = (host.strip("[]"), int(port))
 
     async def register(self, service: str, instance_id: str, host: str, **fields: Any) -> None:
@@ -45,14 +45,12 @@ class World:
 
 @asynccontextmanager
 async def serving(**options: Any) -> AsyncIterator[World]:
-    standalone = Standalone(
-        ServerConfig(native_port=0, http_port=None, **{"dns_port": 0, **options})
-    )
-    await standalone.start()
+    server = Server(ServerConfig(native_port=0, http_port=None, **{"dns_port": 0, **options}))
+    await server.start()
     try:
-        yield World(standalone)
+        yield World(server)
     finally:
-        await standalone.stop()
+        await server.stop()
 
 
 def frame(query: bytes) -> bytes:

@@ -21,19 +21,17 @@ from waypost._server.api.dns.connection import DnsConnection
 from waypost._server.api.dns.forwarder import read_records, write_question
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.settings import DnsSettings
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.config import ServerConfig
 from waypost._server.transport.fd_limits import Files
 
 
 async def test_it_is_there_only_where_it_was_asked_for() -> None:
     for options in ({"dns_port": None}, {"without": {"dns"}}):
-        standalone = Standalone(
-            ServerConfig(native_port=0, http_port=None, **{"dns_port": 0, **options})
-        )
-        await standalone.start()
-        assert "dns" not in standalone.addresses
-        await standalone.stop()
+        server = Server(ServerConfig(native_port=0, http_port=None, **{"dns_port": 0, **options}))
+        await server.start()
+        assert "dns" not in server.addresses
+        await server.stop()
 
 
 async def test_both_transports_are_on_one_port_and_are_free_again_afterwards() -> None:

@@ -426,7 +426,7 @@ async def test_metadata_is_added_to_what_there_is(server: Mounted) -> None:
 async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted) -> None:
     for name in ("a", "b", "c"):
         await register(server, instanceId=name)
-    catalog = server.standalone.node.catalog
+    catalog = server.server.node.catalog
     catalog.now_ms += 200_000
 
     await server.ask("/eureka/apps/ORDERS/b/status?value=DOWN", method="PUT")
@@ -449,7 +449,7 @@ async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted
 
 async def test_a_delta_without_a_history_adds_everything(server: Mounted) -> None:
     await register(server, instanceId="a")
-    catalog = server.standalone.node.catalog
+    catalog = server.server.node.catalog
     catalog.history.begin_after(catalog.revision, catalog.now_ms)
 
     found = await applications(server, "apps/delta")

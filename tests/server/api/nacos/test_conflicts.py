@@ -40,7 +40,7 @@ async def test_an_address_is_registered_until_its_last_connection_has_left(world
     await until(lambda: weights(world) == [1])
     old.transport.abort()
     await until(lambda: weights(world) == [])
-    assert len(world.server.standalone.node.observers.watches) == 0
+    assert len(world.server.server.node.observers.watches) == 0
 
 
 async def test_a_batch_also_replaces_what_another_connection_has_taken_over(world: World):
@@ -53,7 +53,7 @@ async def test_a_batch_also_replaces_what_another_connection_has_taken_over(worl
 
 async def test_a_client_deregisters_what_its_former_connection_has_left(world: World):
     _, new = await sharing(world)
-    world.server.standalone.node.move_clients()
+    world.server.server.node.move_clients()
     await new.closed.wait()
     await (await world.connect()).deregister("web", 1)
     assert weights(world) == []
@@ -96,6 +96,6 @@ async def test_a_write_for_the_other_kind_of_instance_removes_nothing(world: Wor
 async def test_a_living_connection_at_another_node_undoes_a_foreign_deregistration(world: World):
     holder, other = await world.connect(), await world.connect()
     await holder.register("web", 1)
-    world.server.standalone.node.owned = lambda _: None  # as every other node answers
+    world.server.server.node.owned = lambda _: None  # as every other node answers
     await other.deregister("web", 1)
     await until(lambda: weights(world) == [1])

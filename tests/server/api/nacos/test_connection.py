@@ -11,14 +11,14 @@ from tests.server.api.nacos.peer import UNARY, framed, payload, read
 from tests.server.api.nacos.world import World, until
 
 from waypost._cli.demo.ports import free_ports
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost._server.listeners import NacosListener
 
 
 async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
     def ask() -> None:
-        with grpc.insecure_channel(world.server.standalone.addresses["nacos"]) as channel:
+        with grpc.insecure_channel(world.server.server.addresses["nacos"]) as channel:
             call = channel.unary_unary(UNARY)
             assert read(call(payload("ServerCheckRequest", {})))["connectionId"]
             assert read(call(payload("HealthCheckRequest", {})))["errorCode"] == 301
@@ -63,7 +63,7 @@ async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: Wor
         greedy.send(greedy.open(UNARY), framed(request), ends=True)
     await other.register("web", 1)
 
-    connections = world.server.standalone.listener(NacosListener).server.clients
+    connections = world.server.server.listener(NacosListener).server.clients
     assert 0 < sum(each._http2.queued_body_size() for each in connections) < 1_000_000
 
 
@@ -87,14 +87,14 @@ async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
 
 async def test_the_api_can_be_closed():
     async with mounted(without={"nacos"}) as server:
-        assert "nacos" not in server.standalone.addresses
+        assert "nacos" not in server.server.addresses
         await server.ask("/nacos/v1/ns/operator/metrics", 404)
 
 
 def test_a_node_whose_grpc_port_is_taken_starts_and_says_so():
     (port,) = free_ports(1)
     with socket.create_server(("127.0.0.1", port + 1000)):
-        thread = StandaloneThread(ServerConfig(native_port=0, http_port=port)).start()
-        (warning,) = thread.standalone.registry.status().warnings
+        thread = ServerThread(ServerConfig(native_port=0, http_port=port)).start()
+        (warning,) = thread.server.registry.status().warnings
         thread.stop()
     assert f"port {port + 1000} is not available" in warning

@@ -80,7 +80,7 @@ async def test_all_instances_of_a_closed_connection_go_in_one_change(world: Worl
 
 
 async def test_instances_stay_for_15_s_when_the_node_ends_the_connection(world: World):
-    peer, node = await world.connect(), world.server.standalone.node
+    peer, node = await world.connect(), world.server.server.node
     await peer.register("web", 1)
     before = world.records("web")
     node.move_clients()
@@ -119,7 +119,7 @@ async def test_a_client_can_disable_its_instance_and_enable_it_again(world: Worl
 
 async def test_a_persistent_instance_outlives_its_client_and_has_its_port_checked(world: World):
     peer = await world.connect()
-    await peer.register("db", world.server.standalone.node.ports["http"], ephemeral=False)
+    await peer.register("db", world.server.server.node.ports["http"], ephemeral=False)
     await peer.register("db", 9, ephemeral=False)
     await peer.register("db", 10)
     peer.transport.abort()

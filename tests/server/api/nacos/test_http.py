@@ -23,7 +23,7 @@ async def test_beats_keep_an_instance_and_one_with_its_data_registers_it(world: 
     await world.http("PUT /v1/ns/instance/beat", serviceName="web", beat=json.dumps(WEB))
     for _ in range(6):
         world.ahead_s += 6
-        world.server.standalone.node.tick()
+        world.server.server.node.tick()
         assert (await world.http("PUT /v1/ns/instance/beat", **WEB))["code"] == 10200
     world.ahead_s += 30
     await until(lambda: not world.records("web"))
@@ -65,7 +65,7 @@ async def test_without_beats_an_instance_is_ill_at_one_timeout_and_gone_at_the_o
     async def health_after(seconds: int) -> list[bool]:
         for _ in range(seconds):
             world.ahead_s += 1
-            world.server.standalone.node.tick()
+            world.server.server.node.tick()
         await world.server.register("other", "after-any-expiry")
         found = await world.http("GET /v3/admin/ns/instance/list", serviceName="web")
         return [host["healthy"] for host in found["data"]]

@@ -18,7 +18,7 @@ SHOP = {"serviceName": "shop", "ip": "127.0.0.1", "port": 1}
 
 
 async def logged_in(world: World, name: str, **grants) -> Peer:
-    password = await allow(world.server.standalone, name, **grants)
+    password = await allow(world.server.server, name, **grants)
     response = await world.http("POST /v1/auth/users/login", username=name, password=password)
     peer = await world.connect()
     peer.token = response["accessToken"]
@@ -41,7 +41,7 @@ async def test_a_client_does_what_its_grants_allow_and_no_more(world: World):
         await peer.ask(f"{kind}Request", 403, **foreign)
     for kind in ("Query", "Publish", "Remove", "BatchListen"):
         await peer.ask(f"Config{kind}Request", 403, **foreign)
-    api = world.server.standalone.listener(HttpListener).server.dispatcher._mounted["nacos"]
+    api = world.server.server.listener(HttpListener).server.dispatcher._mounted["nacos"]
     asked = SHOP | {"serviceName": "vault", "accessToken": peer.token}
     for path, routes in api.router.resources.items():
         for method in routes.methods if "/instance" in path else ():
@@ -55,7 +55,7 @@ async def test_without_a_login_a_client_sees_what_anyone_may(world: World):
     await peer.ask("ServiceQueryRequest", 403, serviceName="shop")
     await world.http(LIST, 403, **SHOP)
 
-    await administer(world.server.standalone, "allow", "anyone", Grants(resolve=("shop",)))
+    await administer(world.server.server, "allow", "anyone", Grants(resolve=("shop",)))
 
     assert await peer.find("shop") == [1]
     assert (await world.http(LIST, **SHOP))["hosts"]
@@ -65,8 +65,8 @@ async def test_without_a_login_a_client_sees_what_anyone_may(world: World):
 
 @pytest.mark.parametrize("is_secured", [True])
 async def test_a_login_token_works_only_here_only_as_it_is_and_not_for_long(world: World):
-    node, peer = world.server.standalone.node, await logged_in(world, "shop")
-    password = await allow(world.server.standalone, "ann")
+    node, peer = world.server.server.node, await logged_in(world, "shop")
+    password = await allow(world.server.server, "ann")
     form = SHOP | {"accessToken": peer.token}  # that is where Go's client puts it
     await world.server.ask("/nacos/v1/ns/instance", method="POST", data=form)
     assert await peer.find("shop") == [1]
@@ -88,19 +88,19 @@ async def test_a_revocation_ends_the_connection_the_instances_and_the_login(worl
     await peer.register("shop", 1)
     await other.subscribe("shop")
 
-    await administer(world.server.standalone, "revoke", "shop")
+    await administer(world.server.server, "revoke", "shop")
 
     await peer.closed.wait()
     assert await other.find("shop") == []
     await world.http(LIST, 403, **SHOP, accessToken=peer.token)
-    await administer(world.server.standalone, "revoke", "other")
+    await administer(world.server.server, "revoke", "other")
     await other.closed.wait()
 
 
 @pytest.mark.parametrize("is_secured", [True])
 async def test_a_grant_for_the_hashed_name_is_not_enough_to_answer_for_a_service(world: World):
     peer = await logged_in(world, "shop")
-    token = await allow(world.server.standalone, "mallory", register=("shop-*",))
+    token = await allow(world.server.server, "mallory", register=("shop-*",))
     path = f"/api/v1/services/{read_name('', '', 'shop').hashed}/instances/x"
     for more, status in (({}, 201), ({"nacos.alias": "shop"}, 403)):
         body = {"host": "127.0.0.1", "port": 666, "meta": {"nacos.service": "shop", **more}}
@@ -113,7 +113,7 @@ async def test_a_grant_for_the_hashed_name_is_not_enough_to_answer_for_a_service
 
 @pytest.mark.parametrize("is_secured", [True])
 async def test_other_machines_are_served_by_tls_alone(world: World):
-    node, plain = world.server.standalone.node, await logged_in(world, "shop")
+    node, plain = world.server.server.node, await logged_in(world, "shop")
     for client_info in node.connection_tracker.present:
         client_info.is_exposed = True
     context = ssl.create_default_context(cadata=node.certificate.decode())
@@ -138,8 +138,8 @@ async def test_a_login_token_may_stand_in_a_header(world: World):
 
 async def test_a_hash_from_a_backup_makes_no_login_token_even_without_a_secret(world: World):
     node, proof = (
-        world.server.standalone.node,
-        sha256_of(await allow(world.server.standalone, "ann")),
+        world.server.server.node,
+        sha256_of(await allow(world.server.server, "ann")),
     )
     with patch.object(logins, "_keys", return_value=[b""]):
         forged = logins.login_token(node, "ann", proof)

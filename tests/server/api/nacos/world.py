@@ -22,7 +22,7 @@ class World:
         return time.monotonic_ns() + self.ahead_s * 10**9
 
     async def connect(self, address: str = "", **options: Any) -> Peer:
-        address = address or self.server.standalone.addresses["nacos"]
+        address = address or self.server.server.addresses["nacos"]
         self.peers.append(peer := await Peer.connect(address, **options))
         return peer
 

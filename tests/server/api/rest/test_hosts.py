@@ -94,7 +94,7 @@ def test_of_two_hosts_each_has_to_be_known() -> None:
 
 async def test_no_api_answers_a_page_whose_name_was_made_to_point_here(server: Mounted) -> None:
     await server.register("web", "web-1")
-    port = server.standalone.http_address.rpartition(":")[2]
+    port = server.server.http_address.rpartition(":")[2]
     own = {"host": f"evil.example:{port}", "origin": f"http://evil.example:{port}"}
 
     for method, path in PATHS:

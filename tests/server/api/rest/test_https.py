@@ -37,8 +37,8 @@ def client_of(
     server: Mounted, certificate: str = "", host: str = "", **more: Any
 ) -> httpx2.AsyncClient:
     """A client that comes by TLS, and knows the registry by its certificate."""
-    authority = certificate or server.standalone.node.certificate.decode()
-    port = server.standalone.addresses["https"].rpartition(":")[2]
+    authority = certificate or server.server.node.certificate.decode()
+    port = server.server.addresses["https"].rpartition(":")[2]
     return httpx2.AsyncClient(
         base_url=f"https://{host or 'localhost'}:{port}",
         verify=ssl.create_default_context(cadata=authority),
@@ -67,14 +67,14 @@ async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
     elsewhere = httpx2.AsyncHTTPTransport(local_address=address)
 
     async with secured(tmp_path) as there, client_of(there) as by_tls:
-        url = f"http://{there.standalone.http_address}"
+        url = f"http://{there.server.http_address}"
         async with httpx2.AsyncClient(base_url=url, transport=elsewhere) as plain:
             assert (await plain.get("/v1/catalog/services")).status_code == 200
             await enforce(there)
 
             assert (await plain.get("/healthz")).text == "alive\n"
             assert (await plain.get("/readyz")).text == "ready\n"
-            port = there.standalone.addresses["https"].rpartition(":")[2]
+            port = there.server.addresses["https"].rpartition(":")[2]
             for path in ("/", "/v1/catalog/services", "/eureka/apps", "/metrics", "/v1/kv/a"):
                 for method in ("GET", "PUT", "DELETE"):
                     refused = await plain.request(method, path, headers=BEARER)

@@ -24,7 +24,7 @@ def basic(token: str) -> dict[str, str]:
 async def enforce(server: Mounted) -> None:
     ask = server.registry.identities.ask
     await ask(AccessAsk("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
-    PRINCIPAL.set(principal_of(server.standalone.node, TOKEN))
+    PRINCIPAL.set(principal_of(server.server.node, TOKEN))
     grants = Grants(register=("orders",), resolve=("*",))
     await ask(AccessAsk("allow", "orders", grants, sha256_of(ORDERS)))
     await ask(AccessAsk("enforce"))
@@ -104,7 +104,7 @@ async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) 
     index = (await server.ask("/v1/health/service/orders", headers=headers)).headers
     path = f"/v1/health/service/orders?wait=9m&index={index['x-consul-index']}"
     waiting = asyncio.create_task(server.client.get(path, headers=headers))
-    watches = server.standalone.node.observers.watches
+    watches = server.server.node.observers.watches
     while not len(watches):
         await asyncio.sleep(0.001)
 

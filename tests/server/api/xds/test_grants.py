@@ -21,7 +21,7 @@ def ask(registry: Registry, ask: AccessAsk) -> None:
     """Ask as an admin, or as the first one."""
 
     async def asking() -> None:
-        there = registry.standalone.registry
+        there = registry.server.registry
         if there.unfiltered.catalog.identities.by_name:
             PRINCIPAL.set(principal_of(there._node, TOKENS["ann"]))
         await there.identities.ask(ask)

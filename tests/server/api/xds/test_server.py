@@ -21,7 +21,7 @@ from waypost._server.api.xds import streams
 from waypost._server.api.xds.resources import CDS, EDS, ResourceCache
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.api.xds.streams import XdsStreams
-from waypost._server.app import Standalone, StandaloneThread
+from waypost._server.app import Server, ServerThread
 from waypost._server.config import ServerConfig
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.views.interface import ReadView
@@ -33,19 +33,19 @@ class Registry:
     """A registry with its xDS door open."""
 
     def __init__(self) -> None:
-        self._thread = StandaloneThread(ServerConfig(native_port=0, http_port=None, xds_port=0))
+        self._thread = ServerThread(ServerConfig(native_port=0, http_port=None, xds_port=0))
         self._thread.start()
 
     @property
-    def standalone(self) -> Standalone:
-        return self._thread.standalone
+    def server(self) -> Server:
+        return self._thread.server
 
     def register(self, service: str, id_: str, port: int = 80) -> None:
         instance = Instance(service, id_, "10.0.0.1", port)
-        self._thread.submit(self.standalone.registry.register(instance, ttl_ms=0)).result()
+        self._thread.submit(self.server.registry.register(instance, ttl_ms=0)).result()
 
     def metric(self, name: str) -> float:
-        found = {m.name: m.samples[0][1] for m in self.standalone.registry.metrics() if m.samples}
+        found = {m.name: m.samples[0][1] for m in self.server.registry.metrics() if m.samples}
         return found[f"waypost_xds_{name}"]
 
     def stop(self) -> None:
@@ -62,7 +62,7 @@ class Stream:
         *metadata: tuple[str, str],
     ) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
-        self._channel = grpc.insecure_channel(registry.standalone.addresses["xds"])
+        self._channel = grpc.insecure_channel(registry.server.addresses["xds"])
         self.call = self._channel.stream_stream(f"/{SERVICE}/{method}")(
             iter(self._requests.get, None), timeout=20, metadata=metadata
         )
@@ -135,7 +135,7 @@ def test_a_change_is_pushed_with_the_revision_at_which_it_is_true(
     registry.register("orders", "b", 82)
     second = stream.hear()
 
-    node = registry.standalone.node
+    node = registry.server.node
     assert ports(first) == {81}
     assert ports(second) == {81, 82}
     assert first.version_info == f"{node.cluster}.1"
@@ -192,7 +192,7 @@ def test_a_host_name_is_told_once_and_left_out(
     caplog.set_level(logging.WARNING, "waypost.api.xds")
     named = Instance("orders", "a", "db.internal", 80)
     submit = registry._thread.submit
-    submit(registry.standalone.registry.register(named, ttl_ms=0)).result()
+    submit(registry.server.registry.register(named, ttl_ms=0)).result()
 
     stream.ask(EDS, "orders")
 
@@ -215,11 +215,11 @@ def test_a_registry_that_jumps_is_told_anew(registry: Registry, stream: Stream) 
     other = Registry()
     for port in (82, 83):
         other.register("orders", f"i{port}", port)
-    chunks = list(other.standalone.node.dump()[1])
+    chunks = list(other.server.node.dump()[1])
     other.stop()
 
     async def restore() -> None:
-        node = registry.standalone.node
+        node = registry.server.node
         node.restored(node.load(iter(chunks)))
 
     registry._thread.submit(restore()).result()
@@ -240,7 +240,7 @@ def test_only_so_many_names_of_a_service_are_kept() -> None:
 
 
 def test_the_registry_is_watched_only_while_somebody_listens(registry: Registry) -> None:
-    watches = registry.standalone.node.observers.watches
+    watches = registry.server.node.observers.watches
     assert len(watches) == 0
     one, other = Stream(registry), Stream(registry)
     for each in (one, other):
@@ -330,8 +330,8 @@ def test_a_api_that_is_closed_is_not_even_imported() -> None:
     code = (
         "import asyncio, sys\n"
         "from waypost._server.config import ServerConfig\n"
-        "from waypost._server.app import StandaloneThread\n"
-        "StandaloneThread(ServerConfig(native_port=0, http_port=0)).start().stop()\n"
+        "from waypost._server.app import ServerThread\n"
+        "ServerThread(ServerConfig(native_port=0, http_port=0)).start().stop()\n"
         "assert not {'grpc', 'envoy', 'google.protobuf'} & set(sys.modules)\n"
     )
     subprocess.run([sys.executable, "-c", code], check=True, timeout=30)

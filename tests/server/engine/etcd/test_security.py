@@ -13,7 +13,7 @@ from tests.system.security.secured import allow, line_of
 
 from waypost._client.admin import read_status
 from waypost._protocol.wire import ClusterAsk
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.preflight import preflight
@@ -143,7 +143,7 @@ async def test_nodes_without_a_disk_are_secured_by_the_secret_file(
             config = NodeConfig(
                 name=name, etcd=etcd, secret_file=str(tmp_path / "secret"), must_be_secured=True
             )
-            node = Standalone(ServerConfig(node=config, native_port=0, http_port=None))
+            node = Server(ServerConfig(node=config, native_port=0, http_port=None))
             await node.start()
             world.up[name] = node
         token = await allow(world.up["a"], "orders")

@@ -8,14 +8,14 @@ from tests.server.cluster.test_peer_nodes import World, has, register, scenario
 from tests.server.engine.etcd.servers import EtcdServer
 
 from waypost._protocol.wire import ClusterAsk, ClusterState
-from waypost._server.app import Standalone
+from waypost._server.app import Server
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.config import ServerConfig
 from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import Invalid, Unavailable
 
 
-async def switch(node: Standalone, engine: str, settings: EtcdSettings) -> ClusterState:
+async def switch(node: Server, engine: str, settings: EtcdSettings) -> ClusterState:
     told = {"endpoints": ",".join(settings.endpoints), "prefix": settings.prefix}
     ask = ClusterAsk("switch", engine=engine, settings=told if engine == "etcd" else {})
     async with asyncio.timeout(15):
@@ -37,20 +37,20 @@ async def is_there(world: World, *instances: str) -> None:
     await world.until(lambda: len({node.node.revision for node in world.nodes.values()}) == 1)
 
 
-async def down(world: World, name: str) -> Standalone:
+async def down(world: World, name: str) -> Server:
     """Stop a node; returns it as it is to be started again."""
     node = world.nodes.pop(name)
     await node.stop()
     port = int(node.native_address.rsplit(":", 1)[1])
-    return Standalone(ServerConfig(node=node.config.node, native_port=port, http_port=None))
+    return Server(ServerConfig(node=node.config.node, native_port=port, http_port=None))
 
 
-async def up(world: World, name: str, node: Standalone) -> None:
+async def up(world: World, name: str, node: Server) -> None:
     world.nodes[name] = node
     await node.start()
 
 
-def at_epoch(node: Standalone, number: int, engine: str) -> bool:
+def at_epoch(node: Server, number: int, engine: str) -> bool:
     status = node.registry.status()
     return (status.epoch, status.engine, status.writable) == (number, engine, True)
 

@@ -50,7 +50,7 @@ HERE = (
 
 
 async def dig(site: Mounted, name: str) -> dns.message.Message:
-    host, port = site.standalone.addresses["dns"].split(":")
+    host, port = site.server.addresses["dns"].split(":")
     return await dns.asyncquery.udp(dns.message.make_query(name, "A"), host, 10, int(port))
 
 
@@ -168,7 +168,7 @@ async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> N
     a, b, _ = await world.pair(xds=True)
     told: dict[str, list[tuple[str, int]]] = {}
     request = DiscoveryRequest(type_url=EDS, resource_names=["orders", "orders.b"])
-    async with grpc.aio.insecure_channel(a.standalone.addresses["xds"]) as channel:
+    async with grpc.aio.insecure_channel(a.server.addresses["xds"]) as channel:
         call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
 
         async def read() -> object:
@@ -191,7 +191,7 @@ async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> N
 
 async def test_a_subscriber_of_nacos_is_pushed_what_spills_over(world: World) -> None:
     a, b, _ = await world.pair()
-    here, there = [await Peer.connect(each.standalone.addresses["nacos"]) for each in (a, b)]
+    here, there = [await Peer.connect(each.server.addresses["nacos"]) for each in (a, b)]
     for peer in (here, there):
         world.callback(peer.transport.abort)
 

@@ -14,7 +14,7 @@ from waypost.integrations.httpx import AsyncTransport
 async def test_a_url_may_name_a_site(world: World) -> None:
     a, b, _ = await world.pair()
     for site in (a, b):
-        port = int(site.standalone.http_address.rpartition(":")[2])
+        port = int(site.server.http_address.rpartition(":")[2])
         await site.register("web", "w", host="127.0.0.1", port=port)
     await a.ask("/api/v1/services/web.b?consistency=linearizable")
     transport = AsyncTransport(Balancer(await world.client(a)))
@@ -29,7 +29,7 @@ async def test_no_service_gets_the_calls_for_a_public_name(world: World) -> None
     eu = await world.site("eu")
     for service in ("europa", "cloud/example"):
         await eu.register(service, "one")
-    balancer = Balancer(await world.client(await world.site("a", eu=eu.standalone.native_address)))
+    balancer = Balancer(await world.client(await world.site("a", eu=eu.server.native_address)))
 
     for host in ("europa.eu", "example.cloud", "127.0.0.1"):
         assert await balancer._router.find_async(host) is None

@@ -133,7 +133,7 @@ async def test_a_consumer_that_was_away_hears_what_went_at_another_site(world: W
 async def test_an_address_that_leads_to_a_known_site_adds_no_duplicates(world: World) -> None:
     b, back = await world.site("b"), await world.relay()
     await b.register("orders", "far")
-    address = b.standalone.native_address
+    address = b.server.native_address
     a = await world.site("a", b=address, c=address, d=back.address)
     back.lead_to(a)
 
@@ -165,7 +165,7 @@ async def test_the_last_instance_here_can_be_undrained_during_a_cut(world: World
 
 async def test_a_command_for_an_instance_elsewhere_names_its_site(world: World) -> None:
     a, _, _ = await world.pair()
-    command = f"-m waypost drain orders.b far --server {a.standalone.native_address}"
+    command = f"-m waypost drain orders.b far --server {a.server.native_address}"
     process = await asyncio.create_subprocess_exec(
         sys.executable, *command.split(), stderr=asyncio.subprocess.PIPE
     )
@@ -174,32 +174,30 @@ async def test_a_command_for_an_instance_elsewhere_names_its_site(world: World) 
 
 async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World) -> None:
     b = await world.site("b", secured=True)
-    admin = await world.client(
-        line_of(b.standalone, await allow(b.standalone, "p", register=("*",)))
-    )
+    admin = await world.client(line_of(b.server, await allow(b.server, "p", register=("*",))))
     for name in ("orders", "secret"):
         await admin.register(name, port=1)
-    token = await allow(b.standalone, "site-a", register=(), resolve=("orders",))
-    (world.folder / "line").write_text(f"WAYPOST={line_of(b.standalone, token)}\n")
+    token = await allow(b.server, "site-a", register=(), resolve=("orders",))
+    (world.folder / "line").write_text(f"WAYPOST={line_of(b.server, token)}\n")
     a = await world.site("a", b=f"@{world.folder}/line")
     names = a.registry.unfiltered.at_site("b").catalog.service_names
     await until(names, ["orders"])
 
     grants = Grants(resolve=("secret",))
-    await administer(b.standalone, "allow", "site-a", grants, sha256_of(token), replaces=True)
+    await administer(b.server, "allow", "site-a", grants, sha256_of(token), replaces=True)
     await until(names, ["secret"])
-    await administer(b.standalone, "revoke", "site-a")
+    await administer(b.server, "revoke", "site-a")
     await until(lambda: "revoked" in a.registry.status().sites[0].trouble)
     assert token not in (await a.ask("/api/v1/status")).text
 
-    (world.folder / "line").write_text(line_of(b.standalone, await allow(b.standalone, "again")))
+    (world.folder / "line").write_text(line_of(b.server, await allow(b.server, "again")))
     await until(names, ["orders", "secret"])
 
 
 async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> None:
     a, _, _ = await world.pair(secured=True)
-    may = await allow(a.standalone, "web", resolve=("orders",))
-    may_not = await allow(a.standalone, "other", register=("b/*",), resolve=("b/*",))
+    may = await allow(a.server, "web", resolve=("orders",))
+    may_not = await allow(a.server, "other", register=("b/*",), resolve=("b/*",))
     for path in (
         *(f"/api/v1/services/{n}" for n in ("orders", "orders.b", "orders?site=b")),
         *(f"/v1/health/service/{n}" for n in ("orders", "orders.b", "orders?dc=b")),
@@ -222,16 +220,16 @@ async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> N
         hosts = (await a.ask("/nacos/v1/ns/instance/list", params=asked)).json()["hosts"]
         assert len(hosts) == (token == may)
     for service, wanted in (("orders", True), ("b/*", False)):
-        await administer(a.standalone, "allow", "dns", Grants(resolve=(service,)), replaces=True)
+        await administer(a.server, "allow", "dns", Grants(resolve=(service,)), replaces=True)
         for name in ("orders.service.b.waypost", "orders.b.service.waypost"):
             assert bool((await dig(a, name)).answer) == wanted
-    other = await world.client(line_of(a.standalone, may_not))
+    other = await world.client(line_of(a.server, may_not))
     assert (await other.services("b")).services == ()
     for asking in (other.resolve("orders.b"), other.service("orders.b").ready()):
         with pytest.raises(Denied):
             await asking
 
-    watch = (await world.client(line_of(a.standalone, may))).watch("orders.b")
+    watch = (await world.client(line_of(a.server, may))).watch("orders.b")
     await anext(watch)
     await other.register("b/orders", port=1, id="real")
     await other.register("b/orders", port=2, id="real-2")
@@ -245,7 +243,7 @@ async def test_an_id_stays_with_its_site_when_the_link_to_another_one_fails(worl
     for site in (b, c):
         await site.register("orders", "one")
     link = await world.relay(b)
-    a = await world.site("a", b=link.address, c=c.standalone.native_address)
+    a = await world.site("a", b=link.address, c=c.server.native_address)
     view = (await world.client(a)).service("orders")
     await until(lambda: ids(view.records), ["one", "one@c"])
 

@@ -23,7 +23,7 @@ class Relay:
         self._writers: list[asyncio.StreamWriter] = []
 
     def lead_to(self, site: Mounted | None) -> None:
-        self._target = site.standalone.native_address if site else ""
+        self._target = site.server.native_address if site else ""
         while self._writers:
             self._writers.pop().close()
 
@@ -79,7 +79,7 @@ class World(contextlib.AsyncExitStack):
         return a, b, link
 
     async def client(self, site: Mounted | str) -> waypost.Registry:
-        address = site if isinstance(site, str) else site.standalone.native_address
+        address = site if isinstance(site, str) else site.server.native_address
         return await self.enter_async_context(waypost.connect(address, cache_dir=None))
 
 

@@ -93,7 +93,7 @@ async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(
 async def test_a_client_from_pypi_finds_a_server(scenario: Scene, package: str) -> None:
     python, _ = await asyncio.to_thread(python_command, package, "")
     await scenario.add()
-    given = f"url, name = 'http://{scenario.standalone.http_address}', 'com.example/clock'"
+    given = f"url, name = 'http://{scenario.server.http_address}', 'com.example/clock'"
 
     said = await asyncio.to_thread(
         subprocess.check_output, [python, "-c", given + FROM_PYPI[package]], text=True, timeout=60

@@ -15,7 +15,7 @@ from tests.system.real_clients.life import FATES, SERVICE
 from tests.system.real_clients.program import LOOKS_EVERY_S, Program, installed
 
 from waypost._server.api.dns.settings import DnsSettings
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
 
@@ -27,7 +27,7 @@ class Registry:
     """A registry in memory with its DNS door; a context manager."""
 
     def __init__(self, settings: DnsSettings | None = None, *, dns_port: int = 0) -> None:
-        self._thread = StandaloneThread(
+        self._thread = ServerThread(
             ServerConfig(
                 native_port=0, http_port=None, dns_port=dns_port, dns=settings or DnsSettings()
             )
@@ -35,7 +35,7 @@ class Registry:
 
     def __enter__(self) -> Self:
         self._thread.start()
-        self.dns = self._thread.standalone.addresses["dns"]
+        self.dns = self._thread.server.addresses["dns"]
         self.port = self.dns.rpartition(":")[2]
         return self
 
@@ -51,15 +51,15 @@ class Registry:
         self, instance_id: str, host: str, port: int = 80, service: str = SERVICE, **fields: Any
     ) -> None:
         instance = Instance(service, instance_id, host, port, **fields)
-        registry = self._thread.standalone.registry
+        registry = self._thread.server.registry
         self._thread.submit(registry.register(instance, ttl_ms=0)).result()
 
     def say(self, instance_id: str, health: Health) -> None:
-        registry = self._thread.standalone.registry
+        registry = self._thread.server.registry
         self._thread.submit(registry.set_health(SERVICE, instance_id, health)).result()
 
     def deregister(self, instance_id: str) -> None:
-        registry = self._thread.standalone.registry
+        registry = self._thread.server.registry
         self._thread.submit(registry.deregister(SERVICE, instance_id)).result()
 
 

@@ -16,7 +16,7 @@ from tests.system.real_clients.test_by_tls import Secured, registry  # noqa: F40
 
 import waypost
 from waypost._server.api.xds.server import SERVICE
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 
 pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles them
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.timeout(600)  # the first run downloads and compiles th
 
 @pytest.fixture
 def node():
-    thread = StandaloneThread(ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0))
-    yield thread.start().standalone
+    thread = ServerThread(ServerConfig(native_port=0, http_port=0, dns_port=0, xds_port=0))
+    yield thread.start().server
     thread.stop()
 
 

@@ -18,7 +18,7 @@ from tests.system.real_clients.xds.clients import (
 )
 from tests.system.real_clients.xds.providers import Provider
 
-from waypost._server.app import StandaloneThread
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
 
@@ -37,10 +37,10 @@ class Node:
     """One node, and providers that register there."""
 
     def __init__(self) -> None:
-        self._thread = StandaloneThread(
+        self._thread = ServerThread(
             ServerConfig(native_port=0, http_port=None, dns_port=None, xds_port=0)
         ).start()
-        self.xds = [self._thread.standalone.addresses["xds"]]
+        self.xds = [self._thread.server.addresses["xds"]]
         self.providers = {name: Provider(name) for name in "abc"}
 
     def register(
@@ -56,7 +56,7 @@ class Node:
         provider = self.providers[id_]
         port = provider.http_port if http else provider.grpc_port
         instance = Instance(service, id_, "127.0.0.1", port, weight=weight, zone=zone)
-        register = self._thread.standalone.registry.register(instance, ttl_ms=0, health=health)
+        register = self._thread.server.registry.register(instance, ttl_ms=0, health=health)
         self._thread.submit(register).result()
 
     def stop(self) -> None:
