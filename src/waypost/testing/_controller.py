@@ -115,7 +115,7 @@ class RegistryController:
         loop = asyncio.get_running_loop()
         until = loop.time() + RESPONSE_TIMEOUT_S
         turns = 0
-        while any(not each.conversation.has_confirmed for each in self._responding_connections()):
+        while any(not each.handler.has_confirmed for each in self._responding_connections()):
             if loop.time() > until:
                 return
             turns = await _turn(turns)
@@ -137,7 +137,7 @@ class RegistryController:
                 self._hung.update(silent)
                 return
             for connection in silent:
-                if connection not in pinged and connection.conversation.has_greeted:
+                if connection not in pinged and connection.handler.has_greeted:
                     pinged.add(connection)
                     connection.ping(ping)
             turns = await _turn(turns)
@@ -177,7 +177,7 @@ class RegistryController:
         connection = self._connection_of(provider)
         if connection in self._cuts:
             return self._cuts[connection][0]
-        session = self._node.catalog.sessions.find(connection.conversation.session)
+        session = self._node.catalog.sessions.find(connection.handler.session)
         assert session is not None, "it was found by its session"
         cut = Cut(connection, lambda: self._node.revision)
         self._cuts[connection] = cut, self._node.catalog.held(session)

@@ -37,7 +37,7 @@ REQUESTS = [kind for kind in KINDS if kind < wire.WELCOME]
 # What hostile clients say
 
 
-def conversation(draw: random.Random) -> list[bytes]:
+def random_frames(draw: random.Random) -> list[bytes]:
     """A valid conversation that touches every request."""
     service = draw.choice(["orders", "fuzz", "team-a/fuzz"])
     session = f"fuzz-{draw.randrange(4)}"
@@ -81,7 +81,7 @@ def random_bytes(draw: random.Random) -> bytes:
 
 def mutated(draw: random.Random) -> bytes:
     """A valid conversation in which something is changed, lost, doubled or cut."""
-    frames = conversation(draw)
+    frames = random_frames(draw)
     for _ in range(draw.randrange(1, 4)):
         at = draw.randrange(len(frames))
         frame = bytearray(frames[at])

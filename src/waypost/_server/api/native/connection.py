@@ -16,7 +16,7 @@ import msgspec
 
 from waypost._protocol import wire
 from waypost._protocol.frames import GREETING_BYTES_MAX, Frame, FrameReader, encode_frame
-from waypost._server.api.native.handler import Conversation
+from waypost._server.api.native.handler import RequestHandler
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.node import Node
@@ -50,7 +50,7 @@ class NativeConnection(asyncio.Protocol):
     """One connection, from accept to close."""
 
     __slots__ = (
-        "_conversation",
+        "_handler",
         "_held_back",
         "_is_leaving",
         "_is_open",
@@ -78,7 +78,7 @@ class NativeConnection(asyncio.Protocol):
         self._node = node
         self._server = server
         self._reader = FrameReader(wire.REQUEST_BYTES_MAX)
-        self._conversation = Conversation(self, node, registry)
+        self._handler = RequestHandler(self, node, registry)
         self._held_back: list[Frame] = []
         """Frames that came while nothing was taken, in order."""
         self._under_way = 0
@@ -101,8 +101,8 @@ class NativeConnection(asyncio.Protocol):
         """The id of the last ping that it answered, of those that had one."""
 
     @property
-    def conversation(self) -> Conversation:
-        return self._conversation
+    def handler(self) -> RequestHandler:
+        return self._handler
 
     # asyncio calls these
 
@@ -149,13 +149,13 @@ class NativeConnection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.is_slow = False
         self._reconsider_reading()
-        self._conversation.catch_up()
+        self._handler.catch_up()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         """The grace period of its session begins."""
         self._leave()
         self._held_back.clear()
-        self._conversation.end(is_node_leaving=self._is_leaving)
+        self._handler.end(is_node_leaving=self._is_leaving)
 
     def _leave(self) -> None:
         self._is_open = False
@@ -169,11 +169,11 @@ class NativeConnection(asyncio.Protocol):
     # Taking what came
 
     def _take(self, frames: list[Frame]) -> None:
-        if not self._conversation.has_greeted and self._is_no_client(frames):
+        if not self._handler.has_greeted and self._is_no_client(frames):
             return
         self._is_pipelining = len(frames) > 1
         coming = iter(frames)
-        take = self._conversation.take
+        take = self._handler.take
         try:
             for kind, frame_id, body in coming:
                 take(kind, frame_id, body)
@@ -270,7 +270,7 @@ class NativeConnection(asyncio.Protocol):
     def ping(self, ping_id: int = 0) -> None:
         """Ask the client to say something."""
         self._excuse()
-        if self._conversation.has_greeted:
+        if self._handler.has_greeted:
             self.send(wire.PING, ping_id)
 
     def look(self) -> None:
@@ -278,7 +278,7 @@ class NativeConnection(asyncio.Protocol):
 
         A connection with a session is not dropped: the lease decides.
         """
-        if not self._conversation.has_greeted:
+        if not self._handler.has_greeted:
             if self._is_one_too_many():
                 return
             try:
@@ -291,7 +291,7 @@ class NativeConnection(asyncio.Protocol):
                 return
         self._excuse()
         silent_ns = self._node.clock() - self.heard_ns
-        if silent_ns > wire.DEADLINE_MS * 1_000_000 and not self._conversation.session:
+        if silent_ns > wire.DEADLINE_MS * 1_000_000 and not self._handler.session:
             log.info("closing a connection that was silent for %.1f s", silent_ns / 1e9)
             self.abort()
         elif silent_ns > SILENT_MS * 1_000_000:
@@ -308,11 +308,11 @@ class NativeConnection(asyncio.Protocol):
 
     def session_moved(self) -> None:
         """Another connection holds its session now."""
-        self._conversation.session_moved()
+        self._handler.session_moved()
 
     def session_expired(self) -> None:
         """Its session was silent for a whole lease."""
-        self._conversation.session_expired()
+        self._handler.session_expired()
 
     def superseded(self, record: Record, by: int) -> None:
         """Another session took over what its own had registered."""

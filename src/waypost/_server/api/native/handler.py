@@ -85,7 +85,7 @@ _ABOUT_A_SERVICE: Final = (wire.WATCH, wire.CHECKS, wire.DRAIN, wire.VERIFY, wir
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
-class Conversation:
+class RequestHandler:
     """What a client has said and what it waits for: its session, watches and slow requests."""
 
     __slots__ = (
@@ -670,38 +670,38 @@ class Attaching:
     their frame: a client may give two requests the same.
     """
 
-    __slots__ = ("_attach", "_conversation")
+    __slots__ = ("_attach", "_handler")
 
-    def __init__(self, conversation: Conversation, attach: Attach) -> None:
-        self._conversation = conversation
+    def __init__(self, handler: RequestHandler, attach: Attach) -> None:
+        self._handler = handler
         self._attach = attach
 
     def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed."""
-        self._conversation.attached(self._attach, ticket, revision, outcomes)
+        self._handler.attached(self._attach, ticket, revision, outcomes)
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         """It was not, or may not have been."""
-        self._conversation.not_attached(ticket, error)
+        self._handler.not_attached(ticket, error)
 
 
 class Detaching:
     """The owner of a ``Detach``."""
 
-    __slots__ = ("_conversation", "_session")
+    __slots__ = ("_handler", "_session")
 
-    def __init__(self, conversation: Conversation, session: str) -> None:
-        self._conversation = conversation
+    def __init__(self, handler: RequestHandler, session: str) -> None:
+        self._handler = handler
         self._session = session
 
     def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed, or the session had ended before."""
-        self._conversation.detached(self._session)
-        self._conversation.completed(ticket, revision, outcomes)
+        self._handler.detached(self._session)
+        self._handler.completed(ticket, revision, outcomes)
 
     def failed(self, ticket: int, error: WaypostError) -> None:
         """It was not, or may not have been: the session stands as far as this node knows."""
-        self._conversation.failed(ticket, error)
+        self._handler.failed(ticket, error)
 
 
 def checked_of(reads: ReadView, service: str) -> wire.Checked:

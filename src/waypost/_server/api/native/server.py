@@ -75,7 +75,7 @@ class NativeServer:
     def _reconsider_all(self) -> None:
         """End the connections whose clients may not go on as they are."""
         for connection in self.connections:
-            connection.conversation.reconsider()
+            connection.handler.reconsider()
 
     def flush_soon(self, connection: NativeConnection) -> None:
         """Let a connection write what it has collected by the end of this turn of the loop."""

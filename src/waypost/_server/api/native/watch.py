@@ -58,7 +58,7 @@ class NativeWatch:
         self._unsent = (revision, left, rows) if left else None
         self._connection.send(wire.SNAPSHOT, self._id, wire.encode((revision, part, left > 0)))
         if left:
-            self._connection.conversation.catch_up_soon()
+            self._connection.handler.catch_up_soon()
 
     def send_burst(self, burst: Burst) -> None:
         """What changed; the body is the same for every connection."""
@@ -151,7 +151,7 @@ class NativeWatches:
 
     def _own_service(self) -> str:
         """The first one that this client has registered."""
-        session_id = self._connection.conversation.session
+        session_id = self._connection.handler.session
         session = self._node.catalog.sessions.find(session_id) if session_id else None
         return session.held[0] if session is not None and session.held else ""
 

@@ -100,10 +100,10 @@ class XdsServer:
 
     async def _serve(self, host: str, port: int, *, is_behind_front: bool) -> int:
         async def sotw(_: object, context: _Context) -> None:
-            await _Conversation(self, context, SotwStream).run(is_behind_front)
+            await _StreamHandler(self, context, SotwStream).run(is_behind_front)
 
         async def delta(_: object, context: _Context) -> None:
-            await _Conversation(self, context, DeltaStream).run(is_behind_front)
+            await _StreamHandler(self, context, DeltaStream).run(is_behind_front)
 
         connections_max = self._node.files.max // _FILES_SHARE
         options = (*_OPTIONS, ("grpc.max_allowed_incoming_connections", connections_max))
@@ -190,7 +190,7 @@ class XdsServer:
         await self._registry.unfiltered.make_fresh(Resolve("", consistency="linearizable"))
 
 
-class _Conversation:
+class _StreamHandler:
     """One stream and its two directions."""
 
     def __init__(

@@ -1,6 +1,6 @@
 /* Finds out whether the registrations of a client may go into the log as they are.
  *
- * Reference: `validate_instance` in model.py, and `Conversation._prepare` in the native door.  This
+ * Reference: `validate_instance` in model.py, and `RequestHandler._prepare` in the native door.  This
  * code may say no to what they take, but never yes to what they refuse or rewrite.
  */
 #include "extension.h"
