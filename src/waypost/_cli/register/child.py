@@ -81,7 +81,7 @@ class Program:
         with contextlib.suppress(OSError):
             self._writer.write_eof()
             await self._reader.read()
-        _ignore_keeper()
+        _ignore_supervisor()
         self._writer.close()
 
     def _pass_on(self, number: int) -> None:
@@ -105,7 +105,9 @@ class Program:
         return status
 
 
-async def start_program(keeper: socket.socket, goes_on: Callable[[], Awaitable[bool]]) -> Program:
+async def start_program(
+    supervisor: socket.socket, goes_on: Callable[[], Awaitable[bool]]
+) -> Program:
     """Have a keeper start its program.  Raises ``OSError`` if it cannot be run.
 
     When the program has exited with 0 and left processes behind, ``goes_on`` says whether they now
@@ -113,18 +115,18 @@ async def start_program(keeper: socket.socket, goes_on: Callable[[], Awaitable[b
     """
     adopt_orphans()  # of the keeper, should it be killed; process 1 of a container has them anyway
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
-    reader, writer = await asyncio.open_connection(sock=keeper)
+    reader, writer = await asyncio.open_connection(sock=supervisor)
     writer.write(bytes([START]))
     said, *numbers = (await reader.readline()).split()
     if said == b"failed":
-        _ignore_keeper()
+        _ignore_supervisor()
         writer.close()
         number = int(numbers[0])
         raise OSError(number, os.strerror(number))
     return Program(reader, writer, goes_on)
 
 
-def _ignore_keeper() -> None:
+def _ignore_supervisor() -> None:
     """Handle its end no more: Python warns of a signal that comes while a loop is being closed."""
     asyncio.get_running_loop().remove_signal_handler(signal.SIGCHLD)
 

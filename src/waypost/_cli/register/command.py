@@ -27,7 +27,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import log_events, log_warnings, run
 from waypost._cli.options import Word, address_option, duration, json_option, pair
 from waypost._cli.register import child
-from waypost._cli.register.supervisor import fork_keeper
+from waypost._cli.register.supervisor import fork_supervisor
 from waypost._cli.terminal import visible, warn
 from waypost._client.check import complete_checks
 from waypost._protocol.host_port import join_host_port
@@ -216,7 +216,7 @@ class _Provider:
         self._signals: asyncio.Queue[int] = asyncio.Queue()
         self._registration: waypost.Registration | None = None
         self._command: tuple[str, ...] = ()
-        self._keeper: socket.socket | None = None
+        self._supervisor: socket.socket | None = None
         self._program: child.Program | None = None
         self._has_served = False
         self._linger_s = 0.0
@@ -228,7 +228,9 @@ class _Provider:
     ) -> None:
         """Have a program to run; to be called before there is an event loop."""
         self._command = command
-        self._keeper = fork_keeper(command, {"WAYPOST": server, "WAYPOST_SERVICE": self._name})
+        self._supervisor = fork_supervisor(
+            command, {"WAYPOST": server, "WAYPOST_SERVICE": self._name}
+        )
         self._linger_s = linger_s
         self._is_json = output.is_json_chosen()
         if stop_signal is not None:
@@ -237,17 +239,17 @@ class _Provider:
     async def run(self, server: str) -> int:
         """Run until it is over; returns the exit code."""
         ends = {signal.SIGTERM, signal.SIGINT, self._stop_signal or signal.SIGTERM}
-        if self._keeper is None and hasattr(signal, "SIGHUP"):
+        if self._supervisor is None and hasattr(signal, "SIGHUP"):
             ends.add(signal.SIGHUP)
         for number in ends:
             _queue_signal(number, self._signals)
         async with waypost.connect(server) as registry:
             # Nothing awaits this: what is out of bounds is raised before anything is started.
             registry.register(self._name, **self._details)
-            if self._keeper is None:
+            if self._supervisor is None:
                 return await self._run(registry)
             try:
-                self._program = await child.start_program(self._keeper, self._is_replaced)
+                self._program = await child.start_program(self._supervisor, self._is_replaced)
             except FileNotFoundError:
                 warn(f"cannot run {self._command[0]!r}: no such command: check its name and $PATH")
                 return child.NOT_FOUND

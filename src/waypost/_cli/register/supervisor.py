@@ -36,7 +36,7 @@ _SET_NAME: Final = 15
 _SET_SUBREAPER: Final = 36
 
 
-def fork_keeper(command: Sequence[str], env: Mapping[str, str]) -> socket.socket:
+def fork_supervisor(command: Sequence[str], env: Mapping[str, str]) -> socket.socket:
     """Fork the keeper of a program that is not started yet; returns the wrapper's side.
 
     To be called while this process has no other thread.
@@ -46,7 +46,7 @@ def fork_keeper(command: Sequence[str], env: Mapping[str, str]) -> socket.socket
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     if os.fork() == 0:
         ours.close()
-        _keep(_Keeper(theirs, command, env, mask))
+        _supervise(_Supervisor(theirs, command, env, mask))
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     theirs.close()
     return ours
@@ -67,17 +67,17 @@ def kill_children() -> None:
                 os.waitpid(pid, 0)
 
 
-def _keep(keeper: "_Keeper") -> NoReturn:
+def _supervise(supervisor: "_Supervisor") -> NoReturn:
     """Be the keeper, and end without what the wrapper would do at its end."""
     try:
-        keeper.run()
+        supervisor.run()
     except BaseException:  # noqa: BLE001  (nothing may go on into the wrapper's code)
         traceback.print_exc()
     finally:
         os._exit(0)
 
 
-class _Keeper:
+class _Supervisor:
     def __init__(
         self,
         wrapper: socket.socket,
@@ -98,7 +98,7 @@ class _Keeper:
     def run(self) -> None:
         """Keep the program until nothing of it is left."""
         adopt_orphans()
-        _prctl(_SET_NAME, b"waypost-keeper")
+        _prctl(_SET_NAME, b"waypost-superv")
         woken, waking = socket.socketpair()
         waking.setblocking(False)
         signal.set_wakeup_fd(waking.fileno(), warn_on_full_buffer=False)
