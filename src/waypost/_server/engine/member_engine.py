@@ -19,7 +19,7 @@ from waypost._server.engine.disk_thread import DiskThread
 from waypost._server.engine.external_log import ExternalLog, ExternalLogs
 from waypost._server.engine.member_time import Alarm, MemberTime
 from waypost._server.engine.state_snapshots import OwnSnapshots, Storage
-from waypost._server.registry.diagnostics.consensus_trace import AgreementTrace
+from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
 from waypost._server.registry.engine import EngineStatus, Sink
 from waypost._server.registry.peer_interfaces import LogPeers
 from waypost._server.registry.writes.errors import refusal, unapplied
@@ -57,7 +57,7 @@ class MemberEngine:
         self._member = member
         self._me = me
         self._name = name
-        self.trace = AgreementTrace(me, name)
+        self.trace = ConsensusTrace(me, name)
         self._storage = storage
         self._sink = sink
         self._on_fatal = on_fatal

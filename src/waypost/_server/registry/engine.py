@@ -15,7 +15,7 @@ import msgspec
 
 from waypost._consensus.epochs.step import MemberStatus
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.diagnostics.consensus_trace import AgreementTrace
+from waypost._server.registry.diagnostics.consensus_trace import ConsensusTrace
 from waypost.errors import WaypostError
 
 
@@ -127,7 +127,7 @@ class Engine(OrderedLog, Protocol):
     def member_status(self) -> MemberStatus: ...
 
     @property
-    def trace(self) -> AgreementTrace: ...
+    def trace(self) -> ConsensusTrace: ...
 
     @property
     def syncs(self) -> tuple[int, float]:

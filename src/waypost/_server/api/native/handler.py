@@ -367,19 +367,19 @@ class RequestHandler:
 
     async def _inspect(self, ask: wire.Inspect) -> bytes:
         ask = replace(ask, service=ask.service and validate_service(ask.service))
-        insight = self._registry.insight
+        diagnostics = self._registry.diagnostics
         match ask.what:
             case "history":
-                return encode_history(await insight.history(ask))
+                return encode_history(await diagnostics.history(ask))
             case "at":
                 return msgspec.json.encode(
-                    await insight.service_at(validate_service(ask.service), ask.time_ms)
+                    await diagnostics.service_at(validate_service(ask.service), ask.time_ms)
                 )
             case "services":
                 return msgspec.json.encode(await self._reads.at_site(ask.site).list_from())
             case "overview":
                 return msgspec.json.encode(
-                    await insight.overview(self._registry.status(), ask.limit)
+                    await diagnostics.overview(self._registry.status(), ask.limit)
                 )
 
     def _load(self, frame_id: int, load: LoadReport) -> None:

@@ -122,7 +122,7 @@ async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
     query, registry = conditions_of(call, "any"), call.registry
     limit, name = call.query.number("limit", 50), call.query.one("name")
     return json_response(
-        await registry.insight.overview(
+        await registry.diagnostics.overview(
             registry.status(), limit, name, None if query == Query("any") else query
         )
     )
@@ -138,12 +138,12 @@ async def history(call: Call, body: None) -> Response:  # noqa: ARG001
         query.number("before"),
         query.number("limit", 20),
     )
-    return json_response(await call.registry.insight.history(ask))
+    return json_response(await call.registry.diagnostics.history(ask))
 
 
 async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
     at_ms, query = _moment(call, "at", NOW_MS), conditions_of(call, "resolvable")
-    past = await call.registry.insight.service_at(call.service, at_ms)
+    past = await call.registry.diagnostics.service_at(call.service, at_ms)
     return json_response(
         PastInstances([*map(instance_view, select(past.records, query))], past.uncertain)
     )
@@ -154,16 +154,16 @@ def _moment(call: Call, name: str, default_ms: int) -> int:
     return read_moment(name, text, datetime.now(UTC)) if text else default_ms
 
 
-async def agreement(call: Call, body: None) -> Response:  # noqa: ARG001
-    return json_response(await call.registry.insight.agreement())
+async def consensus(call: Call, body: None) -> Response:  # noqa: ARG001
+    return json_response(await call.registry.diagnostics.consensus())
 
 
 async def graph(call: Call, body: None) -> Response:  # noqa: ARG001
-    return json_response(await call.registry.insight.graph())
+    return json_response(await call.registry.diagnostics.graph())
 
 
 async def calls(call: Call, body: None) -> Response:  # noqa: ARG001
-    return json_response(await call.registry.insight.calls(call.service))
+    return json_response(await call.registry.diagnostics.calls(call.service))
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:

@@ -34,7 +34,7 @@ from waypost._server.api.rest.call import Handler
 from waypost._server.api.rest.metrics import CONTENT_TYPE
 from waypost._server.api.rest.openapi import Operation, Parameter
 from waypost._server.catalog.instances import INCARNATION_MAX
-from waypost._server.registry.diagnostics.overview import Agreement, Graph, SampledCalls
+from waypost._server.registry.diagnostics.overview import ConsensusReport, Graph, SampledCalls
 
 SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
@@ -108,7 +108,9 @@ _OF_THE_CONSOLE: Final = (
         _HEALTH,
         *_CONDITIONS,
     ),
-    _read("/api/v1/agreement", console.agreement, "The latest elections and writes", Agreement),
+    _read(
+        "/api/v1/consensus", console.consensus, "The latest elections and writes", ConsensusReport
+    ),
     _read("/api/v1/graph", console.graph, "Who watches whom", Graph),
     _read("/api/v1/calls/{service}", console.calls, "How consumers have chosen", SampledCalls),
     _read("/api/v1/identities", console.identities, "Who may do what", console.IdentitiesResponse),

@@ -19,7 +19,7 @@ SYNC_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0
 EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "write"]
 
 
-class AgreementEvent(msgspec.Struct, omit_defaults=True):
+class ConsensusEvent(msgspec.Struct, omit_defaults=True):
     """Something that a node has done."""
 
     time_ms: float
@@ -40,12 +40,12 @@ class AgreementEvent(msgspec.Struct, omit_defaults=True):
     """The same in every answer."""
 
 
-class AgreementTrace:
+class ConsensusTrace:
     def __init__(self, nid: int, name: str) -> None:
         self._nid, self._name = nid, name
-        self.events: deque[AgreementEvent] = deque(maxlen=60)
-        self.writes: deque[AgreementEvent] = deque(maxlen=60)
-        self.following: AgreementEvent | None = None
+        self.events: deque[ConsensusEvent] = deque(maxlen=60)
+        self.writes: deque[ConsensusEvent] = deque(maxlen=60)
+        self.following: ConsensusEvent | None = None
         """The write that is on its way."""
         self.elections = 0
         self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
@@ -83,12 +83,12 @@ class AgreementTrace:
         """The leader writes an entry."""
         now_ms = monotonic() * 1000
         if not self.writes or now_ms - self.writes[-1].time_ms > SAMPLE_S * 1000:
-            self.following = AgreementEvent(
+            self.following = ConsensusEvent(
                 now_ms, self._name, "write", status.ballot.round, index=index
             )
             self.writes.append(self.following)
 
-    def progressed(self, write: AgreementEvent, status: MemberStatus) -> None:
+    def progressed(self, write: ConsensusEvent, status: MemberStatus) -> None:
         after_ms, members = round(monotonic() * 1000 - write.time_ms, 2), status.epoch.members
         for nid, index in (*status.matches, (self._nid, status.durable)):
             if index >= write.index and nid in members:
@@ -102,7 +102,7 @@ class AgreementTrace:
 
     def _note(self, status: MemberStatus, kind: EventKind, nid: int = 0, number: int = 0) -> None:
         other = status.epoch.members[nid].name if nid in status.epoch.members else ""
-        event = AgreementEvent(
+        event = ConsensusEvent(
             monotonic() * 1000, self._name, kind, number or status.ballot.round, other
         )
         last = self.events[-1] if self.events else None

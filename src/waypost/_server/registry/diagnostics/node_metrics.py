@@ -30,7 +30,7 @@ def metrics_of(node: Node) -> list[Metric]:
         ({"kind": kind}, float(n)) for kind, n in node.admission.shed.items()
     ]
     return [
-        *_of_agreement(node),
+        *_consensus_metrics(node),
         *_of_process(),
         _counter("leases_expired_total", "Sessions that this node has ended.", node.leases_expired),
         _gauge("revision", "Log index of the state served.", status.revision),
@@ -93,7 +93,7 @@ def metrics_of_services(worst_first: list[ServiceHealth]) -> list[Metric]:
     ]
 
 
-def _of_agreement(node: Node) -> list[Metric]:
+def _consensus_metrics(node: Node) -> list[Metric]:
     status, trace = node.engine.member_status, node.engine.trace
     voters, count = (
         [each for each in (node.peers.members() if node.peers else ()) if each.votes],

@@ -7,7 +7,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from waypost._server.registry.diagnostics.consensus_trace import AgreementEvent
+from waypost._server.registry.diagnostics.consensus_trace import ConsensusEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
 from waypost._server.registry.node import Node
 from waypost.errors import WaypostError
@@ -27,7 +27,7 @@ class NodeReport(msgspec.Struct, omit_defaults=True):
     clock_ms: float
     missing: list[str] = []
     """See ``Consumers.missing``."""
-    events: list[AgreementEvent] = []
+    events: list[ConsensusEvent] = []
     dependencies: list[Dependency] = []
     calls: list[SampledCall] = []
 

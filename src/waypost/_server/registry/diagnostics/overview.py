@@ -18,7 +18,7 @@ from waypost._protocol.queries import select
 from waypost._server.registry.auth.principals import PRINCIPAL, require_request
 from waypost._server.registry.chunking import in_pieces
 from waypost._server.registry.diagnostics import history as past
-from waypost._server.registry.diagnostics.consensus_trace import AgreementEvent
+from waypost._server.registry.diagnostics.consensus_trace import ConsensusEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
 from waypost._server.registry.diagnostics.node_reports import NodeReport, gather_reports
 from waypost._server.registry.node import Node
@@ -28,11 +28,11 @@ from waypost.model import Query, Revision
 _SILENT_MS: Final = 1_000
 
 
-class Agreement(msgspec.Struct, frozen=True):
+class ConsensusReport(msgspec.Struct, frozen=True):
     """The latest elections, and a sample of the latest writes, in order of time."""
 
     members: list[MemberHealth]
-    events: list[AgreementEvent]
+    events: list[ConsensusEvent]
 
 
 class Graph(msgspec.Struct, frozen=True):
@@ -53,7 +53,7 @@ def _may_operate(service: str) -> bool:
     return principal is None or not principal.is_limited or principal.may_operate(service)
 
 
-class Insight:
+class Diagnostics:
     def __init__(self, node: Node, visible: Callable[[], ReadView]) -> None:
         """``visible`` returns the view of the current task's principal."""
         self._node = node
@@ -148,11 +148,13 @@ class Insight:
                 )
         return members
 
-    async def agreement(self) -> Agreement:
+    async def consensus(self) -> ConsensusReport:
         require_request(wire.CLUSTER, "see how the members agree")
         reports = await gather_reports(self._node, "agreement")
         events = [event for report in reports for event in report.events]
-        return Agreement(self._members(reports), sorted(events, key=lambda event: event.time_ms))
+        return ConsensusReport(
+            self._members(reports), sorted(events, key=lambda event: event.time_ms)
+        )
 
     async def graph(self) -> Graph:
         """Like who has changed a service, who watches it is for those who may operate it."""

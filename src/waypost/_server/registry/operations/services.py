@@ -48,7 +48,7 @@ from waypost._server.registry.auth.principals import (
 )
 from waypost._server.registry.diagnostics.node_metrics import metrics_of, metrics_of_services
 from waypost._server.registry.diagnostics.node_reports import missing_services
-from waypost._server.registry.diagnostics.overview import Insight
+from waypost._server.registry.diagnostics.overview import Diagnostics
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.checks import CheckOperations
@@ -117,7 +117,7 @@ class NodeRegistry:
         self.report_check = checks.report_check
         self.put_node, self.drop_node = checks.put_node, checks.drop_node
         self.keys = KeyOperations(node, self.write, self._visible)
-        self.insight = Insight(node, self._visible)
+        self.diagnostics = Diagnostics(node, self._visible)
 
     def view(self, principal: Principal | None) -> ReadView:
         """Return this site as a principal may see it. None means that no grants apply."""
@@ -378,7 +378,7 @@ class NodeRegistry:
 
     async def service_metrics(self) -> list[Metric]:
         return metrics_of_services(
-            await self.insight.worst_first(set(missing_services(self._node)))
+            await self.diagnostics.worst_first(set(missing_services(self._node)))
         )
 
     def count_also(self, metrics: Callable[[], list[Metric]]) -> None:

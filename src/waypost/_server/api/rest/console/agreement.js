@@ -25,7 +25,7 @@ export async function show(_, { status, quorum }) {
       ),
     ];
   }
-  const { members, events } = await get("agreement");
+  const { members, events } = await get("consensus");
   const all = remember(events);
   const shown = replay ? replay.steps.slice(0, replay.at + 1) : all;
   const cluster = {
