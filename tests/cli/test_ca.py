@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.cli.programs import World
 
 from waypost._server.app import ServerThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
 

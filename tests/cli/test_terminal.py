@@ -23,7 +23,7 @@ from waypost._protocol import wire
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, CheckState
 from waypost._server.transport import peer_frames
-from waypost._server.transport.peer_frames import GENESIS, PEER_VERSION, Genesis
+from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest
 from waypost.model import Instance, Record
 
 NASTY = "\x1b]0;owned\x07\r\x08\x9b2J\nhealth  passing\x85\u2028\u202egnissap\u2066\x7f"
@@ -96,11 +96,11 @@ def test_a_record_of_the_log_never_begins_a_second_line(text: str, error: str) -
 def test_a_stranger_who_asks_for_the_cluster_writes_no_line_of_his_own_into_the_log(
     world: World,
 ) -> None:
-    asks = Genesis(PEER_VERSION, 5, NASTY, "nowhere", [])
+    asks = BootstrapRequest(PEER_VERSION, 5, NASTY, "nowhere", [])
     with world.serving("--data-dir", str(world.directory / "data")) as running:
         host, port = running.native.rsplit(":", 1)
         with socket.create_connection((host, int(port))) as unauthenticated:
-            unauthenticated.sendall(encode_frame(GENESIS, 1, peer_frames.encode(asks)))
+            unauthenticated.sendall(encode_frame(BOOTSTRAP, 1, peer_frames.encode(asks)))
             running.wait_for_error("asks for its cluster\n")
         log = running.stop().err
 

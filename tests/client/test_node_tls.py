@@ -19,7 +19,7 @@ from waypost._protocol.certificates import node_certificate, registry_key
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.identities import token_of
 from waypost._server.app import Server
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
 from waypost._server.pki.operator_token import operator_token

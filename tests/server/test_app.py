@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from waypost._server.app import Server
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTPS_PORT, ServerConfig
 from waypost._server.listeners import DnsListener
 

@@ -17,8 +17,8 @@ import msgspec
 from waypost._protocol.host_port import join_host_port, split_host_port
 from waypost._protocol.ip import is_loopback
 from waypost._server.api.native.server import NativeServer
-from waypost._server.cluster.bootstrap import open_node
 from waypost._server.cluster.first_secret import open_keys
+from waypost._server.cluster.startup import open_node
 from waypost._server.config import ServerConfig
 from waypost._server.listeners import (
     HttpListener,

@@ -7,7 +7,7 @@ import msgspec
 
 from waypost._protocol.ip import is_loopback
 from waypost._server.api.dns.settings import DnsSettings
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.settings import KEYS_BYTES_MAX
 

@@ -8,7 +8,7 @@ from typing import Any
 import httpx2
 
 from waypost._server.app import Server
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.model import Health, Instance

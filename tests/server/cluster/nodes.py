@@ -9,7 +9,7 @@ from pathlib import Path
 from waypost._cli.demo.ports import free_ports
 from waypost._protocol.wire import ClusterAsk, ClusterState
 from waypost._server.app import Server
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost.errors import Unavailable
 from waypost.model import Instance

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 
 from waypost._protocol.wire import Resolve
-from waypost._server.cluster.bootstrap import NodeConfig, open_node
 from waypost._server.cluster.inspection import inspect_directory
+from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import CorruptData
 from waypost.model import Instance

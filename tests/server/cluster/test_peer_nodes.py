@@ -13,8 +13,8 @@ from waypost._cli.demo.ports import free_ports
 from waypost._consensus.core.settings import Settings
 from waypost._protocol.wire import ClusterAsk, Resolve
 from waypost._server.app import Server
-from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.views.unfiltered import LocalView

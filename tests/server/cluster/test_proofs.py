@@ -14,12 +14,12 @@ from waypost._server.pki.cluster_secret import draw_cluster_secret, read_cluster
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
-    GENESIS,
-    GENESIS_TOLD,
+    BOOTSTRAP,
+    BOOTSTRAP_RESPONSE,
     PEER_HELLO,
     PEER_VERSION,
     PEER_WELCOME,
-    Genesis,
+    BootstrapRequest,
     PeerHello,
 )
 
@@ -60,8 +60,8 @@ async def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_s
         await world.register("a", "before")
         node = world.up["a"].node
         assert node.peers is not None
-        genesis = Genesis(PEER_VERSION, 5, "x", "127.0.0.1:9", [])
-        found = await send_first_frame(world.line["a"], GENESIS, peer_frames.encode(genesis))
+        request = BootstrapRequest(PEER_VERSION, 5, "x", "127.0.0.1:9", [])
+        found = await send_first_frame(world.line["a"], BOOTSTRAP, peer_frames.encode(request))
         hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), 5, "x", 1, "")
         welcome = await send_first_frame(world.line["a"], PEER_HELLO, peer_frames.encode(hello))
 
@@ -70,7 +70,7 @@ async def test_a_stranger_learns_nothing_and_speaks_for_nobody_once_there_is_a_s
                 assert kind == wire.FAULT
                 assert "--secret-file" in wire.decode_fault(body).message
         else:
-            assert (found[0], welcome[0]) == (GENESIS_TOLD, PEER_WELCOME)
+            assert (found[0], welcome[0]) == (BOOTSTRAP_RESPONSE, PEER_WELCOME)
         await world.register("b", "after")
 
 

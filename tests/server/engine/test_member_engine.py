@@ -9,7 +9,7 @@ import pytest
 
 from simulator.simdisk import SimDisk
 from waypost._protocol.wire import Resolve
-from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry

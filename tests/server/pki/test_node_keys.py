@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from waypost._server.cluster.bootstrap import NodeConfig
 from waypost._server.cluster.first_secret import open_keys
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys, proof_of
 from waypost.errors import Invalid

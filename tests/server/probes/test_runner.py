@@ -12,7 +12,7 @@ from tests.server.api.rest.world import until
 from tests.server.probes.servers import hangs, ok, target
 
 from waypost._protocol.health_checks import Check, CheckState
-from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.probes.probe import Probes
 from waypost._server.probes.runner import CheckRunner
 from waypost._server.registry.node import Node

@@ -16,7 +16,7 @@ from waypost._protocol.identities import Grants, Identity
 from waypost._protocol.wire import Resolve
 from waypost._server.catalog.rows import Records, pack
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads import catalog_reader

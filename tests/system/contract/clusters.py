@@ -21,7 +21,7 @@ from waypost._client.connect import Connector, connect
 from waypost._consensus.core.settings import Settings
 from waypost._protocol.wire import NodeStatus, Resolve
 from waypost._server.app import Server, new_event_loop
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.external_log import EtcdEpoch
 from waypost._server.engine.member_engine import MemberEngine

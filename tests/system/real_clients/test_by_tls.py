@@ -18,7 +18,7 @@ from tests.system.real_clients.prometheus.program import Prometheus
 from tests.system.real_clients.xds.providers import Provider
 from waypost._server.api.xds.server import SERVICE
 from waypost._server.app import ServerThread
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 
 

@@ -6,7 +6,7 @@ import pytest
 from tests.server.api.mounted import Mounted, mounted
 
 from waypost._server.app import Server
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 
 
 @pytest.fixture

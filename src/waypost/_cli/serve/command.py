@@ -42,7 +42,7 @@ from waypost._cli.serve.sync import SYNC_OPTIONS, OwnedSync, take_syncs
 from waypost._cli.terminal import warn
 from waypost._protocol.host_port import join_host_port
 from waypost._server.app import Server, new_event_loop
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import HTTP_PORT, NATIVE_PORT, ServerConfig
 from waypost._server.transport.fd_limits import raise_files_max
 from waypost.errors import WaypostError

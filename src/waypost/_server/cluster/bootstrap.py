@@ -1,421 +1,327 @@
-"""Opens a node: recovers its data directory, and chooses its log.
+"""How a new node finds its cluster, or founds it together with its peers.
 
-The data directory decides whose data it holds.  Its identity (cluster, node id and name) is written
-once, and a node with another name is refused.  If the directory has no cluster yet, the node first
-finds one or founds one with its peers (``founding``).
+The nodes of an initial cluster (``--cluster``) ask each other whether they have a cluster.  Once
+the node with the lowest name has heard from every other one, and none of them has a cluster, it
+founds one: it makes the first epoch, with the node ids that it has heard.  It stores the epoch
+before it tells the others, and they store it before they begin.  A node that is told of a cluster
+without its own node id follows that cluster as a learner.  This happens if the node came late or
+its disk was wiped.
+
+Invariants: node ids are drawn with the data directory, so a node whose disk was wiped is a new
+node, and never speaks for the promises of the old one.  An initial cluster founds only one cluster:
+only one of its nodes may do so, and only if *every* node says that it has none.
+
+Meanwhile, the native port answers other nodes that ask, and tells clients to wait.
 """
 
+import asyncio
 import contextlib
 import logging
 import secrets
-import time
 from collections.abc import Callable
-from functools import partial
-from typing import Final
+from typing import Final, TypeVar, cast
 
 import msgspec
 
-from waypost._client.rng import draw
-from waypost._consensus.core.contract import Boot, Core
-from waypost._consensus.core.epoch import Epoch, Peer
-from waypost._consensus.core.paxos import PaxosCore
-from waypost._consensus.core.raft import RaftCore
-from waypost._consensus.core.replicated import ReplicatedCore
-from waypost._consensus.core.settings import LAN, Settings
-from waypost._consensus.core.solo import SoloCore
-from waypost._consensus.epochs.member import Member
-from waypost._consensus.storage.disk import Disk, RealDisk
-from waypost._consensus.storage.snapshots import SnapshotStore
-from waypost._consensus.storage.wal import Wal
-from waypost._protocol.connection_string import ConnectionString
-from waypost._protocol.member_names import validate_member_name
-from waypost._server.catalog.snapshot_format import load
-from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.directory_identity import (
-    DirectoryIdentity,
-    draw_nid,
-    read_identity,
-    write_identity,
+from waypost._client.connection import error_of
+from waypost._client.node_tls import connect_to_node
+from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoch
+from waypost._protocol import wire
+from waypost._protocol.addresses import Address
+from waypost._protocol.frames import GREETING_BYTES_MAX, FrameReader, encode_frame
+from waypost._protocol.host_port import split_host_port
+from waypost._server.pki.node_keys import NodeKeys, proof_of, require_secret
+from waypost._server.transport import peer_frames
+from waypost._server.transport.peer_frames import (
+    BOOTSTRAP,
+    BOOTSTRAP_RESPONSE,
+    INVITED,
+    PEER_VERSION,
+    Admitted,
+    BootstrapRequest,
+    BootstrapResponse,
+    Invited,
 )
-from waypost._server.cluster.founding import FoundCluster, NewNode, find_cluster
-from waypost._server.cluster.peer_nodes import Cluster
-from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
-from waypost._server.engine.etcd.log_setup import find_epoch
-from waypost._server.engine.etcd.preflight import require_private
-from waypost._server.engine.member_engine import MemberEngine
-from waypost._server.engine.member_time import MemberTime
-from waypost._server.engine.state_snapshots import Storage
-from waypost._server.interop.etcd.client import EtcdClient
-from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.registry.node import Node
-from waypost._server.registry.settings import NodeSettings
-from waypost._server.transport.peer_frames import PEER_VERSION, PeerHello
 from waypost._server.transport.port import NativePort
-from waypost.errors import Invalid
+from waypost.errors import ProtocolViolation, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.cluster")
 
-ALONE: Final = "local"
-ETCD: Final = "etcd"
-_NID_IN_MEMORY: Final = 1
-REPLICATED: Final[dict[str, type[ReplicatedCore]]] = {"raft": RaftCore, "paxos": PaxosCore}
+RETRY_S: Final = 0.2
+ASK_TIMEOUT_S: Final = 1.0
+_LOG_EVERY_S: Final = 5.0
+_T = TypeVar("_T")
 
 
-class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """How a node is started."""
+class NewNode(msgspec.Struct, frozen=True, kw_only=True):
+    """The node that is looking for its cluster."""
 
-    name: str = "local"
-    data_dir: str = ""
-    """Where its log and its snapshots are; with an empty name everything stays in memory."""
-    accept_data_loss: bool = False
-    """Start from a damaged log without the entries that cannot be read."""
-    secret_file: str = ""
-    """Has the cluster's secret; a data directory keeps it from then on."""
-    must_be_secured: bool = False
-    """Serve nobody unless the registry asks everybody for a token.  A new one does so from the
-    first entry of its log."""
-    address: str = ""
-    """Where peers reach its native port; empty for a node without peers."""
-    initial_cluster: dict[str, str] = {}
-    """The initial cluster: the address of each node, by name (``--cluster``)."""
+    name: str
+    nid: int
+    address: str
+    members: dict[str, str]
+    """The initial cluster: the address of each node, by name; may be empty."""
     seeds: tuple[str, ...] = ()
-    """Nodes of the cluster to join (``--join``)."""
-    invite: ConnectionString | None = None
-    """With it, the node gets the secret of the cluster that it joins."""
-    follows_only: bool = False
-    """Join as a learner, without a vote, until ``waypost cluster add``."""
+    """Addresses of nodes of the cluster to join (``--join``)."""
     engine: str = "raft"
-    """The engine of a cluster that is founded now."""
-    settings: Settings = LAN
-    etcd: EtcdSettings = EtcdSettings(endpoints=())
-    """How to reach an etcd; with endpoints, the node keeps everything there.
-
-    A member of a cluster has none here: it learns them when the cluster moves to an etcd."""
 
 
-async def open_node(
-    config: NodeConfig,
-    node_settings: NodeSettings | None = None,
-    *,
-    disk: Disk | None = None,
-    port: NativePort | None = None,
-    clock: Callable[[], int] = time.monotonic_ns,
-    on_fatal: Callable[[BaseException], None],
-) -> Node:
-    """Recover what the data directory holds, and take part in its cluster.
+class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster that a node belongs to from now on."""
 
-    ``disk`` replaces the data directory, for example by a simulated disk in a test.  The node finds
-    its cluster through ``port``, before any door opens.
+    cluster: str
+    epoch: Epoch
+    released: bool
+    addresses: dict[int, str] = {}
+    """The addresses of other nodes, as far as the node that answered knows them."""
+    is_initial_member: bool
+    """Whether this is the first epoch and this node is a member, so that it may start right
+    away."""
 
-    Raises ``CorruptData`` for damage that this node cannot repair, and ``Invalid`` for a
-    configuration that contradicts itself or the data directory.
+
+Commit = Callable[[BootstrapResult], None]
+"""Stores what was found; it is durable when this returns."""
+
+
+async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> BootstrapResult:
+    """Find or found the cluster of ``node``; returns once this is stored.
+
+    Until the doors take over ``port``, other nodes are answered there.
     """
-    _validate(config)
-    keys = None if port is None else port.keys
-    data_dir = "" if config.etcd.endpoints else config.data_dir
-    settings = msgspec.structs.replace(node_settings or NodeSettings(), data_dir=data_dir)
-    new_node = partial(Node, config.name, settings=settings, clock=clock, keys=keys)
-    if config.etcd.endpoints:
-        return await _open_over_etcd(config, clock, on_fatal, new_node)
-    shut: Callable[[], None] = _nothing
-    if disk is None and config.data_dir:
-        real = RealDisk(config.data_dir)
-        disk, shut = real, real.shut
-    if disk is None:
-        node = new_node(secrets.token_hex(8), Catalog())
-        secured = config.must_be_secured
-        engine = engine_in_memory(node, on_fatal)
-        node.start(engine, waits_until_secured=secured, founds_secured=secured)
-        return node
+    search = _ClusterSearch(node, commit, port.keys)
+    loop = asyncio.get_running_loop()
+    port.enter(lambda: _BootstrapPeer(search))
+    others = [at for name, at in node.members.items() if name != node.name]
+    askers = [loop.create_task(search.keep_asking(at)) for at in (*others, *node.seeds)]
+    reporter = loop.create_task(search.keep_logging())
     try:
-        identity = await _identity(config, disk, port)
-        return _open(config, identity, disk, shut, clock, on_fatal, new_node)
-    except BaseException:
-        shut()
-        raise
+        return await search.found
+    finally:
+        for task in (*askers, reporter):
+            task.cancel()
+        await asyncio.gather(*askers, reporter, return_exceptions=True)
 
 
-async def _open_over_etcd(
-    config: NodeConfig,
-    clock: Callable[[], int],
-    on_fatal: Callable[[BaseException], None],
-    new_node: Callable[[str, Catalog], Node],
-) -> Node:
-    """Find or found the registry in an etcd, and take part in it without a disk."""
-    etcd = config.etcd
-    if config.must_be_secured:
-        await require_private(etcd, "start this node with --insecure")
-    with contextlib.closing(EtcdClient(etcd)) as client:
-        cluster, epoch = await find_epoch(
-            client, etcd.prefix, config.name, accept_restored=config.accept_data_loss
+class _ClusterSearch:
+    """What one node has heard from the others so far."""
+
+    def __init__(self, node: NewNode, commit: Commit, keys: NodeKeys) -> None:
+        self.node = node
+        self.keys = keys
+        self.found: asyncio.Future[BootstrapResult] = asyncio.get_running_loop().create_future()
+        self._commit = commit
+        self._without_cluster: dict[str, tuple[int, bytes]] = {}
+        """The other nodes that have no cluster either, with their node ids and keys."""
+        self._problems: dict[str, str] = {}
+
+    @property
+    def question(self) -> bytes:
+        """The frame that asks another node for its cluster."""
+        node = self.node
+        names = sorted(node.members)
+        request = BootstrapRequest(PEER_VERSION, node.nid, node.name, node.address, names)
+        return encode_frame(BOOTSTRAP, 1, peer_frames.encode(request))
+
+    async def keep_asking(self, address: str) -> None:
+        """Ask one other node until a cluster is found."""
+        while not self.found.done():
+            try:
+                async with asyncio.timeout(ASK_TIMEOUT_S):
+                    response, key = await ask(address, self.question, self.keys)
+                self._problems.pop(address, None)
+                self._take_response(response, key, address)
+            except (OSError, TimeoutError, ValueError, WaypostError) as error:
+                self._problems[address] = str(error) or "no answer"
+                self._without_cluster = {
+                    k: v for k, v in self._without_cluster.items() if self._at(k) != address
+                }
+            await asyncio.sleep(RETRY_S)
+
+    async def keep_logging(self) -> None:
+        """Log from time to time what the node is waiting for."""
+        while True:
+            await asyncio.sleep(_LOG_EVERY_S)
+            log.warning("%s", self.waiting)
+
+    @property
+    def waiting(self) -> str:
+        """What the node is waiting for, for people."""
+        missing = [name for name in self.node.members if name not in self._known_names]
+        who = ", ".join(missing) or ", ".join(self.node.seeds) or min(self.node.members)
+        why = "; ".join(f"{at}: {what}" for at, what in sorted(self._problems.items()))
+        return f"waiting for {who} to start" + (f" ({why})" if why else "")
+
+    @property
+    def _known_names(self) -> set[str]:
+        return {self.node.name, *self._without_cluster}
+
+    def _at(self, name: str) -> str:
+        return self.node.members.get(name, "")
+
+    def _take_response(self, response: BootstrapResponse, key: bytes, address: str) -> None:
+        if self.found.done():
+            return
+        if response.cluster:
+            self._join(response)
+        elif self.node.members:
+            if response.name != self.node.name and self._at(response.name) == address:
+                self._without_cluster[response.name] = response.nid, key
+                self._bootstrap_if_complete()
+            else:
+                self._problems[address] = f"it calls itself {response.name!r}: check the names"
+
+    def _join(self, response: BootstrapResponse) -> None:
+        epoch = decode_epoch(response.epoch)
+        is_initial_member = (
+            epoch.number == 1 and epoch.first == 1 and self.node.nid in epoch.members
         )
-    node = new_node(cluster, Catalog())
-    me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
-    external_logs = EtcdLogs(me, etcd, config.settings)
-    boot, moment = Boot(epoch=epoch), MemberTime(clock)
-    engine = _engine(
-        config, boot, me.nid, epoch.lineage, 0, None, node, moment, external_logs, on_fatal
-    )
-    try:
-        assert external_logs.present is not None
-        await external_logs.present.enter(engine)
-    except BaseException:
-        await engine.stop()
-        raise
-    engine.start()
-    external_logs.attach(engine)
-    node.start(
-        engine,
-        waits_until_secured=config.must_be_secured,
-        founds_secured=config.must_be_secured and not node.catalog.serial,
-    )
-    return node
-
-
-def _nothing() -> None:
-    """Do nothing."""
-
-
-def _validate(config: NodeConfig) -> None:
-    for name in (config.name, *config.initial_cluster):
-        validate_member_name(name)
-    if config.initial_cluster and config.name not in config.initial_cluster:
-        raise Invalid(
-            f"cluster: {config.name!r} is not among "
-            f"{', '.join(config.initial_cluster)}: name this node too",
-            field="cluster",
-        )
-    if (config.initial_cluster or config.seeds) and not config.data_dir:
-        raise Invalid(
-            "data directory: a member of a cluster needs one: name a directory",
-            field="data directory",
-        )
-
-
-def make_core(
-    me: int, epoch: Epoch, boot: Boot, *, may_lead_first: bool, now: int, settings: Settings
-) -> Core:
-    """Make the consensus core that an epoch asks for."""
-    if epoch.engine == ALONE:
-        return SoloCore(me, boot)
-    kind = REPLICATED.get(epoch.engine)
-    if kind is None:
-        raise Invalid(
-            f"engine: {epoch.engine!r} of epoch {epoch.number} is not known to this version: "
-            "upgrade this node",
-            field="engine",
-        )
-    return kind(
-        me,
-        epoch,
-        boot,
-        now=now,
-        may_lead_first=may_lead_first,
-        settings=settings,
-        draw=draw,
-    )
-
-
-def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> MemberEngine:
-    """Make and start the log of a node without a disk."""
-    lineage = int(node.cluster, 16)
-    boot = Boot(epoch=_alone(lineage, _NID_IN_MEMORY, node.name))
-    config = NodeConfig(name=node.name)
-    moment = MemberTime(node.clock)
-    engine = _engine(config, boot, _NID_IN_MEMORY, lineage, 0, None, node, moment, None, on_fatal)
-    engine.start()
-    return engine
-
-
-def _open(
-    config: NodeConfig,
-    identity: DirectoryIdentity,
-    disk: Disk,
-    shut: Callable[[], None],
-    clock: Callable[[], int],
-    on_fatal: Callable[[BaseException], None],
-    new_node: Callable[[str, Catalog], Node],
-) -> Node:
-    me, cluster_id = identity.nid, int(identity.cluster, 16)
-    snapshots = SnapshotStore(disk, cluster=cluster_id, node=me)
-    newest = snapshots.newest()
-    catalog = Catalog() if newest is None else load(newest.chunks)
-    wal, boot = Wal.open(
-        disk,
-        cluster=cluster_id,
-        node=me,
-        snap=None if newest is None else newest.snap,
-        snap_epoch=None if newest is None else newest.epoch,
-        has_peers=identity.has_peers,
-        accept_data_loss=config.accept_data_loss,
-    )
-    for note in (*snapshots.notes, *wal.notes):
-        log.warning("recovery: %s", note)
-    storage = Storage(wal, snapshots, shut)
-    try:
-        _note_peers(disk, identity, boot)
-        # A forced epoch has another lineage than the cluster's first one.  This also holds for a
-        # node that was only told of it and has no data yet.
-        epoch = boot.epoch or boot.left
-        begun = epoch or identity.epoch
-        lineage = cluster_id if begun is None else begun.lineage
-        # Clients recognise the data by it, and drop the revisions that they saw of the old data.
-        known_as = f"{lineage:016x}"
-        node = new_node(known_as, catalog)
-        applied = boot.snap.index
-        moment = MemberTime(clock)
-        taking_part = Participant(me, node, identity.cluster, config.address, has_disk=True)
-        external_logs = EtcdLogs(taking_part, config.etcd, config.settings)
-        engine = _engine(
-            config, boot, me, lineage, applied, storage, node, moment, external_logs, on_fatal
-        )
-    except BaseException:
-        storage.close()
-        raise
-    hello = PeerHello(
-        PEER_VERSION,
-        identity.cluster,
-        lineage,
-        me,
-        config.name,
-        secrets.randbits(63),
-        config.address,
-    )
-    addresses = identity.addresses
-    cluster = Cluster(hello, node, engine, snapshots, addresses, clock=clock, draw=draw)
-    cluster.membership.external_logs = external_logs
-    if epoch is None and identity.epoch is not None:
-        engine.begin_epoch(identity.epoch)
-    engine.start()
-    external_logs.attach(engine)
-    node.start(
-        engine,
-        waits_until_secured=config.must_be_secured or identity.founds_secured,
-        founds_secured=identity.founds_secured,
-    )
-    if (config.initial_cluster or config.seeds) and not config.follows_only:
-        cluster.join()
-    return node
-
-
-def _engine(
-    config: NodeConfig,
-    boot: Boot,
-    me: int,
-    lineage: int,
-    applied: int,
-    storage: Storage | None,
-    node: Node,
-    moment: MemberTime,
-    external_logs: EtcdLogs | None,
-    on_fatal: Callable[[BaseException], None],
-) -> MemberEngine:
-    settings = config.settings
-
-    def make(epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
-        if epoch.engine == ETCD and external_logs is not None:
-            return external_logs.make(epoch, boot, moment.now)
-        return make_core(
-            me, epoch, boot, may_lead_first=may_lead_first, now=moment.now, settings=settings
-        )
-
-    member = Member(
-        me,
-        boot,
-        lineage=lineage,
-        applied=applied,
-        now=moment.now,
-        make_core=make,
-        draw=draw,
-        settings=settings,
-    )
-    return MemberEngine(
-        member,
-        me=me,
-        name=config.name,
-        applied=applied,
-        storage=storage,
-        sink=node,
-        on_fatal=on_fatal,
-        time_of_member=moment,
-        external_logs=external_logs,
-    )
-
-
-# The identity of the data directory
-
-
-async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> DirectoryIdentity:
-    """Return whose data this directory holds; an empty directory gets an identity first."""
-    identity = read_identity(disk, config.data_dir)
-    if identity is None:
-        nid = draw_nid()
-        if config.initial_cluster or config.seeds:
-            identity = DirectoryIdentity(cluster="", node=config.name, nid=nid, has_peers=True)
-        else:
-            cluster = secrets.token_hex(8)
-            epoch = _alone(int(cluster, 16), nid, config.name)
-            identity = DirectoryIdentity(
-                cluster=cluster,
-                node=config.name,
-                nid=nid,
+        if not is_initial_member:
+            log.info("cluster %s exists: following it", response.cluster)
+        self._settle(
+            BootstrapResult(
+                cluster=response.cluster,
                 epoch=epoch,
-                founds_secured=config.must_be_secured,
+                released=response.released,
+                addresses=response.addresses,
+                is_initial_member=is_initial_member,
             )
-        write_identity(disk, identity)
-    if identity.node != config.name:
-        raise Invalid(
-            f"name: {config.data_dir} belongs to node {identity.node!r}, not {config.name!r}: "
-            f"start it with --name {identity.node}, or give this node a directory of its own",
-            field="name",
         )
-    if not identity.cluster:
-        identity = await _find_cluster(config, disk, identity, port)
-    return identity
 
-
-async def _find_cluster(
-    config: NodeConfig, disk: Disk, identity: DirectoryIdentity, port: NativePort | None
-) -> DirectoryIdentity:
-    if port is None or not (config.initial_cluster or config.seeds):
-        raise Invalid(
-            f"cluster: {config.data_dir} was made for a cluster, and has not found it yet: start "
-            "it with --cluster or --join",
-            field="cluster",
+    def _bootstrap_if_complete(self) -> None:
+        node = self.node
+        if self._known_names != set(node.members) or node.name != min(node.members):
+            return
+        cluster = secrets.token_hex(8)
+        known = {**self._without_cluster, node.name: (node.nid, self.keys.key_hash)}
+        members = {
+            nid: Peer(name, node.members[name], key) for name, (nid, key) in sorted(known.items())
+        }
+        if len(members) != len(known):
+            self._problems["node ids"] = "two nodes have the same: was a directory copied?"
+            return
+        epoch = Epoch(int(cluster, 16), 1, node.engine, members, 1, node.nid)
+        log.info("%s have all answered: cluster %s begins", ", ".join(sorted(known)), cluster)
+        self._settle(
+            BootstrapResult(cluster=cluster, epoch=epoch, released=False, is_initial_member=True)
         )
-    found = identity
 
-    def commit(cluster: FoundCluster) -> None:
-        nonlocal found
-        found = msgspec.structs.replace(
-            identity,
-            cluster=cluster.cluster,
-            epoch=cluster.epoch,
-            addresses=cluster.addresses,
-            founds_secured=config.must_be_secured and cluster.is_founder,
+    def _settle(self, cluster: BootstrapResult) -> None:
+        try:
+            self._commit(cluster)
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            self.found.set_exception(error)
+        else:
+            self.found.set_result(cluster)
+
+    def respond(self, request: BootstrapRequest) -> BootstrapResponse:
+        """Answer another node that is looking for its cluster."""
+        node = self.node
+        if request.names != sorted(node.members) and request.names:
+            raise Unavailable(
+                f"{node.name} was started for {', '.join(sorted(node.members)) or 'a join'}, and "
+                f"{request.name} for {', '.join(request.names)}: start all of them with the same "
+                "--cluster"
+            )
+        if self.found.done() and not self.found.cancelled() and self.found.exception() is None:
+            return response_for(node.nid, node.name, self.found.result())
+        return BootstrapResponse(PEER_VERSION, node.nid, node.name)
+
+
+def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:
+    """The answer of a node that belongs to a cluster."""
+    epoch = encode_epoch(cluster.epoch)
+    return BootstrapResponse(PEER_VERSION, nid, name, cluster.cluster, epoch, cluster.released)
+
+
+async def ask(address: str, question: bytes, keys: NodeKeys) -> tuple[BootstrapResponse, bytes]:
+    """Ask one node; returns its answer, and the key that it has proved to own."""
+    host, port = split_host_port(address)
+    with contextlib.closing(_OneQuestion()) as asking:
+        transport, _ = await asyncio.get_running_loop().create_connection(
+            lambda: asking, host, port, **keys.dials
         )
-        write_identity(disk, found)
-
-    node = NewNode(
-        name=config.name,
-        nid=identity.nid,
-        address=config.address,
-        members=config.initial_cluster,
-        seeds=config.seeds,
-        engine=config.engine if len(config.initial_cluster) > 1 else ALONE,
-    )
-    await find_cluster(node, port, commit)
-    return found
+        proof = proof_of(transport)
+        require_secret(proof, keys.fingerprint)
+        return await asking.ask(question, peer_frames.decode_bootstrap_response), proof.key
 
 
-def _alone(lineage: int, nid: int, name: str) -> Epoch:
-    """The first epoch of a node without peers."""
-    return Epoch(lineage, 1, ALONE, {nid: Peer(name, "")}, 1, nid)
+async def ask_with_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
+    """Show an invite, but only to a node that has proved the fingerprint."""
+    with contextlib.closing(_OneQuestion()) as asking:
+        async with asyncio.timeout(wire.DEADLINE_MS / 1000):
+            await connect_to_node(asking, address, fingerprint)
+            question = encode_frame(INVITED, 1, peer_frames.encode(invited))
+            return await asking.ask(question, peer_frames.decode_admitted)
 
 
-def _note_peers(disk: Disk, identity: DirectoryIdentity, boot: Boot) -> None:
-    """Store whether peers can repair this node: the next start treats damage accordingly."""
-    epoch = boot.left or boot.epoch
-    has_peers = epoch is not None and set(epoch.members) != {identity.nid}
-    if epoch is not None and has_peers != identity.has_peers:
-        write_identity(disk, msgspec.structs.replace(identity, has_peers=has_peers))
+class _OneQuestion(asyncio.Protocol):
+    """A connection for one question and its answer."""
+
+    def __init__(self) -> None:
+        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
+        self._transport: asyncio.Transport | None = None
+
+    async def ask(self, question: bytes, decode: Callable[[bytes], _T]) -> _T:
+        reader = FrameReader(wire.REQUEST_BYTES_MAX)
+        if self._transport is not None:
+            self._transport.write(question)
+        try:
+            while chunk := await self._chunks.get():
+                for kind, _, body in reader.feed(chunk):
+                    if kind == wire.FAULT:
+                        raise error_of(wire.decode_fault(body))
+                    return decode(body)
+        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise Unavailable(f"this is not a Waypost node: {error}") from None
+        raise ConnectionResetError("closed without an answer")
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._chunks.put_nowait(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self._transport = None
+        self._chunks.put_nowait(b"")
+
+
+class _BootstrapPeer(asyncio.Protocol):
+    """A connection from another node or a client, while this node has no cluster."""
+
+    def __init__(self, search: _ClusterSearch) -> None:
+        self._search = search
+        self._reader = FrameReader(GREETING_BYTES_MAX)
+        self._transport: asyncio.Transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        # Who has had an answer has no more to ask here.
+        asyncio.get_running_loop().call_later(wire.DEADLINE_MS / 1000, self._transport.abort)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            for kind, frame_id, body in self._reader.feed(data):
+                self._take(kind, frame_id, body)
+        except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError):
+            self._transport.abort()
+
+    def _take(self, kind: int, frame_id: int, body: bytes) -> None:
+        fingerprint = self._search.keys.fingerprint
+        try:
+            if kind != BOOTSTRAP:
+                why = "its log says why" if fingerprint else self._search.waiting
+                raise Unavailable(f"this node has no cluster yet: {why}")
+            require_secret(proof_of(self._transport), fingerprint)
+            response = self._search.respond(peer_frames.decode_bootstrap_request(body))
+        except WaypostError as error:
+            fault = wire.Fault(error.code, error.message)
+            self._transport.write(encode_frame(wire.FAULT, 0, wire.encode(fault)))
+            self._transport.close()
+        else:
+            body = peer_frames.encode(response)
+            self._transport.write(encode_frame(BOOTSTRAP_RESPONSE, frame_id, body))

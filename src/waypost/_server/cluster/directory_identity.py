@@ -32,7 +32,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """The addresses of the nodes at that time, by node id; an epoch of a single node has none."""
     has_peers: bool = False
     """Whether other members can repair damage here."""
-    founds_secured: bool = False
+    bootstraps_secured: bool = msgspec.field(default=False, name="founds_secured")
     """Whether this node has founded a registry that is secured by the first entry of its log."""
 
 

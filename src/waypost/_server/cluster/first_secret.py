@@ -6,9 +6,9 @@ import logging
 from waypost._protocol.certificates import signing_request
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.identities import sha256_of
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.bootstrap import RETRY_S, ask_with_invite
 from waypost._server.cluster.directory_identity import has_cluster
-from waypost._server.cluster.founding import RETRY_S, ask_with_invite
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import (
     ClusterSecret,
     draw_cluster_secret,

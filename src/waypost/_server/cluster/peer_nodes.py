@@ -34,7 +34,7 @@ from waypost._server.transport.peer_frames import (
     STREAM_DONE,
     STREAM_END,
     STREAM_WANT,
-    GenesisTold,
+    BootstrapResponse,
     PeerHello,
 )
 from waypost._server.transport.peers import Peers
@@ -228,11 +228,11 @@ class Cluster:
         """Why the others refuse this node for good; empty if they do not."""
         return self.peers.removal
 
-    def genesis(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
+    def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
         """Answer a node that is looking for its cluster; raises ``Invalid`` for a stranger."""
         proof = proof_of(transport)
         self.peers.require_secret(proof)
-        asked = peer_frames.decode_genesis(body)
+        asked = peer_frames.decode_bootstrap_request(body)
         self.validate_peer(asked.nid, proof.key)
         status = self._engine.member_status
         log.info("%s (%08x) at %s asks for its cluster", asked.name, asked.nid, asked.address)
@@ -241,7 +241,7 @@ class Cluster:
         addresses = dict(self._addresses)
         addresses |= {hello.nid: hello.address for hello in self.peers.present if hello.address}
         addresses[self._me.nid] = self._me.address
-        response = GenesisTold(
+        response = BootstrapResponse(
             PEER_VERSION,
             self._me.nid,
             self._me.name,

@@ -47,7 +47,7 @@ class Startup(NamedTuple):
     started_ns: int
     waits_until_secured: bool = False
     """Whether clients must wait until the registry is secured."""
-    founds_secured: bool = False
+    bootstraps_secured: bool = False
     """Whether the first entry of the log has to secure the registry."""
 
 
@@ -109,11 +109,11 @@ class Node:
     # Start and stop
 
     def start(
-        self, engine: Engine, *, waits_until_secured: bool = False, founds_secured: bool = False
+        self, engine: Engine, *, waits_until_secured: bool = False, bootstraps_secured: bool = False
     ) -> None:
         """Start serving on a log, with a full lease for each session of this node."""
         self._engine = engine
-        self.startup = Startup(self.startup.started_ns, waits_until_secured, founds_secured)
+        self.startup = Startup(self.startup.started_ns, waits_until_secured, bootstraps_secured)
         self.freshness.start(engine)
         self.changed()
         self._liveness.reconcile(self.clock())

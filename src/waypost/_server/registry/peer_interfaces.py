@@ -62,7 +62,7 @@ class PeerNodes(Protocol):
         """Take over a connection that began with ``PEER_HELLO``."""
         ...
 
-    def genesis(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
+    def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
         """Answer a node that is looking for its cluster."""
         ...
 

@@ -1,8 +1,8 @@
 """The messages between nodes on the native port, except those about the log.
 
 The kind of the first frame distinguishes a member (``PEER_HELLO``), a node that is still looking
-for its cluster (``GENESIS``) and a client (``waypost.wire.HELLO``).  Each member connects to every
-other one and sends only on the connection that it has opened.  So a pair of members has two
+for its cluster (``BOOTSTRAP``) and a client (``waypost.wire.HELLO``).  Each member connects to
+every other one and sends only on the connection that it has opened.  So a pair of members has two
 connections, one for each direction.  The accepting side sends nothing after its welcome.
 
 The format is positional MessagePack, and fields are only ever appended.
@@ -21,8 +21,8 @@ PEER_BYTES_MAX: Final = 96 << 20
 # The first frames of a connection
 PEER_HELLO: Final = 64
 PEER_WELCOME: Final = 65
-GENESIS: Final = 66
-GENESIS_TOLD: Final = 67
+BOOTSTRAP: Final = 66
+BOOTSTRAP_RESPONSE: Final = 67
 INVITED: Final = 68
 ADMITTED: Final = 69
 
@@ -62,7 +62,7 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The SHA-256 of its public key.  A receiver sets it to what the connection has proved."""
 
 
-class Genesis(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Sent by a node without a cluster, to ask another one what it knows."""
 
     version: int
@@ -73,8 +73,8 @@ class Genesis(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The names in its ``--cluster`` option; empty if it only wants to join."""
 
 
-class GenesisTold(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The answer to ``Genesis``: the node that was asked, and its cluster if it has one."""
+class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The responding node, and its cluster if it has one."""
 
     version: int
     nid: int
@@ -204,8 +204,8 @@ class StreamDone(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 encode = msgspec.msgpack.Encoder().encode
 decode_peer_hello = msgspec.msgpack.Decoder(PeerHello).decode
-decode_genesis = msgspec.msgpack.Decoder(Genesis).decode
-decode_genesis_told = msgspec.msgpack.Decoder(GenesisTold).decode
+decode_bootstrap_request = msgspec.msgpack.Decoder(BootstrapRequest).decode
+decode_bootstrap_response = msgspec.msgpack.Decoder(BootstrapResponse).decode
 decode_invited = msgspec.msgpack.Decoder(Invited).decode
 decode_admitted = msgspec.msgpack.Decoder(Admitted).decode
 decode_forward = msgspec.msgpack.Decoder(Forward).decode

@@ -18,7 +18,7 @@ from tests.server.api.mounted import mounted
 import waypost
 from waypost._protocol.agents.descriptions import as_meta
 from waypost._server.api.agents import directory
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 
 EVER = "2000-01-01T00:00:00Z"
 SERVER_CARD = "application/mcp-server-card+json"

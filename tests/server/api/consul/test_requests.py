@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from waypost._server.api.consul.app import ConsulApi
 from waypost._server.api.consul.routes import ROUTES
-from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.registry.operations.services import NodeRegistry
 
 

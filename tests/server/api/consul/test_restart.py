@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx2
 
 from waypost._server.app import Server
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 
 PATHS = (

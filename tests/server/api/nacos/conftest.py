@@ -5,7 +5,7 @@ import pytest
 from tests.server.api.mounted import mounted
 from tests.server.api.nacos.world import World
 
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from waypost._protocol import wire
 from waypost._server.api.native.server import LEAVING_MAX, NativeServer
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.peer_interfaces import PeerNodes
-from waypost._server.transport.peer_frames import GENESIS, GENESIS_TOLD
+from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE
 
 
 async def test_a_port_of_zero_is_any_that_is_free(world: World) -> None:
@@ -52,7 +52,7 @@ class Company:
     def share_clients(self, own: int) -> list[str]:
         return []
 
-    def genesis(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
+    def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
         return b"a beginning"
 
     async def close(self) -> None:
@@ -151,9 +151,9 @@ async def test_another_node_is_let_in_when_no_file_is_left_for_clients(world: Wo
     world.node.files.max = 0
 
     peer = await world.connect(hello=False)
-    peer.say(GENESIS, 1)
+    peer.say(BOOTSTRAP, 1)
 
-    assert await peer.hear(GENESIS_TOLD, 1) == b"a beginning"
+    assert await peer.hear(BOOTSTRAP_RESPONSE, 1) == b"a beginning"
 
 
 async def test_a_client_is_answered_between_the_news_and_the_end(world: World) -> None:

@@ -16,7 +16,7 @@ from tests.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 from waypost._protocol.identities import sha256_of, token_of
 from waypost._protocol.wire import AccessAsk
 from waypost._server.api.http_server.hosts import addresses_of_this_machine
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
 from waypost.errors import Invalid
 

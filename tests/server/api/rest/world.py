@@ -11,7 +11,7 @@ from waypost._server.api.http_server.dispatcher import ApiDispatcher
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.api.http_server.server import HttpServer
 from waypost._server.api.rest.app import RestApi
-from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.views.unfiltered import LocalView

@@ -14,7 +14,7 @@ from tests.system.security.secured import allow, line_of
 from waypost._client.admin import read_status
 from waypost._protocol.wire import ClusterAsk
 from waypost._server.app import Server
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
 from waypost._server.engine.etcd.preflight import preflight
 from waypost._server.interop.etcd import rpc

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 
 from waypost._protocol.wire import Resolve
-from waypost._server.cluster.bootstrap import NodeConfig, open_node
+from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.engine.etcd.external_log import EtcdEpoch
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.interop.etcd.settings import EtcdSettings

@@ -12,7 +12,7 @@ from tests.system.security.secured import administer, allow, bearer, line_of
 
 from waypost._protocol.commands import Register
 from waypost._protocol.identities import Grants, sha256_of
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost.errors import Denied, UnknownInstance
 from waypost.model import Instance
 

@@ -11,7 +11,7 @@ from tests.server.api.mounted import Mounted, mounted
 
 import waypost
 from waypost._server.api.dns.settings import DnsSettings
-from waypost._server.cluster.bootstrap import NodeConfig
+from waypost._server.cluster.startup import NodeConfig
 from waypost.model import Record
 
 

@@ -21,7 +21,7 @@ from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
-from waypost._server.transport.peer_frames import GENESIS, GENESIS_TOLD, PEER_HELLO
+from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, PEER_HELLO
 from waypost.errors import (
     Denied,
     Invalid,
@@ -204,15 +204,15 @@ class NativeConnection(asyncio.Protocol):
             self._leave()
             peers.accept(transport, body)
             return True
-        if kind == GENESIS:
+        if kind == BOOTSTRAP:
             try:
-                told = peers.genesis(transport, body)
+                told = peers.handle_bootstrap(transport, body)
             except Invalid as error:
                 self.hang_up(error)
             except (msgspec.MsgspecError, UnicodeDecodeError):
                 self.abort()
             else:
-                self.send(GENESIS_TOLD, frame_id, told)
+                self.send(BOOTSTRAP_RESPONSE, frame_id, told)
             return True
         return False
 

@@ -28,7 +28,7 @@ async def wait_until_secured(node: Node, write: Write) -> None:
             node.mark_secured()
             return
         try:
-            if node.startup.founds_secured and not identities.revision:
+            if node.startup.bootstraps_secured and not identities.revision:
                 await write([SetAccess(True, is_first=True)])
             else:
                 await node.barrier()

@@ -1,0 +1,421 @@
+"""Opens a node: recovers its data directory, and chooses its log.
+
+The data directory decides whose data it holds.  Its identity (cluster, node id and name) is written
+once, and a node with another name is refused.  If the directory has no cluster yet, the node first
+finds one or founds one with its peers (``bootstrap``).
+"""
+
+import contextlib
+import logging
+import secrets
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from waypost._client.rng import draw
+from waypost._consensus.core.contract import Boot, Core
+from waypost._consensus.core.epoch import Epoch, Peer
+from waypost._consensus.core.paxos import PaxosCore
+from waypost._consensus.core.raft import RaftCore
+from waypost._consensus.core.replicated import ReplicatedCore
+from waypost._consensus.core.settings import LAN, Settings
+from waypost._consensus.core.solo import SoloCore
+from waypost._consensus.epochs.member import Member
+from waypost._consensus.storage.disk import Disk, RealDisk
+from waypost._consensus.storage.snapshots import SnapshotStore
+from waypost._consensus.storage.wal import Wal
+from waypost._protocol.connection_string import ConnectionString
+from waypost._protocol.member_names import validate_member_name
+from waypost._server.catalog.snapshot_format import load
+from waypost._server.catalog.state import Catalog
+from waypost._server.cluster.bootstrap import BootstrapResult, NewNode, find_cluster
+from waypost._server.cluster.directory_identity import (
+    DirectoryIdentity,
+    draw_nid,
+    read_identity,
+    write_identity,
+)
+from waypost._server.cluster.peer_nodes import Cluster
+from waypost._server.engine.etcd.external_log import EtcdLogs, Participant
+from waypost._server.engine.etcd.log_setup import find_epoch
+from waypost._server.engine.etcd.preflight import require_private
+from waypost._server.engine.member_engine import MemberEngine
+from waypost._server.engine.member_time import MemberTime
+from waypost._server.engine.state_snapshots import Storage
+from waypost._server.interop.etcd.client import EtcdClient
+from waypost._server.interop.etcd.settings import EtcdSettings
+from waypost._server.registry.node import Node
+from waypost._server.registry.settings import NodeSettings
+from waypost._server.transport.peer_frames import PEER_VERSION, PeerHello
+from waypost._server.transport.port import NativePort
+from waypost.errors import Invalid
+
+log = logging.getLogger("waypost.cluster")
+
+ALONE: Final = "local"
+ETCD: Final = "etcd"
+_NID_IN_MEMORY: Final = 1
+REPLICATED: Final[dict[str, type[ReplicatedCore]]] = {"raft": RaftCore, "paxos": PaxosCore}
+
+
+class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """How a node is started."""
+
+    name: str = "local"
+    data_dir: str = ""
+    """Where its log and its snapshots are; with an empty name everything stays in memory."""
+    accept_data_loss: bool = False
+    """Start from a damaged log without the entries that cannot be read."""
+    secret_file: str = ""
+    """Has the cluster's secret; a data directory keeps it from then on."""
+    must_be_secured: bool = False
+    """Serve nobody unless the registry asks everybody for a token.  A new one does so from the
+    first entry of its log."""
+    address: str = ""
+    """Where peers reach its native port; empty for a node without peers."""
+    initial_cluster: dict[str, str] = {}
+    """The initial cluster: the address of each node, by name (``--cluster``)."""
+    seeds: tuple[str, ...] = ()
+    """Nodes of the cluster to join (``--join``)."""
+    invite: ConnectionString | None = None
+    """With it, the node gets the secret of the cluster that it joins."""
+    follows_only: bool = False
+    """Join as a learner, without a vote, until ``waypost cluster add``."""
+    engine: str = "raft"
+    """The engine of a cluster that is founded now."""
+    settings: Settings = LAN
+    etcd: EtcdSettings = EtcdSettings(endpoints=())
+    """How to reach an etcd; with endpoints, the node keeps everything there.
+
+    A member of a cluster has none here: it learns them when the cluster moves to an etcd."""
+
+
+async def open_node(
+    config: NodeConfig,
+    node_settings: NodeSettings | None = None,
+    *,
+    disk: Disk | None = None,
+    port: NativePort | None = None,
+    clock: Callable[[], int] = time.monotonic_ns,
+    on_fatal: Callable[[BaseException], None],
+) -> Node:
+    """Recover what the data directory holds, and take part in its cluster.
+
+    ``disk`` replaces the data directory, for example by a simulated disk in a test.  The node finds
+    its cluster through ``port``, before any door opens.
+
+    Raises ``CorruptData`` for damage that this node cannot repair, and ``Invalid`` for a
+    configuration that contradicts itself or the data directory.
+    """
+    _validate(config)
+    keys = None if port is None else port.keys
+    data_dir = "" if config.etcd.endpoints else config.data_dir
+    settings = msgspec.structs.replace(node_settings or NodeSettings(), data_dir=data_dir)
+    new_node = partial(Node, config.name, settings=settings, clock=clock, keys=keys)
+    if config.etcd.endpoints:
+        return await _open_over_etcd(config, clock, on_fatal, new_node)
+    shut: Callable[[], None] = _nothing
+    if disk is None and config.data_dir:
+        real = RealDisk(config.data_dir)
+        disk, shut = real, real.shut
+    if disk is None:
+        node = new_node(secrets.token_hex(8), Catalog())
+        secured = config.must_be_secured
+        engine = engine_in_memory(node, on_fatal)
+        node.start(engine, waits_until_secured=secured, bootstraps_secured=secured)
+        return node
+    try:
+        identity = await _identity(config, disk, port)
+        return _open(config, identity, disk, shut, clock, on_fatal, new_node)
+    except BaseException:
+        shut()
+        raise
+
+
+async def _open_over_etcd(
+    config: NodeConfig,
+    clock: Callable[[], int],
+    on_fatal: Callable[[BaseException], None],
+    new_node: Callable[[str, Catalog], Node],
+) -> Node:
+    """Find or found the registry in an etcd, and take part in it without a disk."""
+    etcd = config.etcd
+    if config.must_be_secured:
+        await require_private(etcd, "start this node with --insecure")
+    with contextlib.closing(EtcdClient(etcd)) as client:
+        cluster, epoch = await find_epoch(
+            client, etcd.prefix, config.name, accept_restored=config.accept_data_loss
+        )
+    node = new_node(cluster, Catalog())
+    me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
+    external_logs = EtcdLogs(me, etcd, config.settings)
+    boot, moment = Boot(epoch=epoch), MemberTime(clock)
+    engine = _engine(
+        config, boot, me.nid, epoch.lineage, 0, None, node, moment, external_logs, on_fatal
+    )
+    try:
+        assert external_logs.present is not None
+        await external_logs.present.enter(engine)
+    except BaseException:
+        await engine.stop()
+        raise
+    engine.start()
+    external_logs.attach(engine)
+    node.start(
+        engine,
+        waits_until_secured=config.must_be_secured,
+        bootstraps_secured=config.must_be_secured and not node.catalog.serial,
+    )
+    return node
+
+
+def _nothing() -> None:
+    """Do nothing."""
+
+
+def _validate(config: NodeConfig) -> None:
+    for name in (config.name, *config.initial_cluster):
+        validate_member_name(name)
+    if config.initial_cluster and config.name not in config.initial_cluster:
+        raise Invalid(
+            f"cluster: {config.name!r} is not among "
+            f"{', '.join(config.initial_cluster)}: name this node too",
+            field="cluster",
+        )
+    if (config.initial_cluster or config.seeds) and not config.data_dir:
+        raise Invalid(
+            "data directory: a member of a cluster needs one: name a directory",
+            field="data directory",
+        )
+
+
+def make_core(
+    me: int, epoch: Epoch, boot: Boot, *, may_lead_first: bool, now: int, settings: Settings
+) -> Core:
+    """Make the consensus core that an epoch asks for."""
+    if epoch.engine == ALONE:
+        return SoloCore(me, boot)
+    kind = REPLICATED.get(epoch.engine)
+    if kind is None:
+        raise Invalid(
+            f"engine: {epoch.engine!r} of epoch {epoch.number} is not known to this version: "
+            "upgrade this node",
+            field="engine",
+        )
+    return kind(
+        me,
+        epoch,
+        boot,
+        now=now,
+        may_lead_first=may_lead_first,
+        settings=settings,
+        draw=draw,
+    )
+
+
+def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> MemberEngine:
+    """Make and start the log of a node without a disk."""
+    lineage = int(node.cluster, 16)
+    boot = Boot(epoch=_alone(lineage, _NID_IN_MEMORY, node.name))
+    config = NodeConfig(name=node.name)
+    moment = MemberTime(node.clock)
+    engine = _engine(config, boot, _NID_IN_MEMORY, lineage, 0, None, node, moment, None, on_fatal)
+    engine.start()
+    return engine
+
+
+def _open(
+    config: NodeConfig,
+    identity: DirectoryIdentity,
+    disk: Disk,
+    shut: Callable[[], None],
+    clock: Callable[[], int],
+    on_fatal: Callable[[BaseException], None],
+    new_node: Callable[[str, Catalog], Node],
+) -> Node:
+    me, cluster_id = identity.nid, int(identity.cluster, 16)
+    snapshots = SnapshotStore(disk, cluster=cluster_id, node=me)
+    newest = snapshots.newest()
+    catalog = Catalog() if newest is None else load(newest.chunks)
+    wal, boot = Wal.open(
+        disk,
+        cluster=cluster_id,
+        node=me,
+        snap=None if newest is None else newest.snap,
+        snap_epoch=None if newest is None else newest.epoch,
+        has_peers=identity.has_peers,
+        accept_data_loss=config.accept_data_loss,
+    )
+    for note in (*snapshots.notes, *wal.notes):
+        log.warning("recovery: %s", note)
+    storage = Storage(wal, snapshots, shut)
+    try:
+        _note_peers(disk, identity, boot)
+        # A forced epoch has another lineage than the cluster's first one.  This also holds for a
+        # node that was only told of it and has no data yet.
+        epoch = boot.epoch or boot.left
+        begun = epoch or identity.epoch
+        lineage = cluster_id if begun is None else begun.lineage
+        # Clients recognise the data by it, and drop the revisions that they saw of the old data.
+        known_as = f"{lineage:016x}"
+        node = new_node(known_as, catalog)
+        applied = boot.snap.index
+        moment = MemberTime(clock)
+        taking_part = Participant(me, node, identity.cluster, config.address, has_disk=True)
+        external_logs = EtcdLogs(taking_part, config.etcd, config.settings)
+        engine = _engine(
+            config, boot, me, lineage, applied, storage, node, moment, external_logs, on_fatal
+        )
+    except BaseException:
+        storage.close()
+        raise
+    hello = PeerHello(
+        PEER_VERSION,
+        identity.cluster,
+        lineage,
+        me,
+        config.name,
+        secrets.randbits(63),
+        config.address,
+    )
+    addresses = identity.addresses
+    cluster = Cluster(hello, node, engine, snapshots, addresses, clock=clock, draw=draw)
+    cluster.membership.external_logs = external_logs
+    if epoch is None and identity.epoch is not None:
+        engine.begin_epoch(identity.epoch)
+    engine.start()
+    external_logs.attach(engine)
+    node.start(
+        engine,
+        waits_until_secured=config.must_be_secured or identity.bootstraps_secured,
+        bootstraps_secured=identity.bootstraps_secured,
+    )
+    if (config.initial_cluster or config.seeds) and not config.follows_only:
+        cluster.join()
+    return node
+
+
+def _engine(
+    config: NodeConfig,
+    boot: Boot,
+    me: int,
+    lineage: int,
+    applied: int,
+    storage: Storage | None,
+    node: Node,
+    moment: MemberTime,
+    external_logs: EtcdLogs | None,
+    on_fatal: Callable[[BaseException], None],
+) -> MemberEngine:
+    settings = config.settings
+
+    def make(epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
+        if epoch.engine == ETCD and external_logs is not None:
+            return external_logs.make(epoch, boot, moment.now)
+        return make_core(
+            me, epoch, boot, may_lead_first=may_lead_first, now=moment.now, settings=settings
+        )
+
+    member = Member(
+        me,
+        boot,
+        lineage=lineage,
+        applied=applied,
+        now=moment.now,
+        make_core=make,
+        draw=draw,
+        settings=settings,
+    )
+    return MemberEngine(
+        member,
+        me=me,
+        name=config.name,
+        applied=applied,
+        storage=storage,
+        sink=node,
+        on_fatal=on_fatal,
+        time_of_member=moment,
+        external_logs=external_logs,
+    )
+
+
+# The identity of the data directory
+
+
+async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> DirectoryIdentity:
+    """Return whose data this directory holds; an empty directory gets an identity first."""
+    identity = read_identity(disk, config.data_dir)
+    if identity is None:
+        nid = draw_nid()
+        if config.initial_cluster or config.seeds:
+            identity = DirectoryIdentity(cluster="", node=config.name, nid=nid, has_peers=True)
+        else:
+            cluster = secrets.token_hex(8)
+            epoch = _alone(int(cluster, 16), nid, config.name)
+            identity = DirectoryIdentity(
+                cluster=cluster,
+                node=config.name,
+                nid=nid,
+                epoch=epoch,
+                bootstraps_secured=config.must_be_secured,
+            )
+        write_identity(disk, identity)
+    if identity.node != config.name:
+        raise Invalid(
+            f"name: {config.data_dir} belongs to node {identity.node!r}, not {config.name!r}: "
+            f"start it with --name {identity.node}, or give this node a directory of its own",
+            field="name",
+        )
+    if not identity.cluster:
+        identity = await _find_cluster(config, disk, identity, port)
+    return identity
+
+
+async def _find_cluster(
+    config: NodeConfig, disk: Disk, identity: DirectoryIdentity, port: NativePort | None
+) -> DirectoryIdentity:
+    if port is None or not (config.initial_cluster or config.seeds):
+        raise Invalid(
+            f"cluster: {config.data_dir} was made for a cluster, and has not found it yet: start "
+            "it with --cluster or --join",
+            field="cluster",
+        )
+    found = identity
+
+    def commit(cluster: BootstrapResult) -> None:
+        nonlocal found
+        found = msgspec.structs.replace(
+            identity,
+            cluster=cluster.cluster,
+            epoch=cluster.epoch,
+            addresses=cluster.addresses,
+            bootstraps_secured=config.must_be_secured and cluster.is_initial_member,
+        )
+        write_identity(disk, found)
+
+    node = NewNode(
+        name=config.name,
+        nid=identity.nid,
+        address=config.address,
+        members=config.initial_cluster,
+        seeds=config.seeds,
+        engine=config.engine if len(config.initial_cluster) > 1 else ALONE,
+    )
+    await find_cluster(node, port, commit)
+    return found
+
+
+def _alone(lineage: int, nid: int, name: str) -> Epoch:
+    """The first epoch of a node without peers."""
+    return Epoch(lineage, 1, ALONE, {nid: Peer(name, "")}, 1, nid)
+
+
+def _note_peers(disk: Disk, identity: DirectoryIdentity, boot: Boot) -> None:
+    """Store whether peers can repair this node: the next start treats damage accordingly."""
+    epoch = boot.left or boot.epoch
+    has_peers = epoch is not None and set(epoch.members) != {identity.nid}
+    if epoch is not None and has_peers != identity.has_peers:
+        write_identity(disk, msgspec.structs.replace(identity, has_peers=has_peers))
