@@ -17,7 +17,14 @@ import waypost
 from benchmarks.servers import Ours, ours, processor_s
 
 SERVICES, SECONDS, PAGES = 5_000, 5, 5
-VIEWS = ("now", "now?tag=http", "service?service=s-1", "history", "graph", "agreement")
+VIEWS = (
+    "overview",
+    "overview?tag=http",
+    "service?service=s-1",
+    "history",
+    "dependencies",
+    "cluster",
+)
 OBSERVE = """new PerformanceObserver((tasks) => {
     window.longest = Math.max(window.longest, ...tasks.getEntries().map((each) => each.duration));
 }).observe({ type: "longtask" }); window.longest = 0"""

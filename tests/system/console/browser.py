@@ -13,13 +13,13 @@ from playwright.sync_api import Page, expect, sync_playwright
 from tests.system.real_clients.cached import cached
 
 VIEWS = (
-    "now",
+    "overview",
     "service?service=orders",
     "instance?service=orders&id=orders-1",
     "history",
-    "graph",
-    "agreement",
-    "why?service=orders",
+    "dependencies",
+    "cluster",
+    "balancing?service=orders",
     "keys",
     "access",
 )

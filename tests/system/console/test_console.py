@@ -42,9 +42,9 @@ def test_each_view_fits_a_desk_and_a_phone_and_an_election_is_explained() -> Non
                 page.get_by_role("button", name=name).click()
 
         main = page.locator("main")
-        page.goto(f"{url}#/why?service=orders")
+        page.goto(f"{url}#/balancing?service=orders")
         expect(main).to_contain_text("web called orders, and chose orders-")
-        page.goto(f"{url}#/agreement")
+        page.goto(f"{url}#/cluster")
         expect(main).to_contain_text("Committed after")
         page.get_by_role("button", name="Kill the leader").click()
         expect(main).to_contain_text(re.compile(r"is gone.*votes for . in term.*has the 2 votes"))

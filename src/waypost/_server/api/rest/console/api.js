@@ -37,7 +37,7 @@ export const link = (view, parameters = {}) => `#/${view}${query(parameters)}`;
 /** All that the page shows follows from its address, so a link survives a reload. */
 export function place() {
   const [view, parameters] = location.hash.slice(2).split("?");
-  return { view: view || "now", ...Object.fromEntries(new URLSearchParams(parameters)) };
+  return { view: view || "overview", ...Object.fromEntries(new URLSearchParams(parameters)) };
 }
 
 export function amendPlace(changes) {

@@ -56,7 +56,7 @@ export function changeTable(changes) {
     ];
   };
   return table(
-    [t("When, and who", "时间与来源"), t("Instance", "实例"), t("What, and why", "变更与原因")],
+    [t("Time / Actor", "时间与来源"), t("Instance", "实例"), t("Event / Reason", "变更与原因")],
     changes.map(row),
     t("Nothing has changed.", "没有变更。"),
   );

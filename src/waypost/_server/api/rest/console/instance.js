@@ -23,7 +23,7 @@ export async function show({ service, id, before }) {
   const path = `services/${inPath(service)}/instances/${encodeURIComponent(id)}`;
   const { checks } = await get(`${path}/checks`);
   const checkTable = table(
-    [t("Check", "检查项"), t("Its last words", "最近一次结果")],
+    [t("Check", "检查项"), t("Last output", "最近一次结果")],
     checks.map((each) => [
       [h("div", each.name || each.id), badge(each.status)],
       h("pre", each.output || each.notes),

@@ -3,21 +3,21 @@
 // the number of changes.
 
 import * as access from "./access.js";
-import * as agreement from "./agreement.js";
 import { get, link, place, refresh, signIn } from "./api.js";
+import * as balancing from "./balancing.js";
+import * as cluster from "./cluster.js";
+import * as dependencies from "./dependencies.js";
 import { h, update } from "./dom.js";
-import * as graph from "./graph.js";
 import * as history from "./history.js";
 import * as instance from "./instance.js";
 import * as keys from "./keys.js";
-import * as now from "./now.js";
+import * as overviewView from "./overview.js";
 import { button } from "./parts.js";
 import * as service from "./service.js";
 import * as site from "./site.js";
-import * as why from "./why.js";
 import { t, timeText } from "./words.js";
 
-const LISTED = { now, history, graph, agreement, why, keys, access };
+const LISTED = { overview: overviewView, history, dependencies, cluster, balancing, keys, access };
 const VIEWS = new Map(Object.entries({ ...LISTED, service, instance, site }));
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;
@@ -69,7 +69,7 @@ function drawFrame() {
   const [headline, explanation] = trouble();
   root.dataset.theme = isDark ? "dark" : "light";
   root.lang = t("en", "zh-CN");
-  document.title = `${headline ?? (VIEWS.get(place().view) ?? now).title()} · Waypost`;
+  document.title = `${headline ?? (VIEWS.get(place().view) ?? overviewView).title()} · Waypost`;
   update(alarm, headline && h("strong", headline), explanation);
   update(
     header,
@@ -96,7 +96,7 @@ async function watchCluster() {
 }
 
 async function drawView() {
-  const [own, view] = [++turn, VIEWS.get(place().view) ?? now];
+  const [own, view] = [++turn, VIEWS.get(place().view) ?? overviewView];
   clearTimeout(timer);
   drawFrame();
   if (!silence && !document.hidden) {

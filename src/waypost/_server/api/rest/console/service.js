@@ -47,8 +47,8 @@ export async function show({ service, at, before, ...others }) {
     h("h1", service),
     h(
       "div.row",
-      h("a", { href: link("graph", { service }) }, t("Who calls it?", "谁在调用它？")),
-      h("a", { href: link("why", { service }) }, t("Why did a call go there?", "调用为何选中该实例？")),
+      h("a", { href: link("dependencies", { service }) }, t("Who calls it?", "谁在调用它？")),
+      h("a", { href: link("balancing", { service }) }, t("Why did a call go there?", "调用为何选中该实例？")),
     ),
     spillOver,
     card(

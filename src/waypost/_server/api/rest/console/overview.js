@@ -7,7 +7,7 @@ import { badge, card, conditions, field, filters, serviceLink, table, tile, tone
 import { sitesCard } from "./site.js";
 import { t } from "./words.js";
 
-export const title = () => t("Now", "概览");
+export const title = () => t("Overview", "概览");
 
 export async function show(place) {
   const [now, past] = await Promise.all([
@@ -67,13 +67,13 @@ function welcome() {
     ),
     h(
       "a",
-      { href: link("agreement") },
+      { href: link("cluster") },
       t("See what happens when its leader is killed", "看看领导者被终止后会怎样"),
     ),
     t(", or see ", "，或者看看"),
     h(
       "a",
-      { href: link("why", { service: "orders" }) },
+      { href: link("balancing", { service: "orders" }) },
       t("why a call went where it went", "一次调用为何选中某个实例"),
     ),
     t(".", "。"),

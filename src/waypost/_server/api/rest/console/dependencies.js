@@ -8,7 +8,7 @@ import { t } from "./words.js";
 const [WIDTH, HEIGHT, COLUMN, ROW] = [140, 48, 165, 115];
 const DRAWN_MAX = 60;
 
-export const title = () => t("Who calls whom", "调用关系");
+export const title = () => t("Dependencies", "依赖关系");
 export const EVERY_MS = 2000;
 
 export async function show({ service = "" }) {
@@ -89,7 +89,7 @@ function drawing(edges, health) {
     const isService = own?.instances || edges.some((each) => each.service === name);
     return h(
       `svg:a.${isService ? toneOf(own) : "soft"}`,
-      { href: link(isService ? "service" : "graph", { service: name }) },
+      { href: link(isService ? "service" : "dependencies", { service: name }) },
       h("title", name),
       h("rect", { x: x - WIDTH / 2, y, width: WIDTH, height: HEIGHT, rx: 8 }),
       h("text", { x, y: y + 20 }, name.length > 16 ? `${name.slice(0, 15)}…` : name),

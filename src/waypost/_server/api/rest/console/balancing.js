@@ -8,7 +8,7 @@ import { msText, t } from "./words.js";
 const ALIKE = 2; // as in balance/latency.py
 let held = null; // a call stays until the reader asks for another
 
-export const title = () => t("Why there", "为何选它");
+export const title = () => t("Load balancing", "负载均衡");
 
 export async function show(place) {
   const graph = await get("graph");

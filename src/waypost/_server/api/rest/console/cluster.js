@@ -10,7 +10,7 @@ const ROLES = { stands: "candidate", leads: "leader", write: "leader" };
 const known = new Map(); // the page keeps what a node has told, because a killed one forgets it
 let replay = null; // { steps, at } while the past is shown
 
-export const title = () => t("How it agrees", "如何达成一致");
+export const title = () => t("Cluster", "集群");
 
 export async function show(_, { status, quorum }) {
   if (status.engine === "etcd") {
