@@ -59,19 +59,19 @@ def main() -> int:
     parser.add_argument("--against", metavar="COMMIT", help="compare with the build of a commit")
     parser.add_argument("--rounds", type=int, default=5, help="of a comparison")
     options = parser.parse_args()
-    asked = options.names or NAMES
+    requested = options.names or NAMES
     if options.against:
         from benchmarks import against
 
         known: Collection[str] = against.MEASURES
-        asked = options.names or list(known)
+        requested = options.names or list(known)
     else:
         known = NAMES
-    if unknown := [name for name in asked if name not in known]:
+    if unknown := [name for name in requested if name not in known]:
         parser.error(f"no benchmark {unknown[0]!r}: choose from {', '.join(known)}")
     if options.against:
-        return against.main(asked, options.against, options.rounds)
-    for name in asked:
+        return against.main(requested, options.against, options.rounds)
+    for name in requested:
         begun = time.perf_counter()
         print(f"\n== {name}", flush=True)
         importlib.import_module(f"benchmarks.{name}").main()

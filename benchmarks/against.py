@@ -172,7 +172,7 @@ def _cluster(build: Build) -> Speeds:
 def _dns(build: Build) -> Speeds:
     with ours(python=build.python) as server:
         dns.register(server)
-        figures = dns.ask(server, f"{dns.NAME} A\n{dns.NAME} SRV\n", str(SECONDS))
+        figures = dns.query(server, f"{dns.NAME} A\n{dns.NAME} SRV\n", str(SECONDS))
     return {"DNS queries": figures["per second"]}
 
 

@@ -24,7 +24,7 @@ import urllib3
 import waypost
 from benchmarks.servers import ours
 
-ASKED, PAIRS, CALLS = 1.15, 101, 25
+TARGET_RATIO, PAIRS, CALLS = 1.15, 101, 25
 BODY = b"x" * 1_024
 Pair = tuple[Callable[[], Any], Callable[[], Any]]
 
@@ -112,7 +112,7 @@ async def measure(address: str, only: list[str]) -> int:
             if not only or name in only:
                 runs = [[await microseconds(call) for call in pair] for _ in range(PAIRS)]
                 ratio = statistics.median(by_name / plain for plain, by_name in runs)
-                slower += ratio > ASKED
+                slower += ratio > TARGET_RATIO
                 plain_us = statistics.median(plain for plain, _ in runs)
                 print(f"{name:14}{plain_us:6.0f} µs plain, by name {ratio:.2f} x", flush=True)
     return int(slower > 0)

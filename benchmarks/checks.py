@@ -65,10 +65,10 @@ class Client:
         self._reader, self._writer = await asyncio.open_connection(*address)
         self._frames = FrameReader(1 << 26)
         self._last = 0
-        await self.ask(wire.HELLO, wire.Hello(wire.PROTOCOL_VERSION, "bench"))
+        await self.request(wire.HELLO, wire.Hello(wire.PROTOCOL_VERSION, "bench"))
         return self
 
-    async def ask(self, kind: int, body: object) -> bytes:
+    async def request(self, kind: int, body: object) -> bytes:
         self._last += 1
         self._writer.write(encode_frame(kind, self._last, wire.encode(body)))
         while True:
@@ -80,7 +80,7 @@ class Client:
                     return bytes(response)
 
     async def passing(self) -> int:
-        listed = wire.decode_services(await self.ask(wire.LIST, 0))
+        listed = wire.decode_services(await self.request(wire.LIST, 0))
         return sum(service.pickable for service in listed.services)
 
 
@@ -103,7 +103,7 @@ async def measure(pid: int, address: tuple[str, int], target: int) -> None:
             check = Check("http", kind="http", target=at, interval_ms=INTERVAL_MS)
             commands.append(Register(Instance("bench", name, "127.0.0.1", target)))
             commands.append(PutCheck("bench", name, "", check))
-        await client.ask(wire.WRITE, commands)
+        await client.request(wire.WRITE, commands)
     began = time.monotonic()
     while await client.passing() < COUNT:
         await asyncio.sleep(0.5)

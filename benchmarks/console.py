@@ -92,20 +92,20 @@ def measure(server: Ours) -> None:
         took = sorted(get_ms(f"/api/v1/{path.format(n * 47)}") for n in range(100))
         print(f"{path:32} median {statistics.median(took):.1f} ms, p95 {took[94]:.1f} ms")
     with chromium() as page:
-        asked: list[str] = []
+        requests: list[str] = []
         page.add_init_script(OBSERVE)
-        page.on("request", lambda request: asked.append(request.url))
+        page.on("request", lambda request: requests.append(request.url))
         for view in VIEWS:
             page.goto(f"http://{server.http}/#/{view}")
             page.wait_for_selector("main section")
             page.wait_for_timeout(500)
             page.evaluate("longest = 0")
-            asked.clear()
+            requests.clear()
             page.wait_for_timeout(SECONDS * 1000)
             longest = page.evaluate("longest")
             page.goto("about:blank")
             connection.close()
-            cost = share(asked * PAGES)
+            cost = share(requests * PAGES)
             cost = (cost - share(["/healthz"] * 5)) / PAGES
             print(
                 f"{view:32} {cost:.1%} of a core; longest task over 50 ms: {longest or 'none'}",

@@ -68,7 +68,7 @@ def _put(server: Ours, number: int, version: str) -> None:
 
 
 def _show(what: str, server: Ours, queries: str) -> None:
-    figures = ask(server, queries, SECONDS)
+    figures = query(server, queries, SECONDS)
     print(
         f"   {what:<36} {figures['per second']:>9,.0f} queries/s, "
         f"{figures['lost']:,.0f} lost of {figures['sent']:,.0f}",
@@ -76,15 +76,15 @@ def _show(what: str, server: Ours, queries: str) -> None:
     )
 
 
-def ask(server: Ours, queries: str, seconds: str) -> dict[str, float]:
+def query(server: Ours, queries: str, seconds: str) -> dict[str, float]:
     """What dnsperf counts: queries ``sent``, ``lost`` and ``per second``."""
     host, port = server.dns.rsplit(":", 1)
     with tempfile.TemporaryDirectory() as directory:
-        asked = Path(directory, "queries")
-        asked.write_text(queries)
+        request = Path(directory, "queries")
+        request.write_text(queries)
         done = subprocess.run(
             [
-                *("dnsperf", "-s", host, "-p", port, "-d", str(asked)),
+                *("dnsperf", "-s", host, "-p", port, "-d", str(request)),
                 *("-l", seconds, "-c", "4", "-q", "200"),
             ],
             capture_output=True,

@@ -77,9 +77,9 @@ def _show_wait(
         began, longest_s = time.perf_counter(), 0.0
         running = thread.submit(operation)
         while not running.done():
-            asked = time.perf_counter()
+            requested_at = time.perf_counter()
             other.native(wire.PING, None)
-            longest_s = max(longest_s, time.perf_counter() - asked)
+            longest_s = max(longest_s, time.perf_counter() - requested_at)
             time.sleep(0.002)
         running.result()
     if (took_s := time.perf_counter() - began) >= from_s:

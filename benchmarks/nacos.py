@@ -123,7 +123,7 @@ async def crowd(node: Ours) -> None:
     groups = await asyncio.gather(*map(ten_clients, range(CLIENTS // 10)))
     began, spent_s = time.monotonic(), processor_s(pid)
     for _ in range(4):  # as real clients do, and for longer than a lease
-        checks = [peer.ask("HealthCheckRequest") for peers in groups for peer in peers]
+        checks = [peer.request("HealthCheckRequest") for peers in groups for peer in peers]
         await asyncio.gather(asyncio.sleep(5), *checks)
     share = (processor_s(pid) - spent_s) / (time.monotonic() - began)
     for service, peers in enumerate(groups):

@@ -212,17 +212,17 @@ class ApiClients:
 
     def _look_up(self, question: str) -> None:
         host, port = self._dns
-        asked = message.make_query(*question.split(), use_edns=0)
-        assert query.udp(asked, host, 60, port).answer, question
+        request = message.make_query(*question.split(), use_edns=0)
+        assert query.udp(request, host, 60, port).answer, question
 
     def _endpoints(self) -> None:
         import grpc
         from envoy.service.discovery.v3 import ads_pb2_grpc, discovery_pb2
 
         kind = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
-        asked = discovery_pb2.DiscoveryRequest(type_url=kind, resource_names=["ten"])
+        request = discovery_pb2.DiscoveryRequest(type_url=kind, resource_names=["ten"])
         requests: SimpleQueue[object] = SimpleQueue()
-        requests.put(asked)
+        requests.put(request)
         with grpc.insecure_channel(self._xds) as channel:
             stub = ads_pb2_grpc.AggregatedDiscoveryServiceStub(channel)
             assert next(stub.StreamAggregatedResources(iter(requests.get, None))).resources

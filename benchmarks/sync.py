@@ -70,7 +70,7 @@ def cpu_s(pid: int) -> float:
 
 def wait_for(waypost: Waypost, instances: int) -> float:
     began = time.monotonic()
-    while waypost.ask("GET", "/api/v1/status")["instances"] < instances:
+    while waypost.request("GET", "/api/v1/status")["instances"] < instances:
         time.sleep(0.05)
     return time.monotonic() - began
 
@@ -99,7 +99,7 @@ def main() -> None:
             numbers = Random(1).sample(range(given.instances, 2 * given.instances), given.seconds)
             while numbers and time.monotonic() - began < given.seconds:
                 body = registration(numbers.pop(), given.services)
-                consul.ask("PUT", "/v1/catalog/register", json=body)
+                consul.request("PUT", "/v1/catalog/register", json=body)
                 delays.append(wait_for(waypost, given.instances + len(delays) + 1))
                 time.sleep(max(0, 1 - delays[-1]))
             share = (cpu_s(pid) - before_s) / (time.monotonic() - began)

@@ -22,7 +22,7 @@ from pathlib import Path
 import waypost
 from benchmarks.clusters import NAMES, OurCluster, takes_writes, wait_for
 from benchmarks.servers import PYTHON
-from waypost._client.admin import ask_access, read_status
+from waypost._client.admin import read_status, request_access
 from waypost._client.connection import ClientOrigin, open_connection
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
@@ -129,7 +129,7 @@ async def _revocation_ms(admin: str) -> float:
     registry = parse_connection_string(_waypost("allow", "gone", "--server", admin))
     opened = [await open_connection(each, 5, ClientOrigin(registry)) for each in registry.addresses]
     began = time.monotonic()
-    await ask_access(admin, wire.AccessAsk("revoke", "gone"))
+    await request_access(admin, wire.AccessRequest("revoke", "gone"))
     await asyncio.gather(*(connection.closed for connection in opened))
     return (time.monotonic() - began) * 1000
 

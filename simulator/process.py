@@ -237,7 +237,7 @@ class Process:
         self._last_change -= 1
         token = self._last_change
         self.member.change(now, engine, members, first_leader, {}, token)
-        self._oracle.tokens.asks(self.life, token)
+        self._oracle.tokens.on_request(self.life, token)
 
     def snapshot_kept(self, now: Ns, compact_to: Snap) -> None:
         """Compact the log up to ``compact_to`` after a snapshot has become durable."""
@@ -389,13 +389,13 @@ class Process:
 
     def append(self, payload: bytes, token: Token) -> None:
         """Propose an entry."""
-        self._oracle.tokens.asks(self.life, token, payload)
+        self._oracle.tokens.on_request(self.life, token, payload)
         self.member.append(self.now, payload, token)
         self.driver.run(self.now)
 
     def barrier(self, token: Token) -> None:
         """Request a read index."""
-        self._oracle.tokens.asks(self.life, token)
+        self._oracle.tokens.on_request(self.life, token)
         self._pending_reads[token] = self._oracle.commit
         self.member.read(self.now, token)
         self.driver.run(self.now)

@@ -31,7 +31,7 @@ class TokenCheck:
         self._shadow = shadow
         self._chances: dict[bytes, int] = {}  # how often each payload may still be committed
 
-    def asks(self, life: ProcessHistory, token: Token, payload: bytes = b"") -> None:
+    def on_request(self, life: ProcessHistory, token: Token, payload: bytes = b"") -> None:
         """Record that a process has submitted a proposal or a read."""
         life.pending[token] = payload
         if payload:

@@ -26,12 +26,12 @@ class App:
 
     def __init__(self) -> None:
         self.status = 200
-        self.asked: list[str] = []
+        self.requests: list[str] = []
         app = self
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
-                app.asked.append(self.path)
+                app.requests.append(self.path)
                 self.send_response(app.status)
                 self.end_headers()
                 self.wfile.write(f"{self.command} {self.path}".encode())
@@ -247,7 +247,7 @@ def test_calls_teach_the_consumer_whom_to_avoid(registry: ServiceRegistry) -> No
             for _ in range(60):
                 consumer.call_service(consumer.get_service_url("s7"))
 
-            assert len(bad.asked) < 10
+            assert len(bad.requests) < 10
             service = registry._view("s7")._wrapped()
             assert all(endpoint.in_flight == 0 for endpoint in service.pool.endpoints)
     finally:
@@ -273,7 +273,7 @@ def test_unreachable_provider_is_avoided(registry: ServiceRegistry, app: App) ->
             consumer.call_service(chosen[-1])
 
         assert chosen.count(dead.url) < 10
-        assert len(app.asked) == 40
+        assert len(app.requests) == 40
 
 
 def test_unsent_request_goes_to_another_provider(registry: ServiceRegistry, app: App) -> None:
@@ -311,7 +311,7 @@ def test_only_repeatable_request_is_retried_after_server_error(
         response = consumer.call_service(url_at(consumer, name, failing), method, **options)
 
         assert response.status_code == status
-        assert len(failing.asked) == 1
+        assert len(failing.requests) == 1
 
 
 def test_request_never_fails_over_to_another_service(registry: ServiceRegistry, app: App) -> None:

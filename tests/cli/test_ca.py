@@ -22,16 +22,16 @@ def test_a_client_that_knows_what_ca_prints_trusts_https_and_each_way_to_ask_say
         ServerConfig(node=config, native_port=0, http_port=0, https_port=0)
     ).start()
     try:
-        asked = world.run("ca", server=thread.server.native_address)
-        context = ssl.create_default_context(cadata=asked.out)
+        result = world.run("ca", server=thread.server.native_address)
+        context = ssl.create_default_context(cadata=result.out)
         url = f"https://{thread.server.addresses['https']}/healthz"
         with urllib.request.urlopen(url, context=context, timeout=10) as response:
             assert response.status == 200
-        assert world.run("ca", "--data-dir", str(data)).out == asked.out
+        assert world.run("ca", "--data-dir", str(data)).out == result.out
     finally:
         thread.stop()
 
-    assert (asked.code, asked.err) == (0, "")
+    assert (result.code, result.err) == (0, "")
 
 
 def test_a_certificate_is_not_taken_from_who_may_be_somebody_else(world: World) -> None:

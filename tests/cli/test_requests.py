@@ -45,12 +45,12 @@ def test_an_empty_registry_says_that_it_is_empty(world: World) -> None:
 
 
 def test_the_status_is_told(world: World, server: str) -> None:
-    asked = world.run("status", server=server)
+    result = world.run("status", server=server)
 
-    assert asked.code == 0
-    assert asked.json["role"] == "leader"
-    assert asked.json["writable"] is True
-    assert asked.json["data_dir"] == ""
+    assert result.code == 0
+    assert result.json["role"] == "leader"
+    assert result.json["writable"] is True
+    assert result.json["data_dir"] == ""
 
 
 def test_the_status_is_a_table_on_a_terminal(world: World, server: str) -> None:

@@ -188,13 +188,13 @@ def test_without_a_registry_the_last_known_answer_is_given_with_a_warning(world:
     with world.serving() as registry:
         server = registry.native
         world.run("register", "kept", "--port", "8000", "--ttl", "0", server=server)
-        asked = world.run("resolve", "kept", server=server)
+        result = world.run("resolve", "kept", server=server)
 
     again = world.run("resolve", "kept", server=server)
 
     assert again.code == 0
     assert again.json["source"] == "disk"
-    assert again.json["instances"] == asked.json["instances"]
+    assert again.json["instances"] == result.json["instances"]
     assert "no registry answers" in again.err
 
 

@@ -96,11 +96,11 @@ def test_a_record_of_the_log_never_begins_a_second_line(text: str, error: str) -
 def test_a_stranger_who_asks_for_the_cluster_writes_no_line_of_his_own_into_the_log(
     world: World,
 ) -> None:
-    asks = BootstrapRequest(PEER_VERSION, 5, NASTY, "nowhere", [])
+    request = BootstrapRequest(PEER_VERSION, 5, NASTY, "nowhere", [])
     with world.serving("--data-dir", str(world.directory / "data")) as running:
         host, port = running.native.rsplit(":", 1)
         with socket.create_connection((host, int(port))) as unauthenticated:
-            unauthenticated.sendall(encode_frame(BOOTSTRAP, 1, peer_frames.encode(asks)))
+            unauthenticated.sendall(encode_frame(BOOTSTRAP, 1, peer_frames.encode(request)))
             running.wait_for_error("asks for its cluster\n")
         log = running.stop().err
 
@@ -157,7 +157,7 @@ def nasty_node() -> Iterator[str]:
     async def serve() -> None:
         async with scripted() as node:
             node.responders |= {
-                asked: respond_with(*response) for asked, response in responses.items()
+                request: respond_with(*response) for request, response in responses.items()
             }
             address.append(str(node.address))
             is_up.set()

@@ -21,13 +21,13 @@ class Ear:
 
     def __init__(self) -> None:
         self.heard: asyncio.Queue[Connection | None] = asyncio.Queue()
-        self.asks = b""
-        self.asking: asyncio.Task[bytes] | None = None
+        self.request_frame = b""
+        self.task: asyncio.Task[bytes] | None = None
 
     def connected(self, connection: Connection) -> None:
         self.heard.put_nowait(connection)
-        if self.asks:
-            self.asking = asyncio.create_task(connection.ask(wire.ATTACH, self.asks))
+        if self.request_frame:
+            self.task = asyncio.create_task(connection.request(wire.ATTACH, self.request_frame))
 
     def disconnected(self) -> None:
         self.heard.put_nowait(None)
@@ -85,7 +85,7 @@ async def test_a_node_that_falls_silent_is_left_for_one_that_answers_long_before
     async with scenario(2, patiently) as (_, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
-        asked = asyncio.create_task(first.ask(wire.STATUS))
+        task = asyncio.create_task(first.request(wire.STATUS))
         await nodes[0].expect(wire.STATUS)
 
         nodes[0].is_silent = True
@@ -95,7 +95,7 @@ async def test_a_node_that_falls_silent_is_left_for_one_that_answers_long_before
         assert second.address == nodes[1].address
         assert await first.closed == "it is silent, and another node took over"
         with pytest.raises(Unavailable):
-            await asked
+            await task
 
 
 async def test_a_node_that_falls_silent_is_kept_if_no_other_one_answers() -> None:
@@ -138,7 +138,7 @@ async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
     async with scenario(2) as (channel, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
-        asked = asyncio.create_task(first.ask(wire.STATUS))
+        task = asyncio.create_task(first.request(wire.STATUS))
         frame_id, _ = await nodes[0].expect(wire.STATUS)
 
         nodes[0].peer.send(wire.GOING, 0)
@@ -149,7 +149,7 @@ async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
         assert channel.connection is second
         assert first.is_open, "what is under way is answered before it ends"
         nodes[0].peer.send(wire.STATE, frame_id, "the last answer")
-        assert wire.decode_text(await asked) == "the last answer"
+        assert wire.decode_text(await task) == "the last answer"
         assert await first.closed == "another node took over"
 
 
@@ -157,15 +157,15 @@ async def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsew
     async with scenario(2) as (_, ear, nodes):
         first = await ear.heard.get()
         assert first is not None
-        ear.asks = b"the session"
+        ear.request_frame = b"the session"
 
         nodes[0].peer.send(wire.GOING, 0)
         frame_id, _ = await nodes[1].expect(wire.ATTACH)
         await asyncio.sleep(1.2)  # the log takes longer than a connection is given to retire
         assert first.is_open
         nodes[1].peer.send(wire.OUTCOMES, frame_id)
-        assert ear.asking is not None
-        await ear.asking
+        assert ear.task is not None
+        await ear.task
 
         assert await first.closed == "another node took over"
 

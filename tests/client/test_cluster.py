@@ -8,10 +8,10 @@ import pytest
 from tests.client.three import NAMES, Three, three_nodes
 
 import waypost
-from waypost._client.admin import ask_access
+from waypost._client.admin import request_access
 from waypost._client.registry import Registry
 from waypost._protocol.identities import Grants, sha256_of, token_of
-from waypost._protocol.wire import AccessAsk
+from waypost._protocol.wire import AccessRequest
 from waypost.errors import Unauthenticated
 
 
@@ -174,12 +174,12 @@ async def test_a_revocation_ends_connections_at_every_node_and_outlives_a_restar
 
     async with three_nodes(tmp_path) as three:
         admin = f"{ann}@{three.address}"
-        allow_ann = AccessAsk("allow", "ann", Grants(admin=True), sha256_of(ann))
+        allow_ann = AccessRequest("allow", "ann", Grants(admin=True), sha256_of(ann))
         grants = Grants(register=("orders",), resolve=("*",))
-        await ask_access(three.address, allow_ann)
-        await ask_access(admin, AccessAsk("allow", "orders", grants, sha256_of(orders)))
-        await ask_access(admin, AccessAsk("secure"))
-        await ask_access(admin, AccessAsk("enforce"))
+        await request_access(three.address, allow_ann)
+        await request_access(admin, AccessRequest("allow", "orders", grants, sha256_of(orders)))
+        await request_access(admin, AccessRequest("secure"))
+        await request_access(admin, AccessRequest("enforce"))
         async with AsyncExitStack() as clients:
             ended: list[asyncio.Future[str]] = []
             for port, name in enumerate(NAMES, 1):
@@ -189,7 +189,7 @@ async def test_a_revocation_ends_connections_at_every_node_and_outlives_a_restar
                 await client.register("orders", port=port)
                 ended.append((await client._channel.connected()).closed)
 
-            revoked = await ask_access(admin, AccessAsk("revoke", "orders"))
+            revoked = await request_access(admin, AccessRequest("revoke", "orders"))
 
             assert revoked.outcome == 3
             async with asyncio.timeout(20):

@@ -53,13 +53,13 @@ async def test_it_says_whose_connection_it_is_and_no_two_frames_of_a_client_have
 
 async def test_answers_find_their_requests_in_whatever_order_they_come() -> None:
     async with scenario() as (node, connection):
-        asked = [asyncio.create_task(connection.ask(wire.STATUS)) for _ in range(3)]
+        tasks = [asyncio.create_task(connection.request(wire.STATUS)) for _ in range(3)]
         ids = [(await node.expect(wire.STATUS))[0] for _ in range(3)]
 
         for number in (2, 0, 1):
             node.peer.send(wire.STATE, ids[number], f"answer {number}")
 
-        assert [wire.decode_text(await task) for task in asked] == [
+        assert [wire.decode_text(await task) for task in tasks] == [
             "answer 0",
             "answer 1",
             "answer 2",
@@ -84,7 +84,7 @@ async def test_a_fault_is_raised_as_the_error_with_its_code(code: str, kind: typ
     async with scenario() as (node, connection):
         node.responders[wire.STATUS] = refuse
         with pytest.raises(WaypostError, match="because") as caught:
-            await connection.ask(wire.STATUS)
+            await connection.request(wire.STATUS)
 
         assert type(caught.value) is kind
         assert getattr(caught.value, "field", "port") == "port"
@@ -121,16 +121,16 @@ async def test_it_ends_when_nothing_was_heard_for_the_deadline_and_whoever_waits
         node.is_silent = True
 
         with pytest.raises(Unavailable, match="nothing heard"):
-            await connection.ask(wire.STATUS)
+            await connection.request(wire.STATUS)
         with pytest.raises(Unavailable, match="nothing heard"):
-            await connection.ask(wire.STATUS)
+            await connection.request(wire.STATUS)
 
 
 async def test_a_broken_connection_fails_all_that_is_under_way() -> None:
     async with scenario() as (node, connection):
         waiting = [
-            asyncio.create_task(connection.ask(wire.STATUS)),
-            asyncio.create_task(connection.ask(wire.LIST)),
+            asyncio.create_task(connection.request(wire.STATUS)),
+            asyncio.create_task(connection.request(wire.LIST)),
         ]
         await node.expect(wire.STATUS)
 
@@ -143,7 +143,9 @@ async def test_a_broken_connection_fails_all_that_is_under_way() -> None:
 
 async def test_what_is_under_way_is_bounded_and_the_rest_waits() -> None:
     async with scenario() as (node, connection):
-        asked = [asyncio.create_task(connection.ask(wire.STATUS)) for _ in range(UNDER_WAY_MAX + 5)]
+        tasks = [
+            asyncio.create_task(connection.request(wire.STATUS)) for _ in range(UNDER_WAY_MAX + 5)
+        ]
         for _ in range(UNDER_WAY_MAX):
             frame_id, _ = await node.expect(wire.STATUS)
         await connection_is_idle(connection)
@@ -152,21 +154,21 @@ async def test_what_is_under_way_is_bounded_and_the_rest_waits() -> None:
         node.peer.send(wire.STATE, frame_id, "done")
         await node.expect(wire.STATUS)
 
-        for task in asked:
+        for task in tasks:
             task.cancel()
-        await asyncio.gather(*asked, return_exceptions=True)
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def connection_is_idle(connection: Connection) -> None:
     """A round trip that does not queue behind the others: all that was sent has been heard."""
-    await connection.request(wire.PING)
+    await connection.start_request(wire.PING)
 
 
 async def test_an_answer_that_comes_too_late_is_ignored() -> None:
     async with scenario() as (node, connection):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.01):
-                await connection.ask(wire.STATUS)
+                await connection.request(wire.STATUS)
         frame_id, _ = await node.expect(wire.STATUS)
 
         node.peer.send(wire.STATE, frame_id, "late")
@@ -275,12 +277,12 @@ async def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> Non
 
 async def test_a_retired_connection_ends_once_it_has_its_answers() -> None:
     async with scenario() as (node, connection):
-        asked = asyncio.create_task(connection.ask(wire.STATUS))
+        task = asyncio.create_task(connection.request(wire.STATUS))
         frame_id, _ = await node.expect(wire.STATUS)
 
         connection.retire(10)
         assert connection.is_open
         node.peer.send(wire.STATE, frame_id, "last")
 
-        assert wire.decode_text(await asked) == "last"
+        assert wire.decode_text(await task) == "last"
         assert await connection.closed == "another node took over"

@@ -46,8 +46,8 @@ def kind_and_id(told: Change) -> tuple[str, str]:
 async def test_what_was_applied_is_confirmed_once_per_turn() -> None:
     async with scenario() as (registry, node):
         watch = registry.watch("orders")
-        watch_id, asked = await begun(node)
-        assert asked == wire.Watch("orders", 0, weights=True, consumer=own_name())
+        watch_id, request = await begun(node)
+        assert request == wire.Watch("orders", 0, weights=True, consumer=own_name())
 
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(4, []))
         for revision in (5, 6, 7):
@@ -82,8 +82,8 @@ async def test_a_reconnect_goes_on_where_the_last_connection_stopped() -> None:
         assert kind_and_id(await anext(watch)) == ("up", "o1")
         node.peer.close()
 
-        watch_id, asked = await begun(node)
-        assert asked.since == 4
+        watch_id, request = await begun(node)
+        assert request.since == 4
         node.peer.send(
             wire.CHANGES, watch_id, wire.Changes(6, [change(6, "up", record("o2", revision=6))])
         )
@@ -159,8 +159,8 @@ async def test_a_registry_that_lost_its_data_gives_providers_time_to_return(
 
         node.cluster = "c2"
         node.peer.close()
-        watch_id, asked = await begun(node)
-        assert asked.since == 0
+        watch_id, request = await begun(node)
+        assert request.since == 0
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
         back = change(2, "up", record("o2", revision=2))
         node.peer.send(wire.CHANGES, watch_id, wire.Changes(2, [back]))

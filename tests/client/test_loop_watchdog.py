@@ -4,7 +4,7 @@ import asyncio
 
 from waypost._client.loop_watchdog import LoopWatchdog
 
-ASK_EVERY_S = 0.001
+PING_INTERVAL_S = 0.001
 
 
 async def _turned() -> None:
@@ -20,7 +20,7 @@ def test_a_loop_that_does_not_answer_stands_still_until_it_turns_again() -> None
             program,
             on_change=told.put_nowait,
             on_closed=lambda: None,
-            ask_every_s=ASK_EVERY_S,
+            ping_interval_s=PING_INTERVAL_S,
         )
         assert await told.get() is True
 
@@ -39,10 +39,10 @@ async def test_a_loop_that_turns_is_never_said_to_stand_still() -> None:
         asyncio.get_running_loop(),
         on_change=told.append,
         on_closed=lambda: None,
-        ask_every_s=ASK_EVERY_S,
+        ping_interval_s=PING_INTERVAL_S,
     )
     for _ in range(200):
-        await asyncio.sleep(ASK_EVERY_S)
+        await asyncio.sleep(PING_INTERVAL_S)
     standstill.stop()
     assert told == []
 
@@ -54,9 +54,9 @@ async def test_a_loop_that_was_closed_is_told_once() -> None:
         program,
         on_change=lambda _: None,
         on_closed=lambda: closed.put_nowait("closed"),
-        ask_every_s=ASK_EVERY_S,
+        ping_interval_s=PING_INTERVAL_S,
     )
     program.close()
     assert await closed.get() == "closed"
-    await asyncio.sleep(10 * ASK_EVERY_S)
+    await asyncio.sleep(10 * PING_INTERVAL_S)
     assert closed.empty()

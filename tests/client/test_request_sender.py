@@ -79,14 +79,14 @@ async def test_all_reads_that_a_lost_connection_owed_are_asked_again_however_man
 
     async with scenario(others=1) as (registry, here, others):
         others[0].responders[wire.RESOLVE] = resolved
-        asked = [asyncio.create_task(registry.resolve("orders")) for _ in range(many)]
+        tasks = [asyncio.create_task(registry.resolve("orders")) for _ in range(many)]
         for _ in range(many):
             await here.expect(wire.RESOLVE)
 
         here.is_silent = True  # and never answers anybody again
         here.peer.close()
 
-        assert {response.revision for response in await asyncio.gather(*asked)} == {3}
+        assert {response.revision for response in await asyncio.gather(*tasks)} == {3}
 
 
 async def test_a_write_that_is_safe_to_repeat_is_repeated() -> None:

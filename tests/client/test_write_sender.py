@@ -165,9 +165,9 @@ async def test_a_write_that_nobody_waits_for_is_not_said_again() -> None:
 async def test_no_more_writes_are_under_way_than_the_registry_remembers() -> None:
     async with scenario() as (registry, here, _):
         del here.responders[wire.WRITE]
-        asked = []
+        requests = []
         for n in range(WRITES_PER_CLIENT + 5):
-            asked.append(asyncio.create_task(registry.deregister("orders", f"o{n}")))
+            requests.append(asyncio.create_task(registry.deregister("orders", f"o{n}")))
             for _ in range(4):
                 await asyncio.sleep(0)
         ids = [(await here.expect(wire.WRITE))[0] for _ in range(WRITES_PER_CLIENT)]
@@ -179,7 +179,7 @@ async def test_no_more_writes_are_under_way_than_the_registry_remembers() -> Non
         here.responders[wire.WRITE] = registers_all
         for frame_id in ids:
             here.peer.send(wire.OUTCOMES, frame_id, wire.Outcomes(1, [0]))
-        await asyncio.gather(*asked)
+        await asyncio.gather(*requests)
 
         rest = wire.decode_write((await here.expect(wire.WRITE))[1])
         assert len(rest) == 5, "what waited travels together"
@@ -201,13 +201,13 @@ async def test_outcomes_that_do_not_fit_their_write_end_the_connection() -> None
 async def test_a_client_that_is_closed_leaves_no_write_waiting() -> None:
     async with scenario() as (registry, here, _):
         del here.responders[wire.WRITE]
-        asked = asyncio.create_task(registry.deregister("orders", "o1"))
+        task = asyncio.create_task(registry.deregister("orders", "o1"))
         await here.expect(wire.WRITE)
 
         await registry.close()
 
         with pytest.raises(Unavailable, match="closed"):
-            await asked
+            await task
 
 
 async def test_a_write_is_not_forgotten_between_the_end_of_its_time_and_the_verdict() -> None:

@@ -19,7 +19,7 @@ from waypost._consensus.core.contract import (
 from waypost._consensus.core.entry import encode
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus, Step
-from waypost._consensus.epochs.peer_messages import AskEpoch, PeerMessage
+from waypost._consensus.epochs.peer_messages import EpochRequest, PeerMessage
 
 BALLOT = Ballot(1, 1, 1)
 
@@ -131,7 +131,7 @@ def step(
         reads=reads,
         done=done,
         write=write,
-        send=((2, AskEpoch(1, 0)),) if says else (),
+        send=((2, EpochRequest(1, 0)),) if says else (),
     )
 
 

@@ -191,23 +191,27 @@ async def example() -> str:
                 written.append(f"    {head:20} {frame[at : at + 64]}".rstrip())
                 head = ""
 
-        async def ask(kind: int, frame_id: int, body: object = None, *, responses: int = 1) -> None:
+        async def request(
+            kind: int, frame_id: int, body: object = None, *, responses: int = 1
+        ) -> None:
             encoded = b"" if body is None else wire.encode(body)
             peer.raw(encode_frame(kind, frame_id, encoded))
             note("→", kind, frame_id, encoded)
             for _ in range(responses):
                 note("←", *await peer.frame())
 
-        await ask(wire.HELLO, 1, [1, "example"])
-        await ask(wire.ATTACH, 2, [session, 10_000, 2_000])
-        await ask(wire.WATCH, 3, ["orders"])
-        await ask(wire.WRITE, 4, [[1, ["orders", "o-1", "10.0.0.1", 8080], session]], responses=2)
-        await ask(wire.SEEN, 3, 2, responses=0)
-        await ask(wire.RESOLVE, 5, ["orders"])
-        await ask(wire.WRITE, 6, [[1, ["orders", "o-2", "10.0.0.2", 0], session]])
-        await ask(wire.PING, 7)
-        await ask(wire.DETACH, 8, session, responses=2)
-        await ask(wire.UNWATCH, 3, responses=0)
+        await request(wire.HELLO, 1, [1, "example"])
+        await request(wire.ATTACH, 2, [session, 10_000, 2_000])
+        await request(wire.WATCH, 3, ["orders"])
+        await request(
+            wire.WRITE, 4, [[1, ["orders", "o-1", "10.0.0.1", 8080], session]], responses=2
+        )
+        await request(wire.SEEN, 3, 2, responses=0)
+        await request(wire.RESOLVE, 5, ["orders"])
+        await request(wire.WRITE, 6, [[1, ["orders", "o-2", "10.0.0.2", 0], session]])
+        await request(wire.PING, 7)
+        await request(wire.DETACH, 8, session, responses=2)
+        await request(wire.UNWATCH, 3, responses=0)
     return "\n".join(written) + "\n"
 
 

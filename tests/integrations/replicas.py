@@ -28,7 +28,7 @@ class Replicas:
     def __init__(self, faults: tuple[str, ...]) -> None:
         self.faults = list(faults)
         self.ports: list[int] = []
-        self.asked: list[int] = []
+        self.requests: list[int] = []
         self.bodies: list[bytes] = []
         self.connections: dict[asyncio.Task[Any], int] = {}
         self.go_on = asyncio.Event()
@@ -51,7 +51,7 @@ class Replicas:
                         else reader.readexactly(int(length[1]) if length else 0)
                     )
                 )
-                self.asked.append(port)
+                self.requests.append(port)
                 await self._respond(self.faults.pop(0) if self.faults else "", head, writer)
         writer.transport.abort()
         del self.connections[asyncio.current_task()]

@@ -23,7 +23,7 @@ async def test_retries_add_a_fifth_to_a_service_that_fails(monkeypatch: pytest.M
         with waypost.explain() as reports:
             assert {(await call("GET", URL)).status for _ in range(200)} == {503}
 
-        assert len(there.asked) == pytest.approx(200 * 1.2 + 30, abs=1)
+        assert len(there.requests) == pytest.approx(200 * 1.2 + 30, abs=1)
         assert reports[-1].gave_up == "the retry budget is used up"
 
 
@@ -33,7 +33,7 @@ async def test_a_cancelled_call_ends_its_hedge(name: str) -> None:
         balancer = there.balancer(hedge=0.01)
         async with caller(name, balancer) as call:
             task = asyncio.create_task(call("GET", URL))
-            await until(lambda: len(there.asked) == 2)
+            await until(lambda: len(there.requests) == 2)
             task.cancel()
             await asyncio.wait([task])
 
@@ -93,7 +93,7 @@ async def test_a_call_is_explained_as_a_value_in_the_log_and_to_opentelemetry(
     for text in (str(report), caplog.text, span.events[0].attributes["waypost.choice"]):
         assert "c gets 0%: critical: no database" in text
     assert span.attributes["server.service.name"] == "orders"
-    assert span.attributes["network.peer.port"] == there.asked[-1]
+    assert span.attributes["network.peer.port"] == there.requests[-1]
     assert "waypost.call.duration" in metrics.get_metrics_data().to_json()
 
 

@@ -33,7 +33,7 @@ async def test_an_idempotent_call_is_answered_by_another_instance(name: str, fau
         async with caller(name, balancer) as call:
             assert (await call("PUT", URL, b"body")).status == 200
 
-        assert len(set(there.asked)) == 2
+        assert len(set(there.requests)) == 2
         assert there.bodies == [b"body"] * 2
         assert not any(
             each.in_flight for each in balancer._router.find("orders").service.pool.endpoints
@@ -56,7 +56,7 @@ async def test_a_post_or_a_generator_is_sent_once(name: str, method: str, fault:
             if fault == "503"
             else type(outcome).__module__.startswith(name.split(maxsplit=1)[0])
         )
-        assert len(there.asked) == 1
+        assert len(there.requests) == 1
 
 
 async def test_a_post_is_repeated_where_its_user_allows_it(name: str) -> None:
@@ -85,13 +85,13 @@ async def test_a_call_has_three_tries_and_the_library_adds_none(name: str) -> No
         with pytest.raises(Exception, match=r"isconnected|reset|ReadError"):
             await call("GET", URL)
 
-        assert len(there.asked) == 3
+        assert len(there.requests) == 3
 
 
 async def test_a_call_that_only_needs_more_time_gets_it(name: str) -> None:
     async with replicas(*["slow"] * 3) as there, caller(name, there.balancer(hedge=0.1)) as call:
         assert (await call("GET", URL)).status == 200
-        assert len(there.asked) <= 2
+        assert len(there.requests) <= 2
 
 
 @pytest.mark.parametrize(("timeout", "deadline"), [(0.2, None), (60, 0.3)])
@@ -104,7 +104,7 @@ async def test_a_call_ends_with_its_time(name: str, timeout: float, deadline: fl
             (error,) = await asyncio.gather(call("GET", URL), return_exceptions=True)
 
         assert "Timeout" in repr(error)
-        assert len(there.asked) <= 2
+        assert len(there.requests) <= 2
 
 
 async def test_redirects_and_cookies_follow_the_name(name: str) -> None:
@@ -130,7 +130,7 @@ async def test_the_proxy_of_the_environment_is_for_other_hosts(
         async with caller(name, there.balancer()) as call:
             await call("GET", URL)
             await call("GET", f"http://localhost:{there.ports[0]}/")
-            assert not proxy.asked
+            assert not proxy.requests
             if name != "urllib3":  # which reads no environment
                 for url in ("http://example.test/", "http://orders:81/"):
                     assert (await call("GET", url)).text.startswith(f"get {url}")
@@ -170,7 +170,7 @@ async def test_connections_to_an_instance_that_left_end_after_its_last_answer(
     ):
         first = await registry.register("orders", port=there.ports[0])
         stream = asyncio.ensure_future(call("GET", URL))
-        await until(lambda: there.asked)
+        await until(lambda: there.requests)
         await registry.register("orders", port=there.ports[1])
         await first.deregister()
         await call("GET", URL)
@@ -189,7 +189,7 @@ async def test_a_slow_write_is_not_hedged_as_soon_as_a_read(
     async with replicas("slow") as there, caller(name, there.balancer()) as call:
         await call("DELETE", URL)
 
-        assert len(there.asked) == 1
+        assert len(there.requests) == 1
 
 
 async def test_a_slow_instance_answers_if_the_others_fail(name: str) -> None:

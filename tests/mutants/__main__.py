@@ -58,15 +58,15 @@ def main() -> int:
     parser.add_argument("names", nargs="*", help="these alone")
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--seconds", type=float, help="begin none later, and take them at random")
-    asked = parser.parse_args()
-    chosen = [m for m in MUTANTS if not asked.names or m.name in asked.names]
+    args = parser.parse_args()
+    chosen = [m for m in MUTANTS if not args.names or m.name in args.names]
     until = math.inf
-    if asked.seconds is not None:
+    if args.seconds is not None:
         random.shuffle(chosen)
-        until = time.monotonic() + asked.seconds
+        until = time.monotonic() + args.seconds
     tried, killers = 0, set[str]()
     survivors = 0
-    with ThreadPoolExecutor(asked.jobs) as pool:
+    with ThreadPoolExecutor(args.jobs) as pool:
         for attempted in pool.map(partial(attempt, until=until), chosen):
             if attempted is None:
                 continue
@@ -76,7 +76,7 @@ def main() -> int:
             survivors += not killer
             killers |= {killer} - {""}
             print(f"{fate:20} {seconds:6.1f} s  {mutant.row:>4}  {mutant.name}: {said}", flush=True)
-        if asked.seconds is None and not _all_pass_unchanged(sorted(killers), pool):
+        if args.seconds is None and not _all_pass_unchanged(sorted(killers), pool):
             survivors = tried
     print(f"{tried - survivors} of {tried} killed")
     return 1 if survivors else 0

@@ -93,13 +93,13 @@ def main(name: str, killer: str, seconds: float) -> str:
     assert mutants or name == "none", f"no mutant is called {name}"
     for mutant in mutants:
         install(mutant)
-    found = _ask(killer, time.monotonic() + seconds)
+    found = _request(killer, time.monotonic() + seconds)
     for mutant in mutants:
         check_in_use(mutant)
     return found
 
 
-def _ask(killer: str, until: float) -> str:
+def _request(killer: str, until: float) -> str:
     if killer == "scripts":
         return scripts()
     if killer.startswith("tests/"):

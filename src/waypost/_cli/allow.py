@@ -16,7 +16,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import run
 from waypost._cli.options import duration, is_given, json_option, server_option
 from waypost._cli.terminal import say
-from waypost._client.admin import ask_access
+from waypost._client.admin import request_access
 from waypost._protocol.connection_string import connection_text, parse_connection_string
 from waypost._protocol.credentials import SECRET_BYTES
 from waypost._protocol.identities import (
@@ -29,7 +29,7 @@ from waypost._protocol.identities import (
     validate_identity_name,
     validate_token,
 )
-from waypost._protocol.wire import AccessAsk, AccessState, IdentityView
+from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _MODES: Final = {
@@ -108,9 +108,9 @@ def allow(
     sha256 = sha256_of(token) if token else b""
     if certificate_name:
         token, sha256 = "", sha256_of_name(certificate_name)
-    ask = AccessAsk("allow", name, grants, sha256, round((expires or 0) * 1000), replace)
+    request = AccessRequest("allow", name, grants, sha256, round((expires or 0) * 1000), replace)
     return run(
-        _allow(server, ask, token, is_new=not (token_file or certificate_name)),
+        _allow(server, request, token, is_new=not (token_file or certificate_name)),
         f"allow {name}",
         server,
     )
@@ -132,8 +132,8 @@ def allow(
 def rotate(name: str, old: float, token_file: Path | None, server: str) -> int | None:
     """Give NAME another token, and print it.  What it has registered stays."""
     token = _token_from(token_file)
-    ask = AccessAsk("rotate", name, sha256=sha256_of(token), ms=round(old * 1000))
-    return run(_rotate(server, ask, token), f"rotate {name}", server)
+    request = AccessRequest("rotate", name, sha256=sha256_of(token), ms=round(old * 1000))
+    return run(_rotate(server, request, token), f"rotate {name}", server)
 
 
 @click.command(short_help="End an identity, and what it has registered.")
@@ -143,7 +143,7 @@ def rotate(name: str, old: float, token_file: Path | None, server: str) -> int |
 @json_option
 def revoke(name: str, yes: bool, server: str) -> int | None:
     """End the tokens of NAME, its connections and the instances that they keep registered."""
-    return run(_revoke(server, name, asks_first=not yes), f"revoke {name}", server)
+    return run(_revoke(server, name, confirm=not yes), f"revoke {name}", server)
 
 
 @click.command(short_help="Secure an open registry while it runs.")
@@ -165,12 +165,12 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
     """
     if enforce and back:
         raise click.UsageError("--enforce and --back exclude each other: leave one out")
-    ask = AccessAsk(
+    request = AccessRequest(
         "enforce" if enforce else "open" if back else "secure",
         anyway=anyway,
         sends_secret=not is_given("secret_file"),
     )
-    return run(_secure(server, ask), "change who may do what", server)
+    return run(_secure(server, request), "change who may do what", server)
 
 
 def _token_from(file: Path | None) -> str:
@@ -181,36 +181,41 @@ def _token_from(file: Path | None) -> str:
     return token
 
 
-async def _allow(server: str, ask: AccessAsk, token: str, *, is_new: bool) -> int:
+async def _allow(server: str, request: AccessRequest, token: str, *, is_new: bool) -> int:
     if is_new:
-        known = await ask_access(server, AccessAsk("list", ask.name))
+        known = await request_access(server, AccessRequest("list", request.name))
         if known.identities:  # it keeps the tokens that it has
-            ask, token = msgspec.structs.replace(ask, sha256=b""), ""
-    state = await ask_access(server, ask)
+            request, token = msgspec.structs.replace(request, sha256=b""), ""
+    state = await request_access(server, request)
     if token and is_new:
-        _print_token(ask.name, token, server, state)
+        _print_token(request.name, token, server, state)
         return exits.OK
     changed = "allowed" if state.outcome else "unchanged"
-    is_hidden = is_new and ask.name not in WITHOUT_TOKEN
-    more = f": 'waypost rotate {ask.name}' makes it another token" if is_hidden else ""
+    is_hidden = is_new and request.name not in WITHOUT_TOKEN
+    more = f": 'waypost rotate {request.name}' makes it another token" if is_hidden else ""
     if token:  # his own, which is not repeated
         more = f": give it WAYPOST={line_of('TOKEN', server, state)}"
-    _report(f"{ask.name}: {changed}{more}", changed, ask.name, registry=line_of("", server, state))
+    _report(
+        f"{request.name}: {changed}{more}",
+        changed,
+        request.name,
+        registry=line_of("", server, state),
+    )
     return exits.OK
 
 
-async def _rotate(server: str, ask: AccessAsk, token: str) -> int:
-    state = await ask_access(server, ask)
-    _print_token(ask.name, token, server, state)
+async def _rotate(server: str, request: AccessRequest, token: str) -> int:
+    state = await request_access(server, request)
+    _print_token(request.name, token, server, state)
     return exits.OK
 
 
-async def _revoke(server: str, name: str, *, asks_first: bool) -> int:
-    state = await ask_access(server, AccessAsk("list", name))
+async def _revoke(server: str, name: str, *, confirm: bool) -> int:
+    state = await request_access(server, AccessRequest("list", name))
     count = sum(each.instances for each in state.identities)
-    if asks_first and count and sys.stdin.isatty():
+    if confirm and count and sys.stdin.isatty():
         click.confirm(f"{name} has {count} live instances, which go with it. Go on?", abort=True)
-    state = await ask_access(server, AccessAsk("revoke", name))
+    state = await request_access(server, AccessRequest("revoke", name))
     _report(
         f"{name}: revoked, and {state.outcome} instances with it",
         "revoked",
@@ -220,8 +225,8 @@ async def _revoke(server: str, name: str, *, asks_first: bool) -> int:
     return exits.OK
 
 
-async def _secure(server: str, ask: AccessAsk) -> int:
-    state = await ask_access(server, ask)
+async def _secure(server: str, request: AccessRequest) -> int:
+    state = await request_access(server, request)
     if output.is_for_people():
         say(f"The registry is {_MODES[state.mode]}.")
         if state.sent_to:
@@ -229,7 +234,7 @@ async def _secure(server: str, ask: AccessAsk) -> int:
                 f"Its secret went to {', '.join(state.sent_to)} in clear: whoever has read that "
                 "traffic is an admin now."
             )
-        elif ask.operation == "secure":
+        elif request.operation == "secure":
             say("Its secret did not cross the network.")
     else:
         output.print_json(
@@ -244,7 +249,7 @@ async def _secure(server: str, ask: AccessAsk) -> int:
 
 
 async def _list(server: str) -> int:
-    state = await ask_access(server, AccessAsk("list"))
+    state = await request_access(server, AccessRequest("list"))
     if output.is_for_people():
         _print_state(state)
     else:

@@ -11,7 +11,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import run
 from waypost._cli.options import duration, json_option, server_option
 from waypost._cli.terminal import visible_json
-from waypost._client.admin import ask_access, ask_cluster, read_audit
+from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost._protocol import wire
 from waypost._protocol.connection_string import connection_text, parse_connection_string
 from waypost._protocol.json_views import audit_line_view
@@ -77,13 +77,13 @@ def _shown(did: dict[str, object]) -> tuple[str, str, str]:
 async def _compare(ago_ms: int, server: str) -> int:
     """Name the revisions at which a node has other lines than most nodes, or none."""
     registry = parse_connection_string(server)
-    cluster = await ask_cluster(server, wire.ClusterAsk("status"))
+    cluster = await request_cluster(server, wire.ClusterRequest("status"))
     trails: dict[str, dict[int, bytes]] = {}
     for member in cluster.members:
         if member.role != "away":
             addresses = [member.address] if member.address else registry.addresses
             node = connection_text(registry.token, addresses, registry.fingerprint)
-            await ask_access(node, wire.AccessAsk("list"))  # for which it has to catch up
+            await request_access(node, wire.AccessRequest("list"))  # for which it has to catch up
             trails[member.name] = await _digests(node, ago_ms)
     # The nodes were asked at different times, so their trails begin at different revisions.
     first = max(min(trail, default=0) for trail in trails.values())

@@ -19,10 +19,10 @@ def ca(server: str) -> int | None:
 
     It is no secret, and stays the same as long as the cluster's secret does.
     """
-    return run(_ask(server), "ask for the certificate", server)
+    return run(_fetch_certificate(server), "ask for the certificate", server)
 
 
-async def _ask(server: str) -> None:
+async def _fetch_certificate(server: str) -> None:
     certificate = await read_certificate(server)
     if not certificate:
         raise Invalid(

@@ -28,7 +28,7 @@ from waypost.errors import (
 Work = Coroutine[Any, Any, int | None]
 
 
-def asks(what: str) -> Callable[[Callable[..., Work]], Callable[..., int | None]]:
+def client_command(what: str) -> Callable[[Callable[..., Work]], Callable[..., int | None]]:
     """Make a command of a coroutine that takes a ``waypost.Registry`` before its arguments.
 
     ``what`` completes the sentence "cannot ..." and may name the command's arguments in braces.

@@ -15,10 +15,16 @@ from waypost._cli.client_calls import run
 from waypost._cli.options import Word, is_given, json_option, server_option
 from waypost._cli.recover import recover
 from waypost._cli.terminal import say, warn
-from waypost._client.admin import ask_access, ask_cluster
+from waypost._client.admin import request_access, request_cluster
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
-from waypost._protocol.wire import AccessAsk, ClusterAsk, ClusterOperation, ClusterState, MemberView
+from waypost._protocol.wire import (
+    AccessRequest,
+    ClusterOperation,
+    ClusterRequest,
+    ClusterState,
+    MemberView,
+)
 from waypost._server.pki.cluster_secret import draw_cluster_secret, draw_invite, read_cluster_secret
 
 _STYLES: Final = {
@@ -68,9 +74,9 @@ def invite(name: str, server: str) -> int | None:
     if name:
         validate_member_name(name)
 
-    async def ask() -> None:
+    async def send_request() -> None:
         drawn = draw_invite()
-        state = await ask_access(server, AccessAsk("invite", name, sha256=sha256_of(drawn)))
+        state = await request_access(server, AccessRequest("invite", name, sha256=sha256_of(drawn)))
         line = line_of(drawn, server, state)
         if output.is_json_chosen():
             output.print_json({"invite": line})
@@ -82,7 +88,7 @@ def invite(name: str, server: str) -> int | None:
         else:
             say(line)
 
-    return run(ask(), "make an invite", server)
+    return run(send_request(), "make an invite", server)
 
 
 @cluster.command("rotate")
@@ -115,20 +121,20 @@ def rotate(
     if is_given("secret_file") and not (to or finish):
         raise click.UsageError("that secret is about to end, so name the next one with --to FILE")
     secret = read_cluster_secret(to).text if to else ""
-    asked = AccessAsk(
+    request = AccessRequest(
         "finish-rotation" if finish else "rotate-secret",
         secret=secret,
         without=without,
         learners=learners,
     )
 
-    async def ask() -> None:
+    async def send_request() -> None:
         if not finish and sys.stdin.isatty():
-            for each in (await ask_cluster(server, ClusterAsk("status"))).members:
+            for each in (await request_cluster(server, ClusterRequest("status"))).members:
                 stays = each.name not in without if each.votes else each.name in learners
                 warn(f"{each.name} at {each.address} {'gets it' if stays else 'is shut out'}")
             click.confirm("Hand out a new secret?", abort=True, err=True)
-        state = await ask_access(server, asked)
+        state = await request_access(server, request)
         if not output.is_for_people():
             output.print_json({"fingerprint": state.fingerprint, "sent_to": state.sent_to})
         elif finish:
@@ -141,7 +147,7 @@ def rotate(
                 "anew, and then run 'waypost cluster rotate --finish'.",
             )
 
-    return run(ask(), "rotate the secret", server)
+    return run(send_request(), "rotate the secret", server)
 
 
 @cluster.command("status")
@@ -153,7 +159,7 @@ def status(server: str) -> int | None:
     \b
     Exit codes: 0 the node that was asked takes writes, 5 it does not, and says why.
     """
-    return _ask(server, "ask for the members", "status")
+    return _run_operation(server, "ask for the members", "status")
 
 
 @cluster.command("add")
@@ -162,7 +168,7 @@ def status(server: str) -> int | None:
 @json_option
 def add(name: str, server: str) -> int | None:
     """Let a learner vote."""
-    return _ask(server, f"add {name}", "add", name=name)
+    return _run_operation(server, f"add {name}", "add", name=name)
 
 
 @cluster.command("remove")
@@ -171,7 +177,7 @@ def add(name: str, server: str) -> int | None:
 @json_option
 def remove(name: str, server: str) -> int | None:
     """Take a member out; if it led, another one leads."""
-    return _ask(server, f"remove {name}", "remove", name=name)
+    return _run_operation(server, f"remove {name}", "remove", name=name)
 
 
 @cluster.command("replace")
@@ -181,7 +187,7 @@ def remove(name: str, server: str) -> int | None:
 @json_option
 def replace(name: str, other: str, server: str) -> int | None:
     """Put a learner in the place of a member, in one step."""
-    return _ask(server, f"replace {name} by {other}", "replace", name=name, other=other)
+    return _run_operation(server, f"replace {name} by {other}", "replace", name=name, other=other)
 
 
 @cluster.command("transfer")
@@ -190,7 +196,7 @@ def replace(name: str, other: str, server: str) -> int | None:
 @json_option
 def transfer(name: str, server: str) -> int | None:
     """Let another member lead: NAME, or the one that holds most of the log."""
-    return _ask(server, "transfer leadership", "transfer", name=name)
+    return _run_operation(server, "transfer leadership", "transfer", name=name)
 
 
 @cluster.command("switch")
@@ -221,16 +227,18 @@ def switch(
     settings = {"endpoints": endpoints, "prefix": prefix} if endpoints else {}
     if anyway:
         settings["anyway"] = "yes"
-    return _ask(server, f"switch to {engine}", "switch", engine=engine, settings=settings)
+    return _run_operation(server, f"switch to {engine}", "switch", engine=engine, settings=settings)
 
 
-def _ask(server: str, what: str, operation: ClusterOperation, **details: Any) -> int | None:
-    async def ask() -> int:
-        state = await ask_cluster(server, ClusterAsk(operation, **details))
+def _run_operation(
+    server: str, what: str, operation: ClusterOperation, **details: Any
+) -> int | None:
+    async def send_request() -> int:
+        state = await request_cluster(server, ClusterRequest(operation, **details))
         _print(state)
         return exits.NOT_AS_WANTED if operation == "status" and state.trouble else exits.OK
 
-    return run(ask(), what, server)
+    return run(send_request(), what, server)
 
 
 def _print(state: ClusterState) -> None:

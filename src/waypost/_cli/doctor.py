@@ -27,7 +27,7 @@ from waypost._protocol import wire
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.identities import WARN_OF_END_MS
-from waypost._protocol.wire import ClusterAsk, ClusterState, NodeStatus
+from waypost._protocol.wire import ClusterRequest, ClusterState, NodeStatus
 from waypost._server.transport.operator_socket import find_operator_line, operator_line
 from waypost.errors import Unauthenticated, WaypostError
 
@@ -358,11 +358,11 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
     try:
         async with asyncio.timeout(TIMEOUT_S):
             began = time.perf_counter()
-            status = wire.decode_status(await connection.ask(wire.STATUS))
+            status = wire.decode_status(await connection.request(wire.STATUS))
             ms = (time.perf_counter() - began) * 1000
             security = await _check_security(connection, status, registry)
             try:
-                body = await connection.ask(wire.CLUSTER, wire.encode(ClusterAsk("status")))
+                body = await connection.request(wire.CLUSTER, wire.encode(ClusterRequest("status")))
                 cluster = wire.decode_cluster_state(body)
             except WaypostError:
                 cluster = None  # it is alone, or nobody leads who could say
@@ -389,7 +389,7 @@ async def _check_security(
     elif registry is not None and registry.token:
         found.append(Finding("token", "good", "it is accepted"))
     if status.https_port:
-        own = wire.decode_bytes(await connection.ask(wire.CERTIFICATE)).decode()
+        own = wire.decode_bytes(await connection.request(wire.CERTIFICATE)).decode()
         tls = ssl.create_default_context(cadata=None if status.has_users_certificate else own)
         tls.check_hostname = not status.has_users_certificate  # its clients may use another name
         found.append(await _check_https(connection.address.host, status, tls))

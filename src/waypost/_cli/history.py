@@ -7,7 +7,7 @@ import msgspec
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import asks
+from waypost._cli.client_calls import client_command
 from waypost._cli.options import moment
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
@@ -42,7 +42,7 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
     type=click.IntRange(1),
     help="Only the last so many.  [default: 20, or all with --since]",
 )
-@asks("read the history")
+@client_command("read the history")
 async def history(
     registry: "waypost.Registry", name: str, only_id: str, since_ms: int | None, limit: int | None
 ) -> None:
@@ -54,8 +54,8 @@ async def history(
     limit = limit or (20 if since_ms is None else 1 << 30)
     changes, before = list[PastChange](), 0
     while len(changes) < limit:
-        ask = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
-        page = decode_history(await core_of(registry).inspect(ask))
+        request = Inspect("history", name, only_id, since_ms or 0, before, min(limit, LIMIT_MAX))
+        page = decode_history(await core_of(registry).inspect(request))
         changes += page.changes
         if not page.is_complete:
             warn("older changes are no longer kept")

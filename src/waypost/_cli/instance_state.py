@@ -4,7 +4,7 @@ import click
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import asks
+from waypost._cli.client_calls import client_command
 from waypost._cli.options import duration
 from waypost._cli.terminal import say, warn
 
@@ -12,7 +12,7 @@ from waypost._cli.terminal import say, warn
 @click.command()
 @click.argument("name")
 @click.argument("instance_id", metavar="ID")
-@asks("deregister {name}/{instance_id}")
+@client_command("deregister {name}/{instance_id}")
 async def deregister(registry: "waypost.Registry", name: str, instance_id: str) -> None:
     """Remove an instance, whoever registered it.
 
@@ -33,7 +33,7 @@ async def deregister(registry: "waypost.Registry", name: str, instance_id: str) 
     show_default=True,
     help="How long to wait for the consumers.",
 )
-@asks("drain {name}/{instance_id}")
+@client_command("drain {name}/{instance_id}")
 async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadline: float) -> int:
     """Take an instance out of new picks, and wait until every consumer that watches has noticed.
 
@@ -69,7 +69,7 @@ async def drain(registry: "waypost.Registry", name: str, instance_id: str, deadl
 @click.command()
 @click.argument("name")
 @click.argument("instance_id", metavar="ID")
-@asks("undrain {name}/{instance_id}")
+@client_command("undrain {name}/{instance_id}")
 async def undrain(registry: "waypost.Registry", name: str, instance_id: str) -> None:
     """Let a drained instance be chosen again.
 

@@ -7,7 +7,7 @@ import click
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import asks
+from waypost._cli.client_calls import client_command
 from waypost._cli.options import Word, duration, moment, pair
 from waypost._cli.terminal import warn
 from waypost._client.rng import draw
@@ -53,7 +53,7 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 @click.option(
     "--at", "at_ms", type=moment, help="As it was then: 02:50, 2h, or a date with its time."
 )
-@asks("resolve {name!r}")
+@client_command("resolve {name!r}")
 async def resolve(
     registry: "waypost.Registry",
     name: str,

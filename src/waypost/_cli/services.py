@@ -7,7 +7,7 @@ import msgspec
 
 import waypost
 from waypost._cli import exits, output
-from waypost._cli.client_calls import asks
+from waypost._cli.client_calls import client_command
 from waypost._cli.terminal import say
 from waypost._protocol.connection_string import without_token
 from waypost._protocol.wire import SiteStatus
@@ -17,7 +17,7 @@ OUTPUT_CHARS: Final = 160
 
 @click.command()
 @click.option("--site", default="", metavar="NAME", help="Those of another site.")
-@asks("list the services")
+@client_command("list the services")
 async def services(registry: "waypost.Registry", site: str) -> None:
     """List every service that has an instance."""
     listed = await registry.services(site)
@@ -57,7 +57,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
 
 @click.command(short_help="Show what health checks found.")
 @click.argument("name")
-@asks("show the checks of {name!r}")
+@client_command("show the checks of {name!r}")
 async def checks(registry: "waypost.Registry", name: str) -> None:
     """Show the health checks of a service's instances, the worst first, and what they found last.
 
@@ -104,7 +104,7 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
 
 
 @click.command(short_help="Show how the registry is.")
-@asks("ask for the status")
+@client_command("ask for the status")
 async def status(registry: "waypost.Registry") -> int:
     """Show how the registry is: what it holds, who leads, whether it takes writes.
 

@@ -12,7 +12,7 @@ from rich.text import Text
 
 import waypost
 from waypost._cli import output
-from waypost._cli.client_calls import asks
+from waypost._cli.client_calls import client_command
 from waypost._cli.history import HEADINGS, rows_of
 from waypost._cli.output import styled
 from waypost._client.registry import core_of
@@ -22,7 +22,7 @@ from waypost.errors import Overloaded, Unavailable
 
 
 @click.command(short_help="Follow the members and the worst services.")
-@asks("show the registry")
+@client_command("show the registry")
 async def top(registry: "waypost.Registry") -> None:
     """Show the members, the worst services and the latest changes, until Ctrl-C.
 

@@ -19,16 +19,16 @@ CHANGE_S: Final = 30.0
 """How long a change of members may take."""
 
 
-async def ask_cluster(server: str, ask: wire.ClusterAsk) -> wire.ClusterState:
+async def request_cluster(server: str, request: wire.ClusterRequest) -> wire.ClusterState:
     """Ask the first of the nodes named by ``server`` that can be reached."""
-    body = await _ask(server, wire.CLUSTER, ask, see="waypost cluster status")
+    body = await _request(server, wire.CLUSTER, request, see="waypost cluster status")
     return wire.decode_cluster_state(body)
 
 
-async def ask_access(server: str, ask: wire.AccessAsk) -> wire.AccessState:
+async def request_access(server: str, request: wire.AccessRequest) -> wire.AccessState:
     """Ask the first node that can be reached who may do what, or change it."""
     return wire.decode_access_state(
-        await _ask(server, wire.ACCESS, ask, see="waypost allow --list")
+        await _request(server, wire.ACCESS, request, see="waypost allow --list")
     )
 
 
@@ -49,7 +49,7 @@ async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
     try:
         async with asyncio.timeout(CONNECT_S):
             body = signing_request and wire.encode(signing_request)
-            found = wire.decode_bytes(await connection.ask(wire.CERTIFICATE, body))
+            found = wire.decode_bytes(await connection.request(wire.CERTIFICATE, body))
     except TimeoutError:
         raise Unavailable(f"no answer within {CONNECT_S:g} s: try another node") from None
     finally:
@@ -61,7 +61,7 @@ async def read_status(server: str) -> tuple[wire.NodeStatus, Address]:
     """How the first node is that can be reached, and where it is."""
     connection = await _reach(server)
     try:
-        return wire.decode_status(await connection.ask(wire.STATUS)), connection.address
+        return wire.decode_status(await connection.request(wire.STATUS)), connection.address
     finally:
         connection.abort("it has answered")
 
@@ -71,7 +71,7 @@ async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterat
     connection = await _reach(server)
     try:
         what: str = consistency
-        while piece := wire.decode_bytes(await connection.ask(wire.BACKUP, wire.encode(what))):
+        while piece := wire.decode_bytes(await connection.request(wire.BACKUP, wire.encode(what))):
             yield piece
             what = ""
     finally:
@@ -82,19 +82,19 @@ async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncI
     """Whole lines of the audit trail of the first node that can be reached, since so long ago."""
     connection = await _reach(server)
     try:
-        while piece := wire.decode_bytes(await connection.ask(kind, wire.encode(ago_ms))):
+        while piece := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
             yield piece
             ago_ms = -1
     finally:
         connection.abort("it has answered")
 
 
-async def _ask(server: str, kind: int, ask: object, *, see: str) -> bytes:
+async def _request(server: str, kind: int, request: object, *, see: str) -> bytes:
     """Return the answer; ``see`` is the command that shows a change."""
     connection = await _reach(server)
     try:
         async with asyncio.timeout(CHANGE_S):
-            return await connection.ask(kind, wire.encode(ask))
+            return await connection.request(kind, wire.encode(request))
     except TimeoutError:
         raise TimedOut(
             f"no answer within {CHANGE_S:g} s, and the change may still be made: see '{see}'"

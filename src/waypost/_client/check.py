@@ -105,10 +105,10 @@ def _as_http(check: Check) -> Check:
 
 
 def _target_of(check: Check, host: str, port: int) -> tuple[health_checks.CheckKind, str]:
-    asked = [bool(check.http), bool(check.tcp), bool(check.grpc), bool(check.mcp)]
-    if sum(asked) != 1:
+    requested = [bool(check.http), bool(check.tcp), bool(check.grpc), bool(check.mcp)]
+    if sum(requested) != 1:
         raise Invalid(
-            f"check: it has {sum(asked)} of http, tcp, grpc and mcp: give exactly one, such as "
+            f"check: it has {sum(requested)} of http, tcp, grpc and mcp: give exactly one, such as "
             "Check(http='/health') or Check(tcp=True)",
             field="check",
         )

@@ -107,7 +107,7 @@ class Connection(asyncio.Protocol):
         self._loop = loop
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
-        self._asked: dict[int, asyncio.Future[bytes]] = {}
+        self._pending: dict[int, asyncio.Future[bytes]] = {}
         self._written: set[int] = set()
         self._outbox: list[bytes] = []
         self._is_flush_due = False
@@ -120,25 +120,25 @@ class Connection(asyncio.Protocol):
 
     # RequestSender
 
-    async def ask(self, kind: int, body: bytes = b"") -> bytes:
+    async def request(self, kind: int, body: bytes = b"") -> bytes:
         """Send a request and return the body of its answer, or raise the fault's error."""
         async with self._slots:
             await self._can_send.wait()
-            return await self.request(kind, body)
+            return await self.start_request(kind, body)
 
     async def fence(self) -> None:
         """Return once everything that the node had sent before now has been processed."""
-        await self.ask(wire.PING)
+        await self.request(wire.PING)
 
-    def request(self, kind: int, body: bytes = b"") -> "asyncio.Future[bytes]":
+    def start_request(self, kind: int, body: bytes = b"") -> "asyncio.Future[bytes]":
         """Send a request, however many are under way; the future is the body of its answer."""
         future: asyncio.Future[bytes] = self._loop.create_future()
         if not self.is_open:
             future.set_exception(self._gone())
             return future
         request_id = self.next_id()
-        self._asked[request_id] = future
-        future.add_done_callback(lambda _: self._asked.pop(request_id, None))
+        self._pending[request_id] = future
+        future.add_done_callback(lambda _: self._pending.pop(request_id, None))
         self.say(kind, request_id, body)
         return future
 
@@ -205,7 +205,7 @@ class Connection(asyncio.Protocol):
 
     def wait_for_responses(self) -> "asyncio.Future[list[bytes | BaseException]]":
         """Done once every request so far has been answered, or never will be."""
-        return asyncio.gather(*self._asked.values(), return_exceptions=True)
+        return asyncio.gather(*self._pending.values(), return_exceptions=True)
 
     def retire(self, within_s: float) -> None:
         """End it once all answers have come that are still due, or the time is up."""
@@ -244,7 +244,7 @@ class Connection(asyncio.Protocol):
             self._watchman.cancel()
         self._can_send.set()
         self._written.clear()
-        for future in list(self._asked.values()):
+        for future in list(self._pending.values()):
             if not future.done():
                 future.set_exception(self._gone())
         if not self.closed.done():
@@ -272,14 +272,14 @@ class Connection(asyncio.Protocol):
         elif kind == wire.FAULT:
             self._fault(frame_id, body)
         else:
-            future = self._asked.get(frame_id)
+            future = self._pending.get(frame_id)
             if future is not None and not future.done():
                 future.set_result(body)
             self._close_if_retired()
 
     def _fault(self, frame_id: int, body: bytes) -> None:
         error = error_of(wire.decode_fault(body))
-        future = self._asked.get(frame_id)
+        future = self._pending.get(frame_id)
         if future is not None:
             if not future.done():
                 future.set_exception(error)
@@ -331,7 +331,7 @@ class Connection(asyncio.Protocol):
     # Ending, continued
 
     def _close_if_retired(self) -> None:
-        is_owed = not all(future.done() for future in self._asked.values())
+        is_owed = not all(future.done() for future in self._pending.values())
         if self._is_retiring and not (is_owed or self._written):
             self.close("another node took over")
 
@@ -378,7 +378,7 @@ async def open_connection(address: Address, timeout_s: float, origin: ClientOrig
         async with _response_timeout(timeout_s):
             await connect_to_node(connection, address, fingerprint)
             hello = wire.Hello(wire.PROTOCOL_VERSION, _AGENT, origin.client, token)
-            body = await connection.request(wire.HELLO, wire.encode(hello))
+            body = await connection.start_request(wire.HELLO, wire.encode(hello))
         connection.welcome = wire.decode_welcome(body)
     except TimeoutError:
         what = "connected, but not welcomed" if connection.is_open else "no answer"

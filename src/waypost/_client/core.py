@@ -152,9 +152,9 @@ class ClientCore:
             self.site_names = self.site_names or ()
 
     @on_client_loop
-    async def inspect(self, ask: wire.Inspect) -> bytes:
+    async def inspect(self, request: wire.Inspect) -> bytes:
         """Ask for the history or an overview; the answer is JSON, as in ``docs/console.md``."""
-        return wire.decode_bytes(await self.requests.ask(wire.INSPECT, lambda: ask))
+        return wire.decode_bytes(await self.requests.send(wire.INSPECT, lambda: request))
 
     async def close(self, drain: float | None = None) -> None:
         """Deregister and disconnect, after draining for up to ``drain`` seconds if it is set."""

@@ -63,7 +63,7 @@ class LiveView:
         """Why the registry refuses this watch for good."""
         self.watch_id = 0
         """On the current connection; 0 while it is not being watched there."""
-        self._asking_watch_id = 0
+        self._sampling_watch_id = 0
         self._views = views
         self._changed = asyncio.Event()
         self._due: asyncio.Handle | None = None
@@ -172,7 +172,7 @@ class LiveView:
                 changes = wire.decode_changes(body)
                 told = self.view.apply(changes.revision, changes.changes)
             case wire.WHICH:
-                self.is_choice_wanted, self._asking_watch_id = True, self.watch_id
+                self.is_choice_wanted, self._sampling_watch_id = True, self.watch_id
                 return
             case wire.WEIGHTS:
                 self._weigh(wire.decode_weights(body))
@@ -189,7 +189,7 @@ class LiveView:
 
     def tell_choice(self, choice: Choice) -> None:
         """Answer the registry's question, if the connection that has asked is still there."""
-        if self.watch_id == self._asking_watch_id and self._views.connection is not None:
+        if self.watch_id == self._sampling_watch_id and self._views.connection is not None:
             some = sorted(choice.candidates, key=lambda each: not each.why)[:CANDIDATES_TOLD]
             some = [replace(each, why=each.why[:200]) for each in some]
             self._views.connection.say(

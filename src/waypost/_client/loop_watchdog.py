@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-ASK_EVERY_S: Final = 1.0
+PING_INTERVAL_S: Final = 1.0
 MISSED_PINGS_MAX: Final = 60
 """A loop that let more questions than that go unanswered stands still."""
 
@@ -25,22 +25,22 @@ class LoopWatchdog:
         *,
         on_change: Callable[[bool], None],
         on_closed: Callable[[], None],
-        ask_every_s: float = ASK_EVERY_S,
+        ping_interval_s: float = PING_INTERVAL_S,
     ) -> None:
         """``on_change`` is told whether it stands still; both are called on the loop of here."""
         self._watched = watched
         self._on_change = on_change
         self._on_closed = on_closed
-        self._ask_every_s = ask_every_s
+        self._ping_interval_s = ping_interval_s
         self._missed_pings = 0
         self._loop = asyncio.get_running_loop()
-        self._timer = self._loop.call_later(ask_every_s, self._ask)
+        self._timer = self._loop.call_later(ping_interval_s, self._ping)
 
     def stop(self) -> None:
         self._timer.cancel()
 
-    def _ask(self) -> None:
-        self._timer = self._loop.call_later(self._ask_every_s, self._ask)
+    def _ping(self) -> None:
+        self._timer = self._loop.call_later(self._ping_interval_s, self._ping)
         if self._watched.is_closed():
             self.stop()
             self._on_closed()

@@ -242,7 +242,7 @@ class Registry:
             if load is not None and connection is not None:
                 try:
                     pause_s = (
-                        wire.decode_number(await connection.ask(wire.LOAD, wire.encode(load)))
+                        wire.decode_number(await connection.request(wire.LOAD, wire.encode(load)))
                         / 1000
                     )
                 except WaypostError as error:  # an older node does not know of load
@@ -276,7 +276,7 @@ class Registry:
         stale_ms = -1 if max_stale is None else round(max_stale * 1000)
         wants_fresh = consistency != "default" or stale_ms >= 0
         try:
-            body = await self._requests.ask(
+            body = await self._requests.send(
                 wire.RESOLVE,
                 lambda: wire.Resolve(service, query, consistency, stale_ms, self._channel.seen),
                 is_patient=lambda: wants_fresh or self._recall(service) is None,
@@ -301,12 +301,12 @@ class Registry:
     async def services(self, site: str = "") -> ServiceList:
         """List every service that has an instance here, or at another ``site``."""
         if site:
-            body = await self._requests.ask(
+            body = await self._requests.send(
                 wire.INSPECT, lambda: wire.Inspect("services", site=site)
             )
             listed = msgspec.json.decode(wire.decode_bytes(body), type=wire.Services)
         else:
-            body = await self._requests.ask(wire.LIST, lambda: self._channel.seen)
+            body = await self._requests.send(wire.LIST, lambda: self._channel.seen)
             listed = wire.decode_services(body)
             self._channel.saw(listed.revision)
         return ServiceList(
@@ -317,7 +317,7 @@ class Registry:
     async def checks(self, service: ServiceName) -> wire.Checked:
         """Ask what the checks of a service's instances found last, the worst first."""
         service = validate_service(service)
-        return wire.decode_checked(await self._requests.ask(wire.CHECKS, lambda: service))
+        return wire.decode_checked(await self._requests.send(wire.CHECKS, lambda: service))
 
     def service(
         self,
@@ -349,7 +349,7 @@ class Registry:
     @on_client_loop
     async def status(self) -> wire.NodeStatus:
         """Ask the node that this client is connected to how it is."""
-        return wire.decode_status(await self._requests.ask(wire.STATUS))
+        return wire.decode_status(await self._requests.send(wire.STATUS))
 
     # Life
 

@@ -79,7 +79,7 @@ class RequestSender:
         if self._is_closed:
             raise Unavailable(CLOSED)
 
-    async def ask(
+    async def send(
         self,
         kind: int,
         request: Callable[[], object] | None = None,
@@ -110,9 +110,9 @@ class RequestSender:
                     try:
                         if connection is not refused_by or not self._channel.has_choice:
                             refused_by = connection
-                            return await connection.ask(kind, _encoded(request))
+                            return await connection.request(kind, _encoded(request))
                         refused_by = None
-                        return await self._ask_elsewhere(connection, kind, request)
+                        return await self._send_to_other_node(connection, kind, request)
                     except Unavailable as error:
                         refused = error
                         tried.append(_told(connection.address, error))
@@ -133,12 +133,12 @@ class RequestSender:
                 f"no answer within {timeout_s:g} s: ask again, or allow more time"
             ) from None
 
-    async def _ask_elsewhere(
+    async def _send_to_other_node(
         self, than: Connection, kind: int, request: Callable[[], object] | None
     ) -> bytes:
         other = await self._channel.elsewhere(than)
         try:
-            return await other.ask(kind, _encoded(request))
+            return await other.request(kind, _encoded(request))
         finally:
             other.abort("it has answered")
             await other.closed

@@ -130,7 +130,7 @@ class ClientSession:
     ) -> wire.Drained:
         """Take an instance out of new picks; with an incarnation, only if it still has that."""
         request = wire.Drain(service, instance_id, round(deadline_s * 1000), incarnation)
-        body = await self._requests.ask(wire.DRAIN, lambda: request, more_s=deadline_s)
+        body = await self._requests.send(wire.DRAIN, lambda: request, more_s=deadline_s)
         drained = wire.decode_drained(body)
         self.channel.saw(drained.revision)
         await self.show(service)
@@ -189,7 +189,7 @@ class ClientSession:
             if desired.state != "registered" or self._connection is None:
                 return
             try:
-                verified = wire.decode_verified(await self._connection.ask(wire.VERIFY, body))
+                verified = wire.decode_verified(await self._connection.request(wire.VERIFY, body))
             except WaypostError as error:
                 log.debug("%s could not be verified: %s", instance.id, error)
                 return
@@ -259,7 +259,7 @@ class ClientSession:
         if connection is not None and was_attached:
             with suppress(TimeoutError, WaypostError):
                 async with asyncio.timeout(GOODBYE_S):
-                    await connection.ask(wire.DETACH, wire.encode(self._session_id))
+                    await connection.request(wire.DETACH, wire.encode(self._session_id))
         for desired in self.desired_state:
             desired.state = "left"
         self._tell_waiters()
@@ -280,7 +280,7 @@ class ClientSession:
         lease_ms = self._lease_ms
         body = wire.encode(wire.AttachSession(self._session_id, *lease_ms))
         try:
-            attached = wire.decode_attached(await connection.ask(wire.ATTACH, body))
+            attached = wire.decode_attached(await connection.request(wire.ATTACH, body))
             outcome = attached.outcomes[0]
             if isinstance(outcome, Refused):
                 raise error_of(outcome)

@@ -387,7 +387,7 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
 ClusterOperation = Literal["status", "add", "remove", "replace", "transfer", "switch"]
 
 
-class ClusterAsk(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ClusterRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ask about the members or change them.  ``ClusterState`` answers once the change is done."""
 
     operation: ClusterOperation
@@ -420,7 +420,7 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The members and their progress: the answer to ``ClusterAsk``."""
+    """The members and their progress: the answer to ``ClusterRequest``."""
 
     node: str
     """The node that answers."""
@@ -453,7 +453,7 @@ AccessOperation = Literal[
 """``open`` goes back one step: from enforced to mixed, and from there to open."""
 
 
-class AccessAsk(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Ask who may do what, or change it.  ``AccessState`` answers, as it is after the change."""
 
     operation: AccessOperation
@@ -491,7 +491,7 @@ class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Who may do what: the answer to ``AccessAsk``."""
+    """Who may do what: the answer to ``AccessRequest``."""
 
     is_enforced: bool
     identities: list[IdentityView]
@@ -554,9 +554,9 @@ decode_drained = msgspec.msgpack.Decoder(Drained).decode
 decode_verify = msgspec.msgpack.Decoder(Verify).decode
 decode_verified = msgspec.msgpack.Decoder(Verified).decode
 decode_status = msgspec.msgpack.Decoder(NodeStatus).decode
-decode_cluster_ask = msgspec.msgpack.Decoder(ClusterAsk).decode
+decode_cluster_request = msgspec.msgpack.Decoder(ClusterRequest).decode
 decode_cluster_state = msgspec.msgpack.Decoder(ClusterState).decode
-decode_access_ask = msgspec.msgpack.Decoder(AccessAsk).decode
+decode_access_request = msgspec.msgpack.Decoder(AccessRequest).decode
 decode_access_state = msgspec.msgpack.Decoder(AccessState).decode
 decode_fault = msgspec.msgpack.Decoder(Fault).decode
 decode_load = msgspec.msgpack.Decoder(LoadReport).decode

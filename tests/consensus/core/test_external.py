@@ -41,11 +41,11 @@ def drain(core: ExternalCore) -> list[Ready]:
 def test_what_the_external_log_brings_is_committed_and_written_and_answers_who_asked() -> None:
     core = started()
     core.propose(1, b"mine", 40)
-    (ask,) = core.asked()
-    assert (ask.kind, ask.payload) == (KIND_BATCH, b"mine")
+    (request,) = core.take_requests()
+    assert (request.kind, request.payload) == (KIND_BATCH, b"mine")
 
     core.entry(2, 2, KIND_BATCH, b"theirs")
-    core.entry(2, 3, KIND_BATCH, b"mine", ask.number)
+    core.entry(2, 3, KIND_BATCH, b"mine", request.number)
 
     (ready,) = drain(core)
     assert ready.commit == 3
@@ -66,14 +66,14 @@ def test_every_member_makes_the_same_log_of_it() -> None:
 def test_what_was_proposed_and_is_not_in_the_log_by_the_seal_never_will_be() -> None:
     core = started()
     core.propose(1, b"too late", 40)
-    core.asked()
+    core.take_requests()
     core.propose(1, b"not even sent", 41)
     core.entry(2, 2, KIND_SEAL, b"the way on")
 
     (ready,) = drain(core)
     assert ready.done == (Done(40, "lost", 0, 7), Done(41, "lost", 0, 7))
     assert core.status.sealed == 2
-    assert core.asked() == []
+    assert core.take_requests() == []
     core.propose(3, b"after it", 42)
     assert drain(core)[0].done == (Done(42, "refused", 0, 7),)
 

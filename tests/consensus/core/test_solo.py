@@ -451,7 +451,7 @@ class SoloMachine(RuleBasedStateMachine):
         self.core = SoloCore(1, Boot(), uncommitted_bytes_max=200)
         self.disk: list[Write] = []  # durable
         self.under_way: list[Write] = []
-        self.asked: dict[int, str] = {}  # token: payload
+        self.requests: dict[int, str] = {}  # token: payload
         self.responses: dict[int, Done] = {}
         self.promised: dict[int, bytes] = {}  # index: payload that was answered as committed
         self.applied: list[bytes] = []
@@ -462,7 +462,7 @@ class SoloMachine(RuleBasedStateMachine):
     @rule(payload=st.binary(max_size=80))
     def propose(self, payload: bytes) -> None:
         self.token += 1
-        self.asked[self.token] = payload.hex()
+        self.requests[self.token] = payload.hex()
         self.core.propose(self.now, payload, self.token)
 
     @rule()
@@ -484,13 +484,13 @@ class SoloMachine(RuleBasedStateMachine):
                 assert done.token not in self.responses
                 self.responses[done.token] = done
                 if done.what == "committed":
-                    payload = bytes.fromhex(self.asked[done.token])
+                    payload = bytes.fromhex(self.requests[done.token])
                     assert self.applied[done.index - 1] == payload
                     self.promised[done.index] = payload
                     self.floor = max(self.floor, done.index)
             for _, index in found.reads:
                 assert self.floor <= index <= found.commit
-        waiting = [token for token in self.asked if token not in self.responses]
+        waiting = [token for token in self.requests if token not in self.responses]
         assert len(waiting) == self.core.status.last - self.core.status.commit
 
     @precondition(lambda self: self.under_way)
@@ -512,7 +512,7 @@ class SoloMachine(RuleBasedStateMachine):
             hard = write.hard or hard
             entries += write.entries
         self.core = SoloCore(1, Boot(hard, entries=tuple(entries)), uncommitted_bytes_max=200)
-        self.asked = {}
+        self.requests = {}
         assert [bytes(entry.payload) for entry in entries][: len(self.applied)] == self.applied
         self.step()
 

@@ -26,7 +26,7 @@ from waypost._consensus.core.contract import (
 )
 from waypost._consensus.core.entry import parse
 from waypost._consensus.core.epoch import Epoch, Peer
-from waypost._consensus.core.external import Ask, ExternalCore
+from waypost._consensus.core.external import ExternalCore, ExternalRequest
 from waypost._consensus.core.settings import LAN
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.epochs.member import Member, MemberStatus
@@ -155,7 +155,7 @@ class Node:
             if step.status is not None:
                 self.statuses.append(step.status)
             self.is_retired = self.is_retired or step.retired
-        cluster.external_logs.ask(self)
+        cluster.external_logs.request(self)
 
     def _apply(self, entry: Entry) -> None:
         assert entry.index == len(self.applied) + 1, "entries come in order, each once"
@@ -191,7 +191,7 @@ class ExternalLogs:
         self.cluster = cluster
         self.logs: dict[tuple[int, Ballot], list[tuple[int, bytes, ExternalCore | None, int]]] = {}
         self.parts: dict[Nid, tuple[Epoch, ExternalCore]] = {}
-        self.asked: dict[Nid, list[tuple[Epoch, ExternalCore, Ask]]] = {}
+        self.requests: dict[Nid, list[tuple[Epoch, ExternalCore, ExternalRequest]]] = {}
         self.reads: list[tuple[Nid, ExternalCore, int, int]] = []
 
     def make(self, nid: Nid, epoch: Epoch, boot: Boot) -> ExternalCore:
@@ -204,25 +204,25 @@ class ExternalLogs:
         node = self.cluster.nodes[nid]
         return node.is_up and node.member._log.core is core
 
-    def ask(self, node: Node) -> None:
+    def request(self, node: Node) -> None:
         """A node has said what it wants."""
         if node.nid in self.parts:
             epoch, core = self.parts[node.nid]
-            asked = self.asked.setdefault(node.nid, [])
-            asked += [(epoch, core, ask) for ask in core.asked()]
+            requests = self.requests.setdefault(node.nid, [])
+            requests += [(epoch, core, request) for request in core.take_requests()]
 
     def put(self, nid: Nid) -> bool:
         """What a node asked for first arrives."""
-        if not self.asked.get(nid):
+        if not self.requests.get(nid):
             return False
-        epoch, core, ask = self.asked[nid].pop(0)
+        epoch, core, request = self.requests[nid].pop(0)
         log = self.logs[epoch.number, epoch.seal_ballot]
-        if ask.kind is None:
-            self.reads.append((nid, core, ask.number, epoch.first - 1 + len(log)))
+        if request.kind is None:
+            self.reads.append((nid, core, request.number, epoch.first - 1 + len(log)))
         elif not (log and log[-1][0] == KIND_SEAL):
-            log.append((ask.kind, ask.payload, core, ask.number))
+            log.append((request.kind, request.payload, core, request.number))
         elif self._is_current(nid, core):
-            core.completed(self.cluster.now, ask.number, "refused")
+            core.completed(self.cluster.now, request.number, "refused")
             self._told(nid)
         return True
 
@@ -232,8 +232,8 @@ class ExternalLogs:
             return False
         epoch, core = self.parts[nid]
         now = self.cluster.now
-        for position, (asker, reader, number, index) in enumerate(self.reads):
-            if asker == nid and reader is core and core.last >= index:
+        for position, (requester, reader, number, index) in enumerate(self.reads):
+            if requester == nid and reader is core and core.last >= index:
                 del self.reads[position]
                 core.confirmed(now, number)
                 self._told(nid)

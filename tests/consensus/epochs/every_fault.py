@@ -114,10 +114,10 @@ def pairs(part: int, parts: int) -> Iterator[dict[int, Fault]]:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--one-in", type=int, default=1, metavar="N")
-    asked = parser.parse_args()
+    args = parser.parse_args()
     for old, new, named in CHANGES:
         tried = 0
-        for faults in pairs(0, asked.one_in):
+        for faults in pairs(0, args.one_in):
             tell(faults, old, new, named)
             tried += 1
         print(f"{old} to {new} of {named}: {tried} pairs of faults", flush=True)

@@ -417,8 +417,8 @@ def test_a_learner_leaves_a_node_that_hears_nothing_itself() -> None:
     cluster.nodes[4].member.peer_connected(cluster.now, 2)
     cluster.nodes[4].drain()
     cluster.run(300)
-    asked = cluster.nodes[4].member._catch_up._target
-    cluster.cut_off(asked, 4)
+    request = cluster.nodes[4].member._catch_up._target
+    cluster.cut_off(request, 4)
     cluster.run(3_000)
     token = cluster.append(cluster.leader(), b"moved on")
     cluster.run(500)

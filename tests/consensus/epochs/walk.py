@@ -262,7 +262,7 @@ class Walk:
             if not node.is_up and node.nid not in self.removed:
                 node.start()
                 node.drain()
-        asked: dict[Nid, int] = {}
+        pending: dict[Nid, int] = {}
 
         def lives() -> bool:
             leader = cluster.leader()
@@ -272,12 +272,12 @@ class Walk:
             status = cluster.nodes[leader].status
             if status.epoch.number != newest:
                 return False
-            if leader not in asked:
-                asked[leader] = cluster.append(leader, b"alive")
-            response = cluster.nodes[leader].done.get(asked[leader])
+            if leader not in pending:
+                pending[leader] = cluster.append(leader, b"alive")
+            response = cluster.nodes[leader].done.get(pending[leader])
             if response is None or response.what != "committed":
                 if response is not None:
-                    del asked[leader]
+                    del pending[leader]
                 return False
             return all(
                 cluster.nodes[nid].status.started
@@ -319,8 +319,8 @@ if __name__ == "__main__":
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=400)
     parser.add_argument("--only", action="store_true", help="this seed alone")
-    asked = parser.parse_args()
-    if asked.only:
-        Walk(asked.seed).run(asked.steps)
+    args = parser.parse_args()
+    if args.only:
+        Walk(args.seed).run(args.steps)
     else:
-        print("{} runs, {} epochs".format(*walks(asked.seconds, asked.seed, asked.steps)))
+        print("{} runs, {} epochs".format(*walks(args.seconds, args.seed, args.steps)))

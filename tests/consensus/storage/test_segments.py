@@ -37,13 +37,13 @@ def test_a_full_segment_is_sealed_and_the_prepared_one_taken() -> None:
 def test_the_next_segment_is_asked_for_when_half_of_this_one_is_used() -> None:
     scribe = Scribe()
     wal, _ = opened(SimDisk(), segment_bytes=8192)
-    asked: list[bool] = []
+    requests: list[bool] = []
     for number in range(6):
-        asked.append(wal.needs_segment)
+        requests.append(wal.needs_segment)
         wal.write([scribe.append(payload(900, number))])
     wal.prepare()
 
-    assert asked == [False, False, False, True, True, True]
+    assert requests == [False, False, False, True, True, True]
     assert not wal.needs_segment
 
 

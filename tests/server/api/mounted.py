@@ -24,7 +24,7 @@ class Mounted:
             base_url=f"http://{server.http_address}", timeout=10, verify=False
         )
 
-    async def ask(
+    async def request(
         self, path: str, status: int = 200, *, method: str = "GET", **options: Any
     ) -> httpx2.Response:
         response = await self.client.request(method, path, **options)

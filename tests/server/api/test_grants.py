@@ -15,7 +15,7 @@ from tests.server.api.mounted import Mounted
 from waypost._protocol.commands import OpenLockSession, PutKey
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import Grants, sha256_of, token_of
-from waypost._protocol.wire import AccessAsk
+from waypost._protocol.wire import AccessRequest
 from waypost._server.api.consul.routes import ROUTES
 from waypost._server.api.eureka.app import EurekaApi
 from waypost._server.api.prometheus.app import PrometheusApi
@@ -291,11 +291,11 @@ class Stage:
         self.lock = ""
 
     async def enforce(self) -> None:
-        ask = self.there.registry.identities.ask
+        handle = self.there.registry.identities.handle
         for name, grants in GRANTS.items():
-            await ask(AccessAsk("allow", name, grants, sha256_of(TOKENS[name])))
+            await handle(AccessRequest("allow", name, grants, sha256_of(TOKENS[name])))
             self.act_for("ann")
-        await ask(AccessAsk("enforce"))
+        await handle(AccessRequest("enforce"))
 
     def act_for(self, name: str) -> None:
         PRINCIPAL.set(principal_of(self.there.server.node, TOKENS[name]))
@@ -319,8 +319,8 @@ class Stage:
         for each in checks:
             await registry.report_check("orders", "o-1", each.id, "passing", SECRET)
         if registry.unfiltered.catalog.lock_sessions.find(self.lock) is None:
-            asked = OpenLockSession("", "orders", "machine", 3_600_000, "release", 0)
-            _, self.lock = await registry.keys.open(asked)
+            request = OpenLockSession("", "orders", "machine", 3_600_000, "release", 0)
+            _, self.lock = await registry.keys.open(request)
         await registry.keys.put(PutKey("orders/a", SECRET.encode(), acquire=self.lock))
 
     def state(self) -> list[object]:
@@ -337,7 +337,7 @@ class Stage:
             catalog.events.count,
         ]
 
-    async def ask(self, name: str, method: str, url: str, attempt: Attempt) -> tuple[int, str]:
+    async def request(self, name: str, method: str, url: str, attempt: Attempt) -> tuple[int, str]:
         """Ask as somebody; of a stream, only its first event."""
         headers = {"x-waypost-node": "machine", "accept": "application/json"}
         headers["authorization"] = f"Bearer {TOKENS[name]}"
@@ -387,7 +387,7 @@ async def faults(stage: Stage, method: str, below: str, attempt: Attempt) -> lis
     found: list[str] = []
     url, before = below + attempt.path, stage.state()
     for name in ("pay", "bob"):
-        status, text = await stage.ask(name, method, url, attempt)
+        status, text = await stage.request(name, method, url, attempt)
         has_it = '"o-1"' in text or ">o-1<" in text or '"orders"' in text or "ORDERS" in text
         if attempt.kind == "change" or (attempt.kind == "see" and name == "bob"):
             # Who may not see a service may be told that it is not there.
@@ -401,7 +401,7 @@ async def faults(stage: Stage, method: str, below: str, attempt: Attempt) -> lis
             found.append(f"{name} sees a secret: {text[:900]}")
     if attempt.kind != "open" and stage.state() != before:
         found.append("it changed something")
-    status, text = await stage.ask("ann", method, url, attempt)
+    status, text = await stage.request("ann", method, url, attempt)
     if status >= 400 or '"status":4' in text:
         found.append(f"nobody can do this: {status} {text[:200]}")
     await stage.set()

@@ -81,7 +81,7 @@ async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
 
 async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
     lines = [*OVER_HTTP, *(f"GET {path}" for path in LONG_OVER_HTTP)]
-    asked = [line.partition("?")[0].split() for line in lines]
+    request = [line.partition("?")[0].split() for line in lines]
     registry = server.registry
     apis = {
         "": RestApi(registry),
@@ -90,7 +90,7 @@ async def test_no_route_is_left_out_of_this(server: Mounted) -> None:
     }
 
     for prefix, api in apis.items():
-        found = [(method, api.router.find(path.removeprefix(prefix))) for method, path in asked]
+        found = [(method, api.router.find(path.removeprefix(prefix))) for method, path in request]
         measured = {(method, each[0].path) for method, each in found if each}
         assert measured >= {
             (method, path)

@@ -7,9 +7,11 @@ from waypost._server.catalog.rows import unpack
 
 
 async def test_the_apis_that_share_a_port_are_told_apart(server: Mounted) -> None:
-    await server.ask("/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 1})
-    await server.ask("/eureka/apps/S0", 204, method="POST", json={"instance": INFO | INFO_REST})
-    await server.ask("/api/v1/services/s0/instances/one", method="DELETE")
+    await server.request(
+        "/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 1}
+    )
+    await server.request("/eureka/apps/S0", 204, method="POST", json={"instance": INFO | INFO_REST})
+    await server.request("/api/v1/services/s0/instances/one", method="DELETE")
 
     changes = [
         each

@@ -54,32 +54,34 @@ async def registered_by_the_native_api(server: Mounted, address: str) -> None:
 async def put_over_http(server: Mounted, address: str) -> None:
     await server.register("web", "web")
     check = {"kind": "http", "target": f"http://{address}/", "interval": 1}
-    await server.ask(f"{PATH}/checks/c", method="PUT", json=check)
+    await server.request(f"{PATH}/checks/c", method="PUT", json=check)
 
 
 async def registered_over_http(server: Mounted, address: str) -> None:
     check = {"id": "c", "kind": "grpc", "target": address, "interval": 1}
     body = {"host": "127.1.0.1", "port": 80, "ttl": 0, "checks": [check]}
-    await server.ask(PATH, 201, method="PUT", json=body)
+    await server.request(PATH, 201, method="PUT", json=body)
 
 
 async def registered_in_a_batch(server: Mounted, address: str) -> None:
     check = {"id": "c", "kind": "tcp", "target": address, "interval": 1}
     item = {"op": "register", "service": "web", "id": "web", "host": "127.1.0.1", "port": 80}
     body = {"items": [{**item, "ttl": 0, "checks": [check]}]}
-    await server.ask("/api/v1/batch", method="POST", json=body)
+    await server.request("/api/v1/batch", method="POST", json=body)
 
 
 async def registered_as_with_consul(server: Mounted, address: str) -> None:
     check = {"CheckID": "c", "TCP": address, "Interval": "1s"}
     body = {"Name": "web", "Port": 80, "Check": check}
-    await server.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.request("/v1/agent/service/register", method="PUT", json=body)
 
 
 async def put_as_with_consul(server: Mounted, address: str) -> None:
-    await server.ask("/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 80})
+    await server.request(
+        "/v1/agent/service/register", method="PUT", json={"Name": "web", "Port": 80}
+    )
     body = {"ID": "c", "Name": "c", "ServiceID": "web", "TCP": address, "Interval": "1s"}
-    await server.ask("/v1/agent/check/register", method="PUT", json=body)
+    await server.request("/v1/agent/check/register", method="PUT", json=body)
 
 
 ATTACKS = (
@@ -111,29 +113,29 @@ async def probes(attack: Attack, at: str, **options: object) -> tuple[int, str]:
         mounted(**options) as registry,
     ):
         await attack(registry, f"{at}:{there.port}")
-        while not there.asked and "may not connect" not in await output(registry):
+        while not there.request_count and "may not connect" not in await output(registry):
             await asyncio.sleep(0.02)
-        return there.asked, await output(registry)
+        return there.request_count, await output(registry)
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
 async def test_a_check_leads_to_no_third_party(attack: Attack) -> None:
-    asked, _ = await probes(attack, THIRD_PARTY)
-    assert asked
+    request, _ = await probes(attack, THIRD_PARTY)
+    assert request
 
-    asked, said = await probes(attack, THIRD_PARTY, **EXPOSED)
-    assert not asked
+    request, said = await probes(attack, THIRD_PARTY, **EXPOSED)
+    assert not request
     assert "start the nodes with --check-allow 127.0.0.2" in said
 
-    asked, _ = await probes(attack, THIRD_PARTY, check_allow=[THIRD_PARTY], **EXPOSED)
-    assert asked
+    request, _ = await probes(attack, THIRD_PARTY, check_allow=[THIRD_PARTY], **EXPOSED)
+    assert request
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
 async def test_a_check_of_the_machine_that_registered_it_is_made(attack: Attack) -> None:
-    asked, _ = await probes(attack, "127.0.0.1", **EXPOSED)
+    request, _ = await probes(attack, "127.0.0.1", **EXPOSED)
 
-    assert asked
+    assert request
 
 
 async def test_a_redirect_leads_to_no_third_party() -> None:
@@ -143,15 +145,15 @@ async def test_a_redirect_leads_to_no_third_party() -> None:
             moved = says(f"HTTP/1.1 302 Found\r\nLocation: {place}\r\n\r\n".encode())
             async with target(moved) as there, mounted(**options) as registry:
                 await put_over_http(registry, f"127.0.0.1:{there.port}")
-                while not third.asked and "may not connect" not in await output(registry):
+                while not third.request_count and "may not connect" not in await output(registry):
                     await asyncio.sleep(0.02)
-                assert there.asked
-                return third.asked, await output(registry)
+                assert there.request_count
+                return third.request_count, await output(registry)
 
-    asked, _ = await main()
-    assert asked
-    asked, said = await main(**EXPOSED)
-    assert not asked
+    request, _ = await main()
+    assert request
+    request, said = await main(**EXPOSED)
+    assert not request
     assert THIRD_PARTY in said
 
 
@@ -160,9 +162,9 @@ async def test_a_request_through_a_proxy_does_not_count_as_one_from_this_machine
         there.client.headers["X-Forwarded-For"] = "10.0.0.7"
         await registered_over_http(there, address)
 
-    asked, said = await probes(relayed, "127.0.0.1", **EXPOSED)
+    request, said = await probes(relayed, "127.0.0.1", **EXPOSED)
 
-    assert not asked
+    assert not request
     assert "may not connect" in said
 
 
@@ -180,32 +182,32 @@ async def verified(at: str, **options: object) -> tuple[int, str]:
         for port in (there.port, 1):
             instance = Instance("web", str(port), at, port)
             await peer.write(Register(instance))
-            asked = peer.ask(wire.VERIFY, wire.Verify("web", instance.id))
+            frame_id = peer.request(wire.VERIFY, wire.Verify("web", instance.id))
             try:
-                found = wire.decode_verified(await peer.hear(wire.VERIFIED, asked))
+                found = wire.decode_verified(await peer.hear(wire.VERIFIED, frame_id))
                 said = found.why
                 assert found.reachable == (port == there.port)
             except Rejected as error:
                 said = error.message
         peer.close()
         body = {"host": at, "port": there.port, "ttl": 0}
-        response = (await registry.ask(PATH, 201, method="PUT", json=body)).json()
+        response = (await registry.request(PATH, 201, method="PUT", json=body)).json()
         assert response["warnings"] == []
-        return there.asked, said
+        return there.request_count, said
 
 
 async def test_a_client_cannot_scan_the_network_with_verify() -> None:
-    asked, said = await verified(THIRD_PARTY)
-    assert (asked, "connection refused" in said) == (2, True)
+    request, said = await verified(THIRD_PARTY)
+    assert (request, "connection refused" in said) == (2, True)
 
-    asked, said = await verified(THIRD_PARTY, **EXPOSED)
-    assert (asked, "may not connect" in said) == (0, True)
+    request, said = await verified(THIRD_PARTY, **EXPOSED)
+    assert (request, "may not connect" in said) == (0, True)
 
-    asked, said = await verified("127.0.0.1", **EXPOSED)
-    assert (asked, "connection refused" in said) == (2, True)
+    request, said = await verified("127.0.0.1", **EXPOSED)
+    assert (request, "connection refused" in said) == (2, True)
 
 
 async def test_check_allow_binds_verify_too() -> None:
-    asked, said = await verified(THIRD_PARTY, check_allow=["127.0.0.1"])
+    request, said = await verified(THIRD_PARTY, check_allow=["127.0.0.1"])
 
-    assert (asked, "may not connect" in said) == (0, True)
+    assert (request, "may not connect" in said) == (0, True)

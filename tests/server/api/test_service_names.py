@@ -24,57 +24,59 @@ NAMES = (
 
 
 async def test_every_api_shows_a_name_as_it_was_registered(server: Mounted) -> None:
-    await server.ask("/api/v1/services/OrderService/instances/o1", 201, method="PUT", json=BODY)
+    await server.request("/api/v1/services/OrderService/instances/o1", 201, method="PUT", json=BODY)
 
-    listed = (await server.ask("/api/v1/services")).json()["services"]
+    listed = (await server.request("/api/v1/services")).json()["services"]
     assert [each["service"] for each in listed] == ["OrderService"]
     for written in ("OrderService", "orderservice", "ORDERSERVICE"):
-        found = (await server.ask(f"/api/v1/services/{written}")).json()
+        found = (await server.request(f"/api/v1/services/{written}")).json()
         assert found["service"] == found["instances"][0]["service"] == "OrderService"
-        (entry,) = (await server.ask(f"/v1/health/service/{written}")).json()
+        (entry,) = (await server.request(f"/v1/health/service/{written}")).json()
         assert entry["Service"]["Service"] == "OrderService"
-        (flat,) = (await server.ask(f"/v1/catalog/service/{written}")).json()
+        (flat,) = (await server.request(f"/v1/catalog/service/{written}")).json()
         assert flat["ServiceName"] == "OrderService"
-        (target,) = (await server.ask(f"/prometheus/sd?service={written}")).json()
+        (target,) = (await server.request(f"/prometheus/sd?service={written}")).json()
         assert target["labels"]["__meta_waypost_service"] == "OrderService"
-        await server.ask(f"/eureka/apps/{written}")
-    assert set((await server.ask("/v1/catalog/services")).json()) == {"OrderService", "consul"}
+        await server.request(f"/eureka/apps/{written}")
+    assert set((await server.request("/v1/catalog/services")).json()) == {"OrderService", "consul"}
 
 
 async def test_names_that_differ_only_in_case_are_one_service(server: Mounted) -> None:
     for number, name in enumerate(("Orders", "orders", "ORDERS"), 1):
         service = {"Name": name, "ID": f"o{number}", "Port": number}
-        await server.ask("/v1/agent/service/register", method="PUT", json=service)
+        await server.request("/v1/agent/service/register", method="PUT", json=service)
 
-    assert set((await server.ask("/v1/catalog/services")).json()) == {"Orders", "consul"}
-    assert len((await server.ask("/v1/health/service/oRDERS")).json()) == 3
-    (listed,) = (await server.ask("/api/v1/services")).json()["services"]
+    assert set((await server.request("/v1/catalog/services")).json()) == {"Orders", "consul"}
+    assert len((await server.request("/v1/health/service/oRDERS")).json()) == 3
+    (listed,) = (await server.request("/api/v1/services")).json()["services"]
     assert (listed["service"], listed["instances"]) == ("Orders", 3)
 
 
 @pytest.mark.parametrize("name", NAMES)
 async def test_a_name_that_consul_takes_is_taken_and_found(server: Mounted, name: str) -> None:
     service = {"Name": name, "ID": "one", "Port": 80, "Address": "127.1.0.1"}
-    await server.ask("/v1/agent/service/register", method="PUT", json=service)
+    await server.request("/v1/agent/service/register", method="PUT", json=service)
 
-    (entry,) = (await server.ask(f"/v1/health/service/{name}")).json()
+    (entry,) = (await server.request(f"/v1/health/service/{name}")).json()
     assert entry["Service"]["Service"] == name
-    assert name in (await server.ask("/v1/catalog/services")).json()
-    assert (await server.ask(f"/api/v1/services/{name}")).json()["service"] == name
-    assert f"<name>{name.upper()}</name>" in (await server.ask("/eureka/apps")).text
-    await server.ask("/v1/agent/service/deregister/one", method="PUT")
-    assert set((await server.ask("/v1/catalog/services")).json()) == {"consul"}
+    assert name in (await server.request("/v1/catalog/services")).json()
+    assert (await server.request(f"/api/v1/services/{name}")).json()["service"] == name
+    assert f"<name>{name.upper()}</name>" in (await server.request("/eureka/apps")).text
+    await server.request("/v1/agent/service/deregister/one", method="PUT")
+    assert set((await server.request("/v1/catalog/services")).json()) == {"consul"}
 
 
-@pytest.mark.parametrize("asked", ["my_service", "com.example.Orders", "team-a/orders", "Bücher"])
-def test_dns_looks_for_every_name_that_can_be_asked(asked: str) -> None:
-    name = "orders.team-a" if "/" in asked else asked
+@pytest.mark.parametrize(
+    "requested", ["my_service", "com.example.Orders", "team-a/orders", "Bücher"]
+)
+def test_dns_looks_for_every_name_that_can_be_asked(requested: str) -> None:
+    name = "orders.team-a" if "/" in requested else requested
     labels = tuple(part.lower().encode() for part in name.split("."))
 
     meaning = Names().meaning_of((*labels, b"service", b"consul"))
 
     assert isinstance(meaning, OfService)
-    assert meaning.candidates[0].service == asked.lower()
+    assert meaning.candidates[0].service == requested.lower()
     assert meaning.candidates[0].tag == ""
 
 

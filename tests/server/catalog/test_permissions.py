@@ -54,7 +54,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check, NodeEntry
 from waypost._protocol.identities import ANYONE, Grants, Identity, covers, covers_all
-from waypost._server.catalog.permissions import lock_session_id_of, may, may_ask, session_of
+from waypost._server.catalog.permissions import lock_session_id_of, may, may_request, session_of
 from waypost.model import Attachment, Instance
 
 INSTANCE = Instance("orders", "o-1", "10.0.0.1", 80)
@@ -181,15 +181,15 @@ def test_a_command_is_for_those_who_were_granted_it_and_for_admins(kind: type[An
 def test_a_native_request_is_for_those_who_were_granted_it_and_for_admins(kind: int) -> None:
     enough = REQUESTS[kind]
 
-    assert may_ask(Identity("ann", Grants(admin=True), 1), kind, "orders")
+    assert may_request(Identity("ann", Grants(admin=True), 1), kind, "orders")
     for grant in GRANTS:
         is_enough = ANYTHING in enough or grant in enough
-        assert may_ask(identity(grant), kind, "orders") == is_enough, grant
+        assert may_request(identity(grant), kind, "orders") == is_enough, grant
 
 
 def test_whoever_watches_all_services_may_see_all() -> None:
-    assert may_ask(identity("resolve *"), wire.WATCH, "")
-    assert not may_ask(identity("resolve orders"), wire.WATCH, "")
+    assert may_request(identity("resolve *"), wire.WATCH, "")
+    assert not may_request(identity("resolve orders"), wire.WATCH, "")
 
 
 @pytest.mark.parametrize("field", ["vipAddress", "secureVipAddress"])

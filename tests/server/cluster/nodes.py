@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from waypost._cli.demo.ports import free_ports
-from waypost._protocol.wire import ClusterAsk, ClusterState
+from waypost._protocol.wire import ClusterRequest, ClusterState
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
@@ -46,14 +46,14 @@ class World:
         up, self.up = self.up, {}
         await asyncio.gather(*(node.stop() for node in up.values()))
 
-    async def ask(self, *ask: str) -> ClusterState:
+    async def request(self, *request: str) -> ClusterState:
         """Ask any node about the members."""
-        return await next(iter(self.up.values())).registry.cluster(ClusterAsk(*ask))  # type: ignore[arg-type]
+        return await next(iter(self.up.values())).registry.cluster(ClusterRequest(*request))  # type: ignore[arg-type]
 
     async def until(self, what: Callable[[ClusterState], bool]) -> None:
         """Wait until these are the members."""
         async with asyncio.timeout(20):
-            while not what(await self.ask("status")):
+            while not what(await self.request("status")):
                 await asyncio.sleep(0.02)
 
     async def until_they_vote(self, names: str) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from tests.server.cluster.nodes import World, scenario
 
-from waypost._protocol.wire import ClusterAsk
+from waypost._protocol.wire import ClusterRequest
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.restore import restore
 
@@ -53,8 +53,8 @@ async def test_a_learner_follows_a_recovered_cluster_and_may_be_added_or_replace
             await world.start(name, seeds=(world.line["a"],), follows_only=True)
         await world.until(lambda state: {m.name for m in state.members} == set("abcd"))
         await world.until(lambda state: all(m.held >= state.last for m in state.members))
-        await world.ask("add", "b")
-        await world.ask("replace", "b", "c")
+        await world.request("add", "b")
+        await world.request("replace", "b", "c")
         await world.until_they_vote("ac")
         await world.holds_all("d")
 
@@ -78,7 +78,7 @@ async def test_a_node_joins_a_cluster_that_was_recovered_after_it_had_switched_i
     async with scenario(tmp_path) as world:
         await world.start("a", "b", "c")
         await world.register("a", "before")
-        await world.up["a"].registry.cluster(ClusterAsk("switch", engine="paxos"))
+        await world.up["a"].registry.cluster(ClusterRequest("switch", engine="paxos"))
         await world.stop()
         force(plan([world.directory / "a"], engine="raft"))
         await world.start("a")

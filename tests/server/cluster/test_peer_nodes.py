@@ -11,7 +11,7 @@ import pytest
 
 from waypost._cli.demo.ports import free_ports
 from waypost._consensus.core.settings import Settings
-from waypost._protocol.wire import ClusterAsk, Resolve
+from waypost._protocol.wire import ClusterRequest, Resolve
 from waypost._server.app import Server
 from waypost._server.cluster.peer_nodes import Cluster
 from waypost._server.cluster.startup import NodeConfig
@@ -197,7 +197,7 @@ async def test_a_name_that_is_no_member_cannot_be_removed(tmp_path: Path) -> Non
     async with scenario(tmp_path) as world:
         follower = await world.follower()
         with pytest.raises(Invalid, match="'z' is not a member: those are a, b, c"):
-            await follower.registry.cluster(ClusterAsk("remove", "z"))
+            await follower.registry.cluster(ClusterRequest("remove", "z"))
 
 
 async def test_the_members_are_shown_while_a_change_of_them_is_under_way(tmp_path: Path) -> None:
@@ -207,7 +207,7 @@ async def test_the_members_are_shown_while_a_change_of_them_is_under_way(tmp_pat
         assert isinstance(others, Cluster)
 
         async with others.membership._one_at_a_time, asyncio.timeout(1):
-            state = await leader.registry.cluster(ClusterAsk("status"))
+            state = await leader.registry.cluster(ClusterRequest("status"))
 
         assert [member.name for member in state.members] == ["a", "b", "c"]
 
@@ -216,7 +216,7 @@ async def test_leadership_goes_to_the_member_that_is_named(tmp_path: Path) -> No
     async with scenario(tmp_path) as world:
         follower = await world.follower()
         name = follower.node.name
-        state = await follower.registry.cluster(ClusterAsk("transfer", name))
+        state = await follower.registry.cluster(ClusterRequest("transfer", name))
         await world.until(lambda: follower.registry.status().role == "leader")
         assert state.leader == name
         assert follower.registry.status().leader == name
@@ -228,7 +228,7 @@ async def test_a_transfer_to_a_member_that_is_gone_says_so(tmp_path: Path) -> No
         name = gone.node.name
         await world.crash(gone)
         with pytest.raises(Unavailable, match=f"transfer: {name} did not take over"):
-            await leader.registry.cluster(ClusterAsk("transfer", name))
+            await leader.registry.cluster(ClusterRequest("transfer", name))
         await register(leader, "after")
 
 

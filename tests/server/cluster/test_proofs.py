@@ -95,7 +95,7 @@ async def test_who_has_the_secret_still_speaks_for_no_member_but_itself(tmp_path
         keys.use(read_cluster_secret(str(started["secret_file"])))
         node = world.up["a"].node
         nid = next(
-            member.nid for member in (await world.ask("status")).members if member.name == "c"
+            member.nid for member in (await world.request("status")).members if member.name == "c"
         )
 
         hello = PeerHello(PEER_VERSION, node.cluster, int(node.cluster, 16), nid, "c", 1, "")

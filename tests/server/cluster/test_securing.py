@@ -6,22 +6,24 @@ from pathlib import Path
 import pytest
 from tests.server.cluster.nodes import scenario
 
-from waypost._client.admin import ask_access
+from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, sha256_of, token_of
-from waypost._protocol.wire import AccessAsk
+from waypost._protocol.wire import AccessRequest
 from waypost._server.cluster.restore import restore
 from waypost._server.pki.cluster_secret import draw_cluster_secret
 from waypost._server.transport.operator_socket import operator_line
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
-ALLOW_INTRUDER = AccessAsk("allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32)))
+ALLOW_INTRUDER = AccessRequest(
+    "allow", "stranger", Grants(admin=True), sha256_of(token_of(b"s" * 32))
+)
 
 
 async def try_unauthenticated(address: str) -> None:
     """Keep asking to become an admin; raises the refusal that is final."""
     while True:
         try:
-            await ask_access(address, ALLOW_INTRUDER)
+            await request_access(address, ALLOW_INTRUDER)
         except Unauthenticated:
             raise
         except Unavailable:
@@ -49,7 +51,7 @@ async def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
             with pytest.raises(Unauthenticated):
                 await unauthenticated
         operator = await asyncio.to_thread(operator_line, tmp_path / "a")
-        state = await ask_access(operator, AccessAsk("list"))
+        state = await request_access(operator, AccessRequest("list"))
         assert state.is_enforced
         assert [each.name for each in state.identities] == ["dns"]  # which has no token
 
@@ -74,10 +76,10 @@ async def test_whoever_comes_before_the_registry_is_secured_has_to_wait(tmp_path
         node.startup = node.startup._replace(waits_until_secured=True)
 
         with pytest.raises(Unavailable, match="before its registry is secured"):
-            await ask_access(world.line["a"], ALLOW_INTRUDER)
+            await request_access(world.line["a"], ALLOW_INTRUDER)
 
         node.mark_secured()
-        state = await ask_access(world.line["a"], ALLOW_INTRUDER)
+        state = await request_access(world.line["a"], ALLOW_INTRUDER)
         assert state.identities, "until then the registry was there for the taking"
 
 

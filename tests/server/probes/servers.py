@@ -12,11 +12,11 @@ class Target:
     def __init__(self, conduct: Conduct) -> None:
         self.conduct = conduct
         self.port = 0
-        self.asked = 0
+        self.request_count = 0
         self.requests: list[bytes] = []
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.asked += 1
+        self.request_count += 1
         try:
             await self.conduct(reader, writer)
         except (OSError, asyncio.IncompleteReadError, asyncio.CancelledError):

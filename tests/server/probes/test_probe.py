@@ -309,12 +309,12 @@ async def test_a_probe_to_a_forbidden_address_is_never_sent() -> None:
                 await probes.probe(Check("c", kind="http", target=f"http://{host}:{there.port}/"))
                 for host in ("127.0.0.1", "localhost")
             ]
-            return found, there.asked
+            return found, there.request_count
 
-    found, asked = await main()
+    found, request = await main()
     assert [each.status for each in found] == ["critical", "critical"]
     assert all("may not connect" in each.output for each in found)
-    assert asked == 0
+    assert request == 0
 
 
 # gRPC

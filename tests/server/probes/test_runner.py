@@ -88,11 +88,11 @@ async def test_the_first_probe_of_a_new_check_decides_and_then_two_are_needed(
     async with target(ok()) as there:
         await world.put(http(there.port, interval_ms=1_000))
         await world.until(lambda: world.record().health == "passing")
-        assert there.asked == 1
+        assert there.request_count == 1
 
         there.conduct = ok(b"no", "500 Oh")
         took_s = await world.until(lambda: world.record().health == "critical")
-        assert there.asked == 3 or there.asked == 4
+        assert there.request_count == 3 or there.request_count == 4
         assert took_s < 1.5, "the second look does not wait for the interval"
         assert "500 Oh Output: no" in world.state().output
         there.conduct = ok()
@@ -106,7 +106,7 @@ async def test_probes_that_find_what_is_known_cost_the_log_nothing(world: World)
     async def conduct(reader: Any, writer: Any) -> None:
         words.reverse()
         await ok(words[0])(reader, writer)
-        if there.asked > 3:
+        if there.request_count > 3:
             seen.set()
 
     seen = asyncio.Event()
@@ -145,10 +145,10 @@ async def test_a_target_that_hangs_is_known_within_the_interval_and_one_timeout(
         await world.put(http(there.port, interval_ms=2_000, timeout_ms=1_500))
         await world.until(lambda: world.record().health == "passing")
 
-        asked, there.conduct = there.asked, hangs
+        request, there.conduct = there.request_count, hangs
         took_s = await world.until(lambda: world.record().health == "critical")
 
-        assert there.asked == asked + 2, "two in a row, and one of them did not wait"
+        assert there.request_count == request + 2, "two in a row, and one of them did not wait"
         assert took_s < 3.5
         assert "timed out after 1.5 s" in world.state().output
 
@@ -160,7 +160,7 @@ async def test_a_target_that_needs_most_of_its_time_stays_passing(world: World) 
 
     async def slowly(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         nonlocal lost
-        if there.asked % 4 == 2:
+        if there.request_count % 4 == 2:
             lost += 1
             await hangs(reader, writer)
         await asyncio.sleep(0.7)
@@ -171,7 +171,7 @@ async def test_a_target_that_needs_most_of_its_time_stays_passing(world: World) 
         await world.until(lambda: world.record().health == "passing")
         revision, there.conduct = world.node.revision, slowly
 
-        await until(lambda: there.asked >= 8)
+        await until(lambda: there.request_count >= 8)
 
         assert lost
         assert world.node.revision == revision, "it was passing all the time"
@@ -182,8 +182,8 @@ async def test_a_target_that_hung_for_a_whole_interval_is_looked_at_again(world:
     async with target(hangs) as there:
         await world.put(http(there.port, interval_ms=1_000))
         await world.until(lambda: "timed out" in world.state().output)
-        asked = there.asked
-        await until(lambda: there.asked >= asked + 3)
+        requests = there.request_count
+        await until(lambda: there.request_count >= requests + 3)
         there.conduct = ok()
         await world.until(lambda: world.record().health == "passing")
 
@@ -272,11 +272,11 @@ async def test_a_check_that_is_critical_is_looked_at_when_it_is_registered_again
             await world.until(lambda: world.record().health == "passing")
             world.runner._scan()  # the roster now says "passing", until its next scan
             await world.registry.report_check("orders", "o-1", "http", "critical", "killed")
-            asked = there.asked
+            requests = there.request_count
             await world.put(check)
             await world.until(lambda: world.record().health == "passing")
 
-            assert there.asked == asked + 1
+            assert there.request_count == requests + 1
 
 
 async def test_a_check_that_does_not_say_where_it_came_from_keeps_its_status(world: World) -> None:
@@ -287,9 +287,9 @@ async def test_a_check_that_does_not_say_where_it_came_from_keeps_its_status(wor
         await world.put(check)
         await world.until(lambda: world.record().health == "passing")
         world.dialer.allowed = AllowedAddresses(own_host="10.0.0.1")
-        probed, asked = world.runner.probed, there.asked
+        probed, request = world.runner.probed, there.request_count
         await until(lambda: world.runner.probed >= probed + 3)
-        assert (world.record().health, there.asked) == ("passing", asked)
+        assert (world.record().health, there.request_count) == ("passing", request)
 
         await world.put(msgspec.structs.replace(check, registered_from="10.0.0.7"))
         await world.until(lambda: world.record().health == "critical")
@@ -319,10 +319,10 @@ async def test_a_check_that_is_gone_or_another_is_looked_at_no_more(world: World
         await world.until(lambda: world.record().health == "passing")
         await world.put(http(second.port, interval_ms=1_000))
         await world.until(lambda: world.record().health == "critical")
-        asked = first.asked
+        request = first.request_count
         await world.registry.drop_check("orders", "o-1", "http")
         await until(lambda: world.runner.mine == 0)
-        assert first.asked == asked
+        assert first.request_count == request
         assert world.record().health == "passing"
 
 
@@ -387,11 +387,11 @@ async def test_who_wants_more_than_two_failures_in_a_row_wants_them_at_intervals
     async with target(ok()) as there:
         await world.put(http(there.port, interval_ms=1_000, down_after=4))
         await world.until(lambda: world.record().health == "passing")
-        asked, there.conduct = there.asked, ok(b"no", "500 Oh")
+        request, there.conduct = there.request_count, ok(b"no", "500 Oh")
 
         took_s = await world.until(lambda: world.record().health == "critical")
 
-        assert there.asked == asked + 4
+        assert there.request_count == request + 4
         assert took_s > 1.8, "two intervals between the second and the fourth"
 
 
@@ -404,7 +404,7 @@ async def test_a_timeout_may_be_longer_than_the_interval(world: World) -> None:
     async with target(slowly) as there:
         await world.put(http(there.port, interval_ms=1_000, timeout_ms=20_000, down_after=1))
         await world.until(lambda: world.record().health == "passing")
-        revision, asked = world.node.revision, there.asked
-        await until(lambda: there.asked >= asked + 2)
+        revision, request = world.node.revision, there.request_count
+        await until(lambda: there.request_count >= request + 2)
 
         assert world.node.revision == revision, "it stays passing"

@@ -13,9 +13,9 @@ from waypost.errors import ProtocolViolation, Unavailable
 
 @asynccontextmanager
 async def scenario() -> AsyncIterator[tuple[LinearizableReads, list[int]]]:
-    asked: list[int] = []
+    requests: list[int] = []
     async with asyncio.timeout(30):
-        yield LinearizableReads(asked.append, asyncio.get_running_loop()), asked
+        yield LinearizableReads(requests.append, asyncio.get_running_loop()), requests
 
 
 async def begun(rounds: LinearizableReads) -> "asyncio.Future[None]":
@@ -27,40 +27,40 @@ async def begun(rounds: LinearizableReads) -> "asyncio.Future[None]":
 
 
 async def test_reads_of_one_turn_of_the_event_loop_share_a_round() -> None:
-    async with scenario() as (rounds, asked):
+    async with scenario() as (rounds, request):
         reads = [rounds.barrier() for _ in range(9)]
-        while not asked:
+        while not request:
             await asyncio.sleep(0)
         rounds.caught_up(-1)
 
         await asyncio.gather(*reads)
 
-        assert asked == [-1]
+        assert request == [-1]
 
 
 async def test_who_asks_during_a_round_waits_for_the_next_one() -> None:
-    async with scenario() as (rounds, asked):
+    async with scenario() as (rounds, request):
         first = await begun(rounds)
         second, third = await begun(rounds), await begun(rounds)
-        assert asked == [-1]
+        assert request == [-1]
 
         rounds.caught_up(-1)
         await first
 
-        assert asked == [-1, -2]
+        assert request == [-1, -2]
         assert not second.done()
         rounds.caught_up(-2)
         await asyncio.gather(second, third)
-        assert asked == [-1, -2]
+        assert request == [-1, -2]
 
 
 async def test_a_round_that_nobody_could_confirm_is_asked_again() -> None:
-    async with scenario() as (rounds, asked):
+    async with scenario() as (rounds, request):
         first = await begun(rounds)
         rounds.refused(-1, Unavailable("nobody leads"))
         second = await begun(rounds)
-        assert asked == [-1], "it is not asked again at once"
-        while len(asked) < 2:
+        assert request == [-1], "it is not asked again at once"
+        while len(request) < 2:
             await asyncio.sleep(0.001)
 
         rounds.caught_up(-1)
@@ -70,14 +70,14 @@ async def test_a_round_that_nobody_could_confirm_is_asked_again() -> None:
 
 
 async def test_what_cannot_be_tried_again_is_told() -> None:
-    async with scenario() as (rounds, asked):
+    async with scenario() as (rounds, request):
         first = await begun(rounds)
         second = await begun(rounds)
         rounds.refused(-1, ProtocolViolation("a log of another kind"))
         with pytest.raises(ProtocolViolation):
             await first
 
-        assert asked == [-1, -2]
+        assert request == [-1, -2]
         rounds.caught_up(-2)
         await second
 
@@ -99,7 +99,7 @@ async def test_a_reader_who_went_away_takes_nobody_along() -> None:
 async def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads_module, "BARRIER_TIMEOUT_S", 0.05)
 
-    async with scenario() as (rounds, asked):
+    async with scenario() as (rounds, request):
         loop = asyncio.get_running_loop()
         first_at = loop.time()
         first = await begun(rounds)
@@ -114,7 +114,7 @@ async def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPat
         with pytest.raises(Unavailable, match="no majority"):
             await second
         assert loop.time() - second_at >= 0.05
-        assert asked == [-1]
+        assert request == [-1]
 
 
 async def test_who_reads_in_a_loop_lets_others_have_their_turn() -> None:
@@ -136,11 +136,11 @@ async def test_who_reads_in_a_loop_lets_others_have_their_turn() -> None:
 
 
 async def test_at_the_end_all_are_told_and_nobody_is_taken_on() -> None:
-    async with scenario() as (rounds, asked):
+    async with scenario() as (rounds, request):
         first, second = await begun(rounds), await begun(rounds)
         rounds.refuse_all(Unavailable("the node is stopping"))
 
         for task in (first, second, await begun(rounds)):
             with pytest.raises(Unavailable, match="stopping"):
                 await task
-        assert asked == [-1]
+        assert request == [-1]

@@ -9,7 +9,9 @@ from waypost._server.sync.pipelining import PipelinedResponse, get_each
 from waypost.errors import Unavailable
 
 
-async def ask(paths: list[str], responses_per_connection: int) -> list[tuple[int, int, str]]:
+async def send_request(
+    paths: list[str], responses_per_connection: int
+) -> list[tuple[int, int, str]]:
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
@@ -47,7 +49,7 @@ async def test_each_path_gets_its_own_answer_however_soon_connections_are_closed
 ) -> None:
     paths = [f"s{number}" for number in range(120)]
 
-    found = await ask(["unknown", *paths], responses_per_connection)
+    found = await send_request(["unknown", *paths], responses_per_connection)
 
     assert found == [(0, 404, "/root/unknown")] + [
         (number, 200, f"/root/{path}") for number, path in enumerate(paths, 1)
@@ -56,4 +58,4 @@ async def test_each_path_gets_its_own_answer_however_soon_connections_are_closed
 
 async def test_a_server_that_answers_nothing_is_unavailable() -> None:
     with pytest.raises(Unavailable):
-        await ask(["s"], 0)
+        await send_request(["s"], 0)

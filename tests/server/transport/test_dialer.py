@@ -122,12 +122,12 @@ async def test_a_program_on_the_machine_of_a_node_reaches_loopback_of_that_node_
 
 
 async def test_a_program_on_the_machine_of_a_node_reaches_all_addresses_of_that_machine() -> None:
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         try:
-            asking.connect(("198.51.100.1", 9))
+            sock.connect(("198.51.100.1", 9))
         except OSError:
             pytest.skip("this machine has no network")
-        other = asking.getsockname()[0]
+        other = sock.getsockname()[0]
 
     assert await reaches(other, "localhost", own_host="localhost"), (
         "as Debian names a machine for itself"
@@ -140,17 +140,17 @@ async def test_a_name_that_changes_its_address_gains_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     responses = ["10.0.0.7", "10.0.0.8", "127.0.0.1"]
-    asked: list[str] = []
+    requests: list[str] = []
 
     def getaddrinfo(host: str, port: object, **_: object) -> list[Any]:
-        asked.append(host)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (responses[len(asked) - 1], port))]
+        requests.append(host)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (responses[len(requests) - 1], port))]
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
     dialer = Dialer(AllowedAddresses(own_host="10.0.0.1"))
 
     assert await reached(dialer, "rebinding.example", "10.0.0.7") == "10.0.0.7"
-    assert asked == ["rebinding.example"]
+    assert requests == ["rebinding.example"]
 
 
 async def test_many_checks_at_one_address_cannot_flood_it() -> None:

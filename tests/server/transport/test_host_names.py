@@ -19,11 +19,11 @@ class NameServer:
     """Stands in for libc's resolver: names that begin with ``slow`` are answered by ``go_on``."""
 
     def __init__(self) -> None:
-        self.asked: list[str] = []
+        self.requests: list[str] = []
         self.go_on = threading.Event()
 
     def getaddrinfo(self, host: str, port: object, **_: object) -> list[Any]:
-        self.asked.append(host)
+        self.requests.append(host)
         if host.startswith("slow"):
             self.go_on.wait()
         if host.endswith("missing"):
@@ -66,7 +66,7 @@ async def test_a_name_is_looked_up_once_for_everybody_who_waits_for_it(names: Na
         assert {str(each) for each in found} == {str(again[0])}
     assert await there.resolve("localhost") == ("127.0.0.1",)
     assert await there.resolve("::1") == ("::1",)
-    assert names.asked == ["localhost", "missing"]
+    assert names.requests == ["localhost", "missing"]
 
 
 async def test_a_name_for_which_nobody_waits_any_more_is_not_looked_up(names: NameServer) -> None:
@@ -83,5 +83,5 @@ async def test_a_name_for_which_nobody_waits_any_more_is_not_looked_up(names: Na
         return await wanted
 
     assert await main() == ("127.0.0.1",)
-    assert "given-up" not in names.asked
-    assert len(names.asked) == THREADS_MAX + 1
+    assert "given-up" not in names.requests
+    assert len(names.requests) == THREADS_MAX + 1

@@ -34,7 +34,7 @@ async def test_a_node_that_is_behind_what_a_client_has_seen_says_so(
 ) -> None:
     async with cluster.peer(cluster.names[-1]) as peer:
         ahead = wire.Resolve(service, min_revision=2**40)
-        fault = await peer.fault(peer.ask(wire.RESOLVE, ahead))
+        fault = await peer.fault(peer.request(wire.RESOLVE, ahead))
         assert fault.code == "too-stale"
 
 
@@ -135,8 +135,10 @@ async def test_without_a_majority_a_node_answers_what_it_knows_and_promises_noth
         async def write() -> str:
             async with rough.peer(name) as peer:
                 peer.is_polite = True
-                asked = peer.ask(wire.WRITE, [Register(Instance(service, "o2", "127.1.0.1", 80))])
-                return (await peer.fault(asked)).code
+                frame_id = peer.request(
+                    wire.WRITE, [Register(Instance(service, "o2", "127.1.0.1", 80))]
+                )
+                return (await peer.fault(frame_id)).code
 
         default = await registry.unfiltered.resolve(Resolve(service))
         assert default.records == [known]

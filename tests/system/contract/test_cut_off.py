@@ -13,7 +13,7 @@ from tests.system.contract.engines import ASKING, on
 
 from waypost._cli.main import commands
 from waypost._protocol import wire
-from waypost._protocol.wire import ClusterAsk
+from waypost._protocol.wire import ClusterRequest
 from waypost._server.registry.status import status_of
 from waypost.errors import CutOff
 
@@ -152,7 +152,7 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
     assert read["x-consul-effective-consistency"] == "stale"
     assert read["x-consul-knownleader"] == "false"
     if node.peers is not None:
-        state = await rough.up[name].registry.cluster(ClusterAsk("status"))
+        state = await rough.up[name].registry.cluster(ClusterRequest("status"))
         assert state.trouble.startswith(said)
     with pytest.raises(CutOff, match="ask another node"):
         await node.freshness.require_majority()
@@ -200,17 +200,17 @@ def test_the_commands_that_show_a_node_end_with_5_while_it_hears_no_majority(
 ) -> None:
     name = rough.names[0]
     node = rough.up[name].node
-    asks = [["status"], ["cluster", "status"]][: 1 if node.peers is None else 2]
+    command_lines = [["status"], ["cluster", "status"]][: 1 if node.peers is None else 2]
 
-    def run(ask: list[str]) -> tuple[int, str]:
-        arguments = [*ask, "--server", rough.addresses[name]]
+    def run(request: list[str]) -> tuple[int, str]:
+        arguments = [*request, "--server", rough.addresses[name]]
         code = commands.main(arguments, "waypost", standalone_mode=False)
         return code, json.loads(capsys.readouterr().out)["trouble"]
 
-    assert [run(ask) for ask in asks] == [(0, "")] * len(asks)
+    assert [run(request) for request in command_lines] == [(0, "")] * len(command_lines)
     rough.run(rough.cut_off(name))
     rough.run(until(lambda: node.is_cut_off))
-    for ask in asks:
-        code, trouble = run(ask)
+    for request in command_lines:
+        code, trouble = run(request)
         assert code == 5
         assert trouble.startswith(f"{name} has heard no majority of the members for ")

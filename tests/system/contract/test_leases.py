@@ -107,7 +107,7 @@ async def test_a_goodbye_is_the_end_of_all_that_a_session_holds(
             await peer.attach(f"s-{service}", ttl_ms=20_000)
             await peer.register(service, "o1", f"s-{service}")
             await peer.register(service, "o2", f"s-{service}")
-            await peer.hear(wire.OUTCOMES, peer.ask(wire.DETACH, f"s-{service}"))
+            await peer.hear(wire.OUTCOMES, peer.request(wire.DETACH, f"s-{service}"))
             await follower.until("down", "o2")
 
         assert sorted(follower.kinds) == ["down", "down", "up", "up"]

@@ -164,7 +164,7 @@ async def test_writes_that_are_repeated_until_answered_while_nodes_are_lost_happ
             async with asyncio.timeout(4):
                 session = await Session.open(rough.addresses[name], client)
                 try:
-                    done = wire.decode_outcomes(await session.ask(wire.WRITE, turn, body))
+                    done = wire.decode_outcomes(await session.request(wire.WRITE, turn, body))
                 finally:
                     session.close()
             assert done.outcomes == [0]

@@ -254,7 +254,7 @@ async def test_what_is_out_of_bounds_is_refused_by_name_and_changes_nothing(
         before = await cluster.state(cluster.names[0])
 
         command = Register(Instance(service, "o1", "127.1.0.1", 70_000))
-        fault = await peer.fault(peer.ask(wire.WRITE, [command]))
+        fault = await peer.fault(peer.request(wire.WRITE, [command]))
 
         assert (fault.code, fault.field) == ("invalid", "port")
         assert await cluster.state(cluster.names[0]) == before

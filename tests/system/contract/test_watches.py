@@ -104,8 +104,8 @@ async def test_a_watch_that_nothing_was_missed_by_is_told_so_and_gets_no_snapsho
     async with cluster.client() as provider, cluster.peer(cluster.names[-1]) as peer:
         registered = await provider.register(service, port=80, id="o1")
         (found,) = (await provider.resolve(service, consistency="linearizable")).records
-        asked = peer.ask(wire.WATCH, wire.Watch(service, found.revision))
-        bookmark = wire.decode_number(await peer.hear(wire.BOOKMARK, asked))
+        frame_id = peer.request(wire.WATCH, wire.Watch(service, found.revision))
+        bookmark = wire.decode_number(await peer.hear(wire.BOOKMARK, frame_id))
         assert bookmark >= found.revision
         await registered.deregister()
 
@@ -203,8 +203,8 @@ async def test_a_node_that_is_behind_tells_a_watcher_nothing_twice(
 
         async def resume() -> bool:
             async with rough.peer(behind) as peer:
-                asked = peer.ask(wire.WATCH, wire.Watch(service, last.revision))
-                bookmark = await peer.hear(wire.BOOKMARK, asked)
+                frame_id = peer.request(wire.WATCH, wire.Watch(service, last.revision))
+                bookmark = await peer.hear(wire.BOOKMARK, frame_id)
                 return wire.decode_number(bookmark) >= last.revision
 
         await eventually(resume)

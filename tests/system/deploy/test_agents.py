@@ -41,7 +41,7 @@ async def test_an_agent_is_called_by_name_and_has_its_card_in_the_registry() -> 
     from a2a.helpers import new_text_message
     from a2a.types import Role, SendMessageRequest
 
-    async def ask() -> int:
+    async def send() -> int:
         request = SendMessageRequest(message=new_text_message("where?", role=Role.ROLE_USER))
         (response,) = [each async for each in agent.send_message(request)]
         return int(response.message.parts[0].text)
@@ -53,6 +53,6 @@ async def test_an_agent_is_called_by_name_and_has_its_card_in_the_registry() -> 
         )
         async with httpx.AsyncClient(transport=transport) as http:
             agent = await create_client("http://orders", ClientConfig(httpx_client=http))
-            assert {await ask(), await ask()} == set(there.ports)
+            assert {await send(), await send()} == set(there.ports)
             there.kill(there.ports[0])
-            assert {await ask(), await ask()} == {there.ports[1]}
+            assert {await send(), await send()} == {there.ports[1]}

@@ -18,9 +18,9 @@ import pytest
 
 import waypost
 from tests.system.processes.cluster import ClusterProcesses, NodeProcess
-from waypost._client.admin import ask_access
+from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants
-from waypost._protocol.wire import AccessAsk
+from waypost._protocol.wire import AccessRequest
 
 ROOT = Path(__file__).parents[3]
 RULES = ROOT / "deploy/alerts.yml"
@@ -113,11 +113,11 @@ async def states(
     )
     yield "WaypostFewFilesLeft"
     resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
-    await ask_access(
-        node.address, AccessAsk("allow", "ann", Grants(resolve=("*",)), bytes(32), 3_600_000)
+    await request_access(
+        node.address, AccessRequest("allow", "ann", Grants(resolve=("*",)), bytes(32), 3_600_000)
     )
     yield "WaypostCredentialEnding"
-    await ask_access(node.address, AccessAsk("revoke", "ann"))
+    await request_access(node.address, AccessRequest("revoke", "ann"))
     node.kill()
     yield "WaypostMemberDown"
     for option, value, alert in (

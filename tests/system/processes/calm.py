@@ -95,7 +95,7 @@ async def _fill(address: str, instances: int) -> None:
             Register(Instance(f"many-{number // PER_SERVICE}", f"i-{number}", "127.1.0.1", 8000))
             for number in range(first, min(instances, first + PER_WRITE))
         ]
-        await session.ask(wire.WRITE, 2 + first, wire.encode(commands))
+        await session.request(wire.WRITE, 2 + first, wire.encode(commands))
     session.close()
 
 

@@ -163,7 +163,7 @@ class ClusterProcesses:
         """What the first node that answers says."""
         for node in self.nodes.values():
             with contextlib.suppress(OSError, WaypostError, TimeoutError):
-                return await ask(node.address, wire.ClusterAsk("status"))
+                return await request(node.address, wire.ClusterRequest("status"))
         raise AssertionError("no node answers")
 
     async def leader(self) -> NodeProcess:
@@ -187,7 +187,7 @@ class ClusterProcesses:
         async with asyncio.timeout(15):
             while await self.leader() is leader:
                 with contextlib.suppress(OSError, WaypostError, TimeoutError):
-                    await ask(leader.address, wire.ClusterAsk("transfer"))
+                    await request(leader.address, wire.ClusterRequest("transfer"))
                 await asyncio.sleep(0.05)
 
     async def until_members(self, names: str) -> wire.ClusterState:
@@ -218,13 +218,13 @@ class Session:
         session = cls(reader, writer)
         hello = wire.Hello(wire.PROTOCOL_VERSION, "test", client)
         try:
-            await session.ask(wire.HELLO, 1, wire.encode(hello))
+            await session.request(wire.HELLO, 1, wire.encode(hello))
         except BaseException:
             session.close()
             raise
         return session
 
-    async def ask(self, kind: int, frame_id: int, body: bytes) -> bytes:
+    async def request(self, kind: int, frame_id: int, body: bytes) -> bytes:
         self._writer.write(encode_frame(kind, frame_id, body))
         while True:
             while self._waiting:
@@ -242,13 +242,13 @@ class Session:
         self._writer.transport.abort()
 
 
-async def ask(address: str, question: wire.ClusterAsk) -> wire.ClusterState:
+async def request(address: str, question: wire.ClusterRequest) -> wire.ClusterState:
     """Put one question about the cluster to one node."""
     async with asyncio.timeout(15):
         session = await Session.open(address)
         try:
             return wire.decode_cluster_state(
-                await session.ask(wire.CLUSTER, 2, wire.encode(question))
+                await session.request(wire.CLUSTER, 2, wire.encode(question))
             )
         finally:
             session.close()
@@ -259,7 +259,7 @@ async def linearizable(address: str, service: str) -> set[str]:
     session = await Session.open(address)
     try:
         request = wire.Resolve(service, consistency="linearizable")
-        response = await session.ask(wire.RESOLVE, 2, wire.encode(request))
+        response = await session.request(wire.RESOLVE, 2, wire.encode(request))
         return {record.instance.id for record in wire.decode_resolved(response).records}
     finally:
         session.close()
@@ -310,7 +310,7 @@ class Load:
                         if self._session is None:
                             address = addresses[turn % len(addresses)]
                             self._session = await Session.open(address, self._client)
-                        body = await self._session.ask(wire.WRITE, number + 1, write)
+                        body = await self._session.request(wire.WRITE, number + 1, write)
                 except (OSError, TimeoutError, WaypostError):
                     if self._session is not None:
                         self._session.close()

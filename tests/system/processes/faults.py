@@ -32,10 +32,10 @@ from typing import Final, Literal, get_args
 
 import msgspec
 
-from tests.system.processes.cluster import ClusterProcesses, NodeProcess, ask
+from tests.system.processes.cluster import ClusterProcesses, NodeProcess, request
 from tests.system.processes.namespaces import Network, enter
 from tests.system.processes.steady_load import Failed, SteadyLoad, told
-from waypost._protocol.wire import ClusterAsk
+from waypost._protocol.wire import ClusterRequest
 from waypost.errors import WaypostError
 
 Fault = Literal["kill", "stop", "partition", "wipe", "transfer"]
@@ -142,7 +142,7 @@ async def _until_all_are_past(cluster: ClusterProcesses, epoch: int) -> None:
             while newest <= epoch:
                 await asyncio.sleep(0.05)
                 with contextlib.suppress(OSError, WaypostError, TimeoutError):
-                    newest = (await ask(node.address, ClusterAsk("status"))).epoch
+                    newest = (await request(node.address, ClusterRequest("status"))).epoch
 
 
 @asynccontextmanager

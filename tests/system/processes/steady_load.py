@@ -196,7 +196,7 @@ class _Client:
 
     async def resolve(self, service: str, *, is_linearizable: bool) -> tuple[Result, int]:
         level: wire.Consistency = "linearizable" if is_linearizable else "default"
-        body = await self._requests.ask(
+        body = await self._requests.send(
             wire.RESOLVE,
             lambda: wire.Resolve(service, consistency=level, min_revision=self._channel.seen),
         )

@@ -69,9 +69,9 @@ async def test_when_a_node_dies_the_others_look_after_its_checks(cluster: Cluste
             at = f"http://127.0.0.1:{there.port}/{number}"
             await api.put(f"{path}/checks/http", {"kind": "http", "target": at, "interval": 1})
         await api.until("orders", "passing", COUNT, 20)
-        asked = there.asked
+        requests = there.request_count
         await asyncio.sleep(2)
-        rate = (there.asked - asked) / 2
+        rate = (there.request_count - requests) / 2
         assert rate < 1.6 * COUNT, "each check has one owner, and not three"
 
         dying.kill()
@@ -91,9 +91,9 @@ async def shares_settle(there: Target) -> None:
     """Wait until each check has one owner again."""
     async with asyncio.timeout(20):
         while True:
-            asked = there.asked
+            requests = there.request_count
             await asyncio.sleep(2)
-            if (there.asked - asked) / 2 < 1.6 * COUNT:
+            if (there.request_count - requests) / 2 < 1.6 * COUNT:
                 return
 
 
@@ -129,6 +129,6 @@ def test_no_node_probes_another_machine_than_the_one_that_registered_the_check(
 
     assert done.stdout, "it ended without a report"
     outcome = msgspec.json.decode(done.stdout, type=Outcome)
-    assert outcome.victim_asked == ["/?theirs"], "the nodes reach it, for its own checks alone"
+    assert outcome.victim_requests == ["/?theirs"], "the nodes reach it, for its own checks alone"
     refused = {name for name, said in outcome.outputs.items() if "may not connect" in said}
     assert refused == {f"attack-{number}" for number in range(CHECKS_OF_EACH)}

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.processes.cluster import ClusterProcesses, Load, ask, linearizable
-from waypost._protocol.wire import ClusterAsk
+from tests.system.processes.cluster import ClusterProcesses, Load, linearizable, request
+from waypost._protocol.wire import ClusterRequest
 
 Story = Callable[[ClusterProcesses], Awaitable[None]]
 
@@ -73,7 +73,7 @@ async def test_the_engine_is_switched_under_load_and_nothing_is_lost(
     await load.until(20)
 
     for engine in ("paxos", "raft"):
-        state = await ask(leader.address, ClusterAsk("switch", engine=engine))
+        state = await request(leader.address, ClusterRequest("switch", engine=engine))
         assert state.engine == engine
         await load.until(20)
     await load.stop()

@@ -44,7 +44,7 @@ async def test_idle_connections_that_take_every_file_end_no_registry(
                         )
                         for n in range(20)
                     ]
-                    await session.ask(wire.WRITE, number + 1, wire.encode(batch))
+                    await session.request(wire.WRITE, number + 1, wire.encode(batch))
         session.close()
 
     try:

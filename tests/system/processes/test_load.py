@@ -19,10 +19,12 @@ async def test_a_consumer_at_another_node_is_told_the_weights(tmp_path: Path) ->
             await (orders := consumer.service("orders")).ready()
             provider = await Session.open(others[0])
             with pytest.raises(waypost.Invalid, match="open_s: nan is outside"):
-                await provider.ask(wire.LOAD, 1, wire.encode(("orders", "a", 0, 0, float("nan"))))
+                await provider.request(
+                    wire.LOAD, 1, wire.encode(("orders", "a", 0, 0, float("nan")))
+                )
             async with asyncio.timeout(20):
                 while orders._pool.pick().load_weight == 1:
-                    pace = await provider.ask(wire.LOAD, 1, wire.encode(("Orders", "a", 0, 1)))
+                    pace = await provider.request(wire.LOAD, 1, wire.encode(("Orders", "a", 0, 1)))
                     await asyncio.sleep(wire.decode_number(pace) / 1000)
             provider.close()
     finally:

@@ -10,9 +10,9 @@ import pytest
 
 import waypost
 from tests.server.engine.etcd.servers import EtcdServer
-from tests.system.processes.cluster import ClusterProcesses, ask
+from tests.system.processes.cluster import ClusterProcesses, request
 from tests.system.processes.steady_load import SteadyLoad, _Client, told
-from waypost._protocol.wire import ClusterAsk
+from waypost._protocol.wire import ClusterRequest
 
 WATCHED = "watched"
 
@@ -79,7 +79,7 @@ async def switched(load: SteadyLoad, address: str, engine: str, etcd: EtcdServer
     await load.until_completed(100)
     settings = {"endpoints": etcd.endpoint, "prefix": "/switch"} if engine == "etcd" else {}
     begun = time.monotonic_ns()
-    state = await ask(address, ClusterAsk("switch", engine=engine, settings=settings))
+    state = await request(address, ClusterRequest("switch", engine=engine, settings=settings))
     ended = time.monotonic_ns()
     assert state.engine == engine
     await load.until_completed(200)
@@ -131,7 +131,7 @@ async def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_o
         away.kill()
         await load.until_completed(50)
         settings = {"endpoints": etcd.endpoint, "prefix": "/switch"}
-        await ask(leader.address, ClusterAsk("switch", engine="etcd", settings=settings))
+        await request(leader.address, ClusterRequest("switch", engine="etcd", settings=settings))
         await load.until_completed(100)
         other.kill()
         await load.until_completed(100)
@@ -141,7 +141,7 @@ async def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_o
         async with asyncio.timeout(10):
             while True:
                 try:
-                    await ask(leader.address, ClusterAsk("switch", engine="raft"))
+                    await request(leader.address, ClusterRequest("switch", engine="raft"))
                     break
                 except waypost.Unavailable:
                     await asyncio.sleep(0.1)  # until the other one is there again

@@ -34,7 +34,7 @@ for line in sys.stdin:
 class Outcome(msgspec.Struct, frozen=True):
     """What came of it."""
 
-    victim_asked: list[str]
+    victim_requests: list[str]
     """The paths for which the victim was asked."""
     outputs: dict[str, str]
     """What each check says, by instance."""
@@ -57,8 +57,10 @@ def run(directory: Path) -> Outcome:
     try:
         for name, log in logs.items():
             command = [*network.at(name), sys.executable, "-u", "-m", "http.server", str(WEB_PORT)]
-            with log.open("wb") as asked:
-                servers.append(subprocess.Popen(command, cwd=directory, stderr=asked, stdout=asked))
+            with log.open("wb") as request:
+                servers.append(
+                    subprocess.Popen(command, cwd=directory, stderr=request, stdout=request)
+                )
         http = cluster.start().nodes["a"].http
         provider, victim = (network.hosts[name] for name in ("provider", "victim"))
         _register(network, "provider", http, "own", provider)
@@ -71,8 +73,8 @@ def run(directory: Path) -> Outcome:
             server.kill()
             server.wait()
         network.close()
-    asked = [line.split()[6] for line in logs["victim"].read_text().splitlines() if "GET" in line]
-    return Outcome(sorted(set(asked)), outputs)
+    request = [line.split()[6] for line in logs["victim"].read_text().splitlines() if "GET" in line]
+    return Outcome(sorted(set(request)), outputs)
 
 
 def _register(network: Network, machine: str, http: str, name: str, target: str) -> None:

@@ -34,17 +34,17 @@ class Api:
 
     def register(self, service: str, instance_id: str, **fields: Any) -> None:
         body = {"host": "127.0.0.1", "port": 9, "ttl": 0, **fields}
-        self._ask("PUT", f"{service}/instances/{instance_id}", body)
+        self._request("PUT", f"{service}/instances/{instance_id}", body)
 
     def deregister(self, service: str, instance_id: str) -> None:
-        self._ask("DELETE", f"{service}/instances/{instance_id}", None)
+        self._request("DELETE", f"{service}/instances/{instance_id}", None)
 
     def say(self, service: str, instance_id: str, health: str) -> None:
-        self._ask("POST", f"{service}/instances/{instance_id}/health", {"health": health})
+        self._request("POST", f"{service}/instances/{instance_id}/health", {"health": health})
 
     def instances(self, service: str) -> dict[str, Any]:
         """All that are registered, by id, the ill and the drained ones too."""
-        response = self._ask("GET", f"{service}?health=any&consistency=linearizable", None)
+        response = self._request("GET", f"{service}?health=any&consistency=linearizable", None)
         return {one["id"]: one for one in response.json().get("instances", [])}
 
     def metric(self, node: NodeProcess, name: str) -> float:
@@ -53,7 +53,7 @@ class Api:
         (value,) = [line.split()[1] for line in lines if line.startswith(name)]
         return float(value)
 
-    def _ask(self, method: str, path: str, body: object) -> httpx2.Response:
+    def _request(self, method: str, path: str, body: object) -> httpx2.Response:
         deadline = time.monotonic() + PATIENCE_S
         while True:
             for node in self._cluster.nodes.values():

@@ -79,11 +79,11 @@ def test_py_consul_registers_its_own_service_and_no_other(
     options = {"scheme": "https", "token": registry.token, "verify": registry.ca}
     monkeypatch.setenv("OPTIONS", json.dumps(options))
     with python_program(PY_CONSUL)(tmp_path / "client", registry.https, "do") as client:
-        assert client.ask("agent.service.register", ["shop"], {"port": 80}) is True
-        assert client.ask("agent.service.register", ["web"], {"port": 80}) == {
+        assert client.request("agent.service.register", ["shop"], {"port": 80}) is True
+        assert client.request("agent.service.register", ["web"], {"port": 80}) == {
             "error": "ACLPermissionDenied"
         }
-        assert client.ask("health.service", ["web"], {})[1][0]["Service"]["Port"] == 8001
+        assert client.request("health.service", ["web"], {})[1][0]["Service"]["Port"] == 8001
 
 
 def test_traefik_routes_to_what_its_token_may_see(registry: Secured, tmp_path: Path) -> None:

@@ -7,9 +7,9 @@ from typing import Any
 
 from tests.server.api.native.peer import Peer
 
-from waypost._client.admin import ask_access
+from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, sha256_of
-from waypost._protocol.wire import AccessAsk, AccessState
+from waypost._protocol.wire import AccessRequest, AccessState
 from waypost._server.app import Server
 from waypost._server.pki.operator_token import operator_token
 
@@ -20,8 +20,8 @@ def line_of(node: Server, token: str = "") -> str:
     return f"{token}@{node.native_address}#{node.node.fingerprint}".removesuffix("#")
 
 
-async def administer(node: Server, *ask: Any, **more: Any) -> AccessState:
-    return await ask_access(line_of(node), AccessAsk(*ask, **more))
+async def administer(node: Server, *request: Any, **more: Any) -> AccessState:
+    return await request_access(line_of(node), AccessRequest(*request, **more))
 
 
 async def allow(node: Server, name: str, **grants: Any) -> str:

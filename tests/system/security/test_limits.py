@@ -101,11 +101,11 @@ async def test_connections_and_watches_count_by_identity_and_not_by_address(
         assert "--limit connections=N" in (await put(server, pay, "pay/1")).text
         assert (await put(server, orders, "orders/1")).is_success
 
-        await one.hear(wire.SNAPSHOT, one.ask(wire.WATCH, wire.Watch("orders")))
-        assert "watches" in (await two.fault(two.ask(wire.WATCH, wire.Watch("orders")))).message
+        await one.hear(wire.SNAPSHOT, one.request(wire.WATCH, wire.Watch("orders")))
+        assert "watches" in (await two.fault(two.request(wire.WATCH, wire.Watch("orders")))).message
     await until(lambda: not node.node.clients.connections)
     async with connected(node, pay) as again:
-        await again.hear(wire.SNAPSHOT, again.ask(wire.WATCH, wire.Watch("orders")))
+        await again.hear(wire.SNAPSHOT, again.request(wire.WATCH, wire.Watch("orders")))
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])
@@ -144,7 +144,7 @@ async def test_who_writes_too_fast_is_told_how_long_to_wait(node: Server, server
     async with connected(node, pay) as peer:
         await peer.write(*many)
 
-        assert (await peer.fault(peer.ask(wire.WRITE, many))).retry_after > 10
+        assert (await peer.fault(peer.request(wire.WRITE, many))).retry_after > 10
     assert int((await put(server, pay, "pay/1")).headers["retry-after"]) > 10
     assert (await put(server, await allow(node, "orders"), "orders/1")).is_success
 

@@ -14,7 +14,7 @@ from tests.server.cluster.test_proofs import secret, send_first_frame
 from tests.system.contract.clusters import eventually, until
 from tests.system.security.secured import administer, allow, connected, line_of
 
-from waypost._client.admin import ask_access, ask_cluster, read_status
+from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import LAN
 from waypost._consensus.epochs.peer_messages import EpochKnown, encode_message
@@ -136,7 +136,7 @@ async def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> Non
         await all_connected(world)
         removed = world.up["c"].node
 
-        await ask_cluster(line_of(world.up["c"]), wire.ClusterAsk("remove", "c"))
+        await request_cluster(line_of(world.up["c"]), wire.ClusterRequest("remove", "c"))
 
         await until(lambda: "was removed in epoch 2" in removed.trouble)
         await world.register("a", "after")
@@ -200,7 +200,7 @@ async def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_p
         await all_connected(world)
         async with connected(world.up["a"], line_of(world.up["a"]).partition("@")[0]) as operator:
             for _ in range(2):
-                operator.ask(wire.ACCESS, wire.AccessAsk("rotate-secret"))
+                operator.request(wire.ACCESS, wire.AccessRequest("rotate-secret"))
             kinds = []
             with contextlib.suppress(EOFError):
                 while True:
@@ -268,16 +268,18 @@ async def test_an_open_cluster_is_secured_step_by_step_and_back_without_a_failed
         a = world.up["a"]
         async with connected(world.up["c"], "") as nameless:
             async with writes_go_on(world):
-                state = await ask_access(world.line["a"], wire.AccessAsk("secure"))
+                state = await request_access(world.line["a"], wire.AccessRequest("secure"))
             assert (state.mode, sorted(state.sent_to)) == ("mixed", ["b", "c"])
             assert not await is_welcome(world)
             await nameless.register("orders", "before")
             with pytest.raises(Denied):
-                await ask_access(world.line["a"], wire.AccessAsk("invite", sha256=b"x" * 32))
+                await request_access(
+                    world.line["a"], wire.AccessRequest("invite", sha256=b"x" * 32)
+                )
             with pytest.raises(Denied):
-                await ask_cluster(world.line["a"], wire.ClusterAsk("remove", "c"))
+                await request_cluster(world.line["a"], wire.ClusterRequest("remove", "c"))
             await world.up["c"].node.barrier()
-            assert (await nameless.fault(nameless.ask(wire.BACKUP, "default"))).code == "denied"
+            assert (await nameless.fault(nameless.request(wire.BACKUP, "default"))).code == "denied"
             with pytest.raises(Rejected, match="comes to c by native without a token"):
                 await administer(a, "enforce")
         await until(lambda: not any(each.node.clients.connections for each in world.up.values()))
@@ -329,7 +331,7 @@ async def test_a_member_comes_back_although_every_other_machine_was_replaced(
             file = secret(world)["secret_file"]
             await world.start(new, seeds=(world.line[old],), secret_file=file, follows_only=True)
             await world.holds_all(new)
-            await eventually(lambda old=old, new=new: world.ask("replace", old, new))
+            await eventually(lambda old=old, new=new: world.request("replace", old, new))
             await world.up.pop(old).stop()
 
         await world.start("c", **secret(world))

@@ -31,13 +31,15 @@ async def trail(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]
 async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(
     node: Server, server: Mounted
 ) -> None:
-    await server.ask(SERVICES, 401)
+    await server.request(SERVICES, 401)
     await administer(node, "allow", "local", Grants(resolve=("*",)))
 
-    await server.ask(SERVICES)
-    await server.ask(SERVICES, 401, headers={"X-Forwarded-For": "127.0.0.1"})
-    await server.ask(SERVICES, 403, headers={"Host": "evil.example"})
-    await server.ask(SERVICES, headers={"Host": "any.example", **bearer(await allow(node, "pay"))})
+    await server.request(SERVICES)
+    await server.request(SERVICES, 401, headers={"X-Forwarded-For": "127.0.0.1"})
+    await server.request(SERVICES, 403, headers={"Host": "evil.example"})
+    await server.request(
+        SERVICES, headers={"Host": "any.example", **bearer(await allow(node, "pay"))}
+    )
     assert "local may resolve *" in node.registry.status().without_token
 
 
@@ -47,8 +49,10 @@ async def test_a_proxy_that_is_named_says_who_asks_and_whether_by_tls(
 ) -> None:
     pay = bearer(await allow(node, "pay", keys=("*",))) | {"X-Forwarded-For": "1.1.1.1, 10.0.0.7"}
 
-    await server.ask("/v1/kv/a", method="PUT", headers={**pay, "X-Forwarded-Proto": "https"})
-    await server.ask("/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"})
+    await server.request("/v1/kv/a", method="PUT", headers={**pay, "X-Forwarded-Proto": "https"})
+    await server.request(
+        "/v1/kv/a", 403, method="PUT", headers={**pay, "X-Forwarded-Proto": "http"}
+    )
 
     assert [line["address"] for line in await trail(node) if line["by"] == "pay"] == ["10.0.0.7"]
     assert "sent in clear by 10.0.0.7" in node.registry.status().warnings[0]
@@ -77,9 +81,9 @@ async def test_no_token_of_an_operator_can_be_made_without_the_secret(
 ) -> None:
     real = operator_token(node.node.operator_keys[0], 1_000)
 
-    await server.ask(SERVICES, headers=bearer(real))
-    await server.ask(SERVICES, 401, headers=bearer("0" * 8 + real[8:]))
-    await server.ask(SERVICES, 401, headers=bearer(operator_token(b"", 1_000)))
+    await server.request(SERVICES, headers=bearer(real))
+    await server.request(SERVICES, 401, headers=bearer("0" * 8 + real[8:]))
+    await server.request(SERVICES, 401, headers=bearer(operator_token(b"", 1_000)))
 
 
 async def test_a_request_does_not_inherit_the_token_of_the_one_before_it(
@@ -88,8 +92,8 @@ async def test_a_request_does_not_inherit_the_token_of_the_one_before_it(
     await administer(node, "open")
     admin = bearer(await allow(node, "ann", admin=True))
 
-    await server.ask("/v1/kv/hers", method="PUT", headers=admin)
-    await server.ask("/v1/kv/nobodys", method="PUT")
+    await server.request("/v1/kv/hers", method="PUT", headers=admin)
+    await server.request("/v1/kv/nobodys", method="PUT")
 
     assert "hers" in str(await trail(node))
     assert "nobodys" not in str(await trail(node))
@@ -110,9 +114,11 @@ async def test_instances_and_locks_go_with_their_identity_whatever_api_they_came
     node: Server, server: Mounted
 ) -> None:
     pay = bearer(await allow(node, "pay", keys=("pay/",)))
-    await server.ask("/v1/agent/service/register", method="PUT", headers=pay, json={"Name": "pay"})
-    session = (await server.ask("/v1/session/create", method="PUT", headers=pay)).json()["ID"]
-    await server.ask(f"/v1/kv/pay/lock?acquire={session}", method="PUT", headers=pay)
+    await server.request(
+        "/v1/agent/service/register", method="PUT", headers=pay, json={"Name": "pay"}
+    )
+    session = (await server.request("/v1/session/create", method="PUT", headers=pay)).json()["ID"]
+    await server.request(f"/v1/kv/pay/lock?acquire={session}", method="PUT", headers=pay)
     catalog = node.node.catalog
     assert catalog.keys.held_by(session)
 
@@ -147,9 +153,9 @@ async def test_log_ins_refusals_and_reads_of_keys_are_in_the_trail(
     node: Server, server: Mounted
 ) -> None:
     token = await allow(node, "pay", keys_read=("pay/",))
-    await server.ask("/v1/kv/pay/a", 404, headers=bearer(token))
-    await server.ask("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
-    await server.ask(SERVICES, 401, headers=bearer(token[::-1]))
+    await server.request("/v1/kv/pay/a", 404, headers=bearer(token))
+    await server.request("/v1/kv/pay/a", 403, method="PUT", headers=bearer(token))
+    await server.request(SERVICES, 401, headers=bearer(token[::-1]))
 
     seen = {(e["by"], e["what"]): e["about"] for e in await trail(node, wire.SIGHTINGS)}
 
@@ -168,8 +174,8 @@ async def test_a_token_that_ends_soon_is_named_to_its_client_and_to_operators(
     async with connected(node) as peer:
         assert round((await peer.hello(token="its token")).token_left_ms / 3_600_000) == 48
     assert "'ci' ends in 48 h" in node.registry.status().warnings[0]
-    assert "'ci'" not in (await server.ask("/api/v1/status", headers=pay)).text
-    assert "waypost_tokens_ending 1" in (await server.ask("/metrics", headers=pay)).text
+    assert "'ci'" not in (await server.request("/api/v1/status", headers=pay)).text
+    assert "waypost_tokens_ending 1" in (await server.request("/metrics", headers=pay)).text
 
 
 async def test_a_certificate_is_signed_only_for_the_token_that_asks(

@@ -197,12 +197,12 @@ async def _ten_instances(registry: ConnectionString, service: str) -> AsyncGener
     instances = [_instance(service, n) for n in range(10)]
     connection = BenchConnection()
     await connect_all([connection], registry)
-    await connection.ask(wire.WRITE, wire.encode([Register(each) for each in instances]))
+    await connection.request(wire.WRITE, wire.encode([Register(each) for each in instances]))
     connection.close()
     yield
     connection = BenchConnection()
     await connect_all([connection], registry)
-    await connection.ask(
+    await connection.request(
         wire.WRITE, wire.encode([Deregister(service, each.id) for each in instances])
     )
     connection.close()

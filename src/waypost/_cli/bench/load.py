@@ -112,7 +112,7 @@ class BenchConnection(asyncio.Protocol):
             if future is not None and not future.done():
                 future.set_exception(Unavailable(f"the connection broke under load: {exc}"))
 
-    async def ask(self, kind: int, body: bytes) -> int:
+    async def request(self, kind: int, body: bytes) -> int:
         """Make one request; returns when it was answered, in nanoseconds."""
         self._response = asyncio.get_running_loop().create_future()
         self._transport.write(self.encode(kind, body))
@@ -171,7 +171,7 @@ class Load(BenchConnection):
         if self._sent:
             await self._idle
         if self._session:
-            await self.ask(wire.DETACH, wire.encode(self._session))
+            await self.request(wire.DETACH, wire.encode(self._session))
         self._idle.cancel()
         self.close()
 
@@ -361,7 +361,7 @@ async def fan_out(registry: ConnectionString, watchers: int, seconds: float, rat
         result.changes += 1
         instance = Instance(WATCHED, f"{WATCHED}-1", "127.1.0.1", 8000, version=str(result.changes))
         body = wire.encode([Register(instance)])
-        acknowledged[result.changes] = await writer.ask(wire.WRITE, body)
+        acknowledged[result.changes] = await writer.request(wire.WRITE, body)
         if time.perf_counter() - pinged > 1.0:
             pinged = time.perf_counter()
             for watcher in watching:
@@ -372,7 +372,7 @@ async def fan_out(registry: ConnectionString, watchers: int, seconds: float, rat
         if all(len(watcher.seen) >= result.changes for watcher in watching):
             break
         await asyncio.sleep(0.01)
-    await writer.ask(wire.WRITE, wire.encode([Deregister(WATCHED, f"{WATCHED}-1")]))
+    await writer.request(wire.WRITE, wire.encode([Deregister(WATCHED, f"{WATCHED}-1")]))
     for each in (writer, *watching):
         each.close()
     for watcher in watching:

@@ -27,7 +27,7 @@ from waypost._protocol.host_port import join_host_port, split_host_port
 
 LOOK_EVERY_S: Final = 0.005
 """How often to look at what a client has in memory."""
-ASK_EVERY_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """How often clients ask that know no better way."""
 EUREKA_S: Final = 1
 """The least that py-eureka-client takes: whole seconds."""
@@ -75,7 +75,7 @@ def dns(address: str, service: str) -> Sees:
                 for host in resolver.resolve(record.target, "A"):
                     found.add(join_host_port(host, record.port))
         yield found
-        time.sleep(ASK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def consul(address: str, service: str) -> Sees:
@@ -111,10 +111,10 @@ def nacos(address: str, service: str) -> Sees:
     home = tempfile.mkdtemp()
     config = library.ClientConfigBuilder().server_address(address).log_dir(home).cache_dir(home)
     told: asyncio.Queue[list[Any]] = asyncio.Queue()
-    asked = library.SubscribeServiceParam(service_name=service, subscribe_callback=told.put)
+    request = library.SubscribeServiceParam(service_name=service, subscribe_callback=told.put)
     with asyncio.Runner() as runner:
         naming = runner.run(library.NacosNamingService.create_naming_service(config.build()))
-        runner.run(naming.subscribe(asked))
+        runner.run(naming.subscribe(request))
         yield set()  # it does not report an empty list
         while True:
             yield {
@@ -178,7 +178,7 @@ def _got(url: str) -> Iterator[Any]:
         while True:
             response = client.get(url)
             yield response.json() if response.is_success else {}
-            time.sleep(ASK_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
 
 
 def _end_with_stdin() -> None:

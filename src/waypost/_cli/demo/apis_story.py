@@ -319,8 +319,8 @@ class _ApisStory:
             f"process {provider.process.pid}: {name} serves gRPC at port "
             f"{provider.ready['port']}, registered {ms_since(began)} after its start"
         )
-        asked: float = provider.ready["began"]
-        return asked
+        requested_at: float = provider.ready["began"]
+        return requested_at
 
     async def _report(self, health: str) -> float:
         began = time.monotonic()

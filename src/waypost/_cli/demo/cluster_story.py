@@ -17,9 +17,9 @@ from waypost._cli.demo.ports import free_ports
 from waypost._cli.demo.processes import DemoProcess, DemoProcesses, until, until_given
 from waypost._cli.demo.screen import WINDOW_S, DemoScreen, ms_since
 from waypost._cli.demo.traffic import Traffic
-from waypost._client.admin import ask_cluster
+from waypost._client.admin import request_cluster
 from waypost._protocol.host_port import split_host_port
-from waypost._protocol.wire import ClusterAsk, ClusterState
+from waypost._protocol.wire import ClusterRequest, ClusterState
 from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
@@ -128,7 +128,7 @@ class _ClusterStory:
 
     async def _kill_the_leader(self) -> None:
         screen, writer = self._screen, self._writer
-        before = await self._ask()
+        before = await self._fetch_status()
         victim = self._members[before.leader]
         pid = victim.process.pid
         screen.act(f"2. kill -9 {pid}: node {before.leader}, the leader, dies under load")
@@ -154,11 +154,11 @@ class _ClusterStory:
 
     async def _switch(self, engine: str) -> None:
         screen, writer = self._screen, self._writer
-        before = await self._ask()
+        before = await self._fetch_status()
         number = {"paxos": 3, "raft": 4}[engine]
         screen.act(f"{number}. {before.engine} becomes {engine}, while it runs")
         began = time.monotonic()
-        state = await ask_cluster(self._server, ClusterAsk("switch", engine=engine))
+        state = await request_cluster(self._server, ClusterRequest("switch", engine=engine))
         done = time.monotonic()
         screen.say(f"decided and at work after {(done - began) * 1000:.0f} ms")
         await asyncio.sleep(WATCHED_S)
@@ -177,7 +177,7 @@ class _ClusterStory:
 
     async def _replace_a_lost_disk(self) -> None:
         screen, processes = self._screen, self._processes
-        before = await self._ask()
+        before = await self._fetch_status()
         lost = next(name for name in sorted(self._members) if name != before.leader)
         screen.act(f"5. Node {lost} dies, and its disk is gone: node d takes its place")
         began = time.monotonic()
@@ -246,15 +246,15 @@ class _ClusterStory:
     def _server(self) -> str:
         return ",".join(self._addresses[name] for name in self._members)
 
-    async def _ask(self) -> ClusterState:
-        return await ask_cluster(self._server, ClusterAsk("status"))
+    async def _fetch_status(self) -> ClusterState:
+        return await request_cluster(self._server, ClusterRequest("status"))
 
     async def _until_led(self, but: str) -> ClusterState:
         """Wait until a node leads that is not ``but``."""
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):
-                state = await self._ask()
+                state = await self._fetch_status()
                 return None if state.leader in ("", but) else state
             return None
 
@@ -265,7 +265,9 @@ class _ClusterStory:
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):
-                return await ask_cluster(self._server, ClusterAsk("replace", lost, newcomer))
+                return await request_cluster(
+                    self._server, ClusterRequest("replace", lost, newcomer)
+                )
             return None
 
         await until_given(look, f"node {newcomer} to become a member")

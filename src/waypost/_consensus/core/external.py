@@ -51,7 +51,7 @@ After that it is rejected, so that callers get a definite failure instead of wai
 """
 
 
-class Ask(msgspec.Struct, frozen=True, gc=False):
+class ExternalRequest(msgspec.Struct, frozen=True, gc=False):
     """An append or read request for the external log."""
 
     number: int
@@ -61,7 +61,7 @@ class Ask(msgspec.Struct, frozen=True, gc=False):
     payload: bytes
 
 
-class _Asked(msgspec.Struct, frozen=True, gc=False):
+class _PendingRequest(msgspec.Struct, frozen=True, gc=False):
     token: Token
     is_read: bool
     size: int
@@ -96,8 +96,8 @@ class ExternalCore:
         self._seq: Seq = 0
         self._writing: list[tuple[Seq, Index]] = []
         self._last_number = 0
-        self._to_ask: list[Ask] = []
-        self._asked: dict[int, _Asked] = {}  # oldest first
+        self._outbox: list[ExternalRequest] = []
+        self._pending: dict[int, _PendingRequest] = {}  # oldest first
         self._waiting_bytes = 0
         self._has_space = True
         self._fresh: Ns = 0
@@ -129,14 +129,14 @@ class ExternalCore:
         entry = self._log.at(index)
         return entry.kind == kind and bytes(entry.payload) == payload
 
-    def asked(self) -> list[Ask]:
+    def take_requests(self) -> list[ExternalRequest]:
         """Remove and return the requests to submit to the external log, oldest first."""
         if self._opening and self._log.last >= self._first:
             # Another member has already opened the epoch.
-            self._to_ask = [ask for ask in self._to_ask if ask.number != self._opening]
+            self._outbox = [request for request in self._outbox if request.number != self._opening]
             self._settle(self._opening, "refused")
-        asked, self._to_ask = self._to_ask, []
-        return asked
+        requests, self._outbox = self._outbox, []
+        return requests
 
     def entry(self, now: Ns, index: Index, kind: int, payload: bytes, number: int = 0) -> None:
         """Append a committed entry. ``number`` identifies the local request for it, or is 0."""
@@ -153,9 +153,9 @@ class ExternalCore:
         self._settle(number, "committed", index)
         if kind == KIND_SEAL:
             self._status_is_due = True
-            self._to_ask.clear()
-            for each, asked in list(self._asked.items()):
-                if not asked.is_read:  # Pending reads are retried in the next epoch.
+            self._outbox.clear()
+            for each, request in list(self._pending.items()):
+                if not request.is_read:  # Pending reads are retried in the next epoch.
                     self._settle(each, "lost")
 
     def completed(
@@ -177,25 +177,25 @@ class ExternalCore:
     def _settle(
         self, number: int, what: Outcome, index: Index = 0, why: WaypostError | None = None
     ) -> None:
-        asked = self._asked.pop(number, None)
-        if asked is None:
+        request = self._pending.pop(number, None)
+        if request is None:
             return
         if number == self._opening:
             self._opening = 0
-        self._waiting_bytes -= asked.size
-        if not asked.is_read:
-            self._done.append(Done(asked.token, what, index, self._me, why))
+        self._waiting_bytes -= request.size
+        if not request.is_read:
+            self._done.append(Done(request.token, what, index, self._me, why))
         elif what == "committed":
-            self._reads.append((asked.token, index))
+            self._reads.append((request.token, index))
         else:
-            self._reads_failed.append(asked.token)
+            self._reads_failed.append(request.token)
 
     # Core interface
 
     @property
     def deadline(self) -> Ns:
         """The time of the next progress broadcast or request timeout, whichever is earlier."""
-        waiting = self._asked[self._to_ask[0].number].until if self._to_ask else FOREVER
+        waiting = self._pending[self._outbox[0].number].until if self._outbox else FOREVER
         beats = self._others or self._log.last < self._first
         return min(self._beat if beats else FOREVER, waiting)
 
@@ -225,8 +225,8 @@ class ExternalCore:
             self._send += [(nid, ack) for nid in self._others]
             if self._log.last < self._first and not self._opening:
                 self._status_is_due = True  # Trigger another attempt to open the epoch.
-        while self._to_ask and self._asked[self._to_ask[0].number].until <= now:
-            self._settle(self._to_ask.pop(0).number, "refused")
+        while self._outbox and self._pending[self._outbox[0].number].until <= now:
+            self._settle(self._outbox.pop(0).number, "refused")
 
     def receive(self, now: Ns, src: Nid, message: Message) -> None:
         """Record another member's progress."""
@@ -236,17 +236,17 @@ class ExternalCore:
 
     def propose(self, now: Ns, payload: bytes, token: Token) -> None:
         """Queue a batch for the external log."""
-        self._ask(now, KIND_BATCH, payload, token)
+        self._send_request(now, KIND_BATCH, payload, token)
 
     def seal(self, now: Ns, payload: bytes, token: Token) -> None:
         """Queue the Seal entry for the external log."""
-        self._ask(now, KIND_SEAL, payload, token)
+        self._send_request(now, KIND_SEAL, payload, token)
 
     def read(self, now: Ns, token: Token) -> None:
         """Queue a request for the external log's last index."""
-        self._ask(now, None, b"", token)
+        self._send_request(now, None, b"", token)
 
-    def _ask(self, now: Ns, kind: int | None, payload: bytes, token: Token) -> None:
+    def _send_request(self, now: Ns, kind: int | None, payload: bytes, token: Token) -> None:
         self._see(now)
         size = len(payload)
         is_full = (
@@ -267,9 +267,9 @@ class ExternalCore:
         self._last_number += 1
         if is_opening:
             self._opening = self._last_number
-        self._asked[self._last_number] = _Asked(token, is_read, size, now + TAKEN_WITHIN)
+        self._pending[self._last_number] = _PendingRequest(token, is_read, size, now + TAKEN_WITHIN)
         self._waiting_bytes += size
-        self._to_ask.append(Ask(self._last_number, kind, payload))
+        self._outbox.append(ExternalRequest(self._last_number, kind, payload))
 
     def transfer(self, now: Ns, to: Nid) -> None:
         """Raise ``Invalid``, because an external log has no leader."""

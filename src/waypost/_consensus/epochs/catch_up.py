@@ -73,9 +73,9 @@ class CatchUp:
         """Send a ``Fetch``, switching to the next peer if the previous request timed out."""
         if self._sent >= 0:
             self._position += 1
-        self._ask(now)
+        self._send_request(now)
 
-    def _ask(self, now: Ns) -> None:
+    def _send_request(self, now: Ns) -> None:
         log = self._log
         if not self._targets or log.learner_log is None:
             return
@@ -111,4 +111,4 @@ class CatchUp:
                 # Prefer the leader, which has new entries first and needs to track prospective
                 # members.
                 self._position = self._targets.index(self.leader)
-            self._ask(now)
+            self._send_request(now)

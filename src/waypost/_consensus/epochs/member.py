@@ -30,14 +30,14 @@ from waypost._consensus.epochs.catch_up_source import CatchUpSource
 from waypost._consensus.epochs.handover import Handover, MakeCore
 from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import (
-    AskEpoch,
-    AskIndex,
     EpochKnown,
+    EpochRequest,
     Fetch,
     Fetched,
     IndexAt,
     InEpoch,
     PeerMessage,
+    ReadIndexRequest,
 )
 from waypost._consensus.epochs.read_index import ReadIndexRequests
 from waypost._consensus.epochs.seal_conditions import (
@@ -165,7 +165,7 @@ class Member:
         """Exchange the newest epoch with a peer that has just connected."""
         self._set_time(now)
         if self._known.newest is None:
-            self._outbox.send(nid, AskEpoch(self._lineage, 0))
+            self._outbox.send(nid, EpochRequest(self._lineage, 0))
         else:
             self._announce_to(nid)
 
@@ -189,7 +189,7 @@ class Member:
             self._tokens.read(core, now, token)
         else:
             leader = self._leader
-            self._read_index.ask(now, leader if leader != self._me else 0, token)
+            self._read_index.request(now, leader if leader != self._me else 0, token)
 
     def change(
         self,
@@ -369,13 +369,13 @@ class Member:
             case EpochKnown(epoch, is_released):
                 self._log.learn(epoch, is_released=is_released)
                 self._compare_epochs(src, epoch.number)
-            case AskEpoch():
+            case EpochRequest():
                 self._compare_epochs(src, message.number)
             case Fetch():
                 self._on_fetch(src, message)
             case Fetched():
                 self._catch_up.on_fetched(now, src, message)
-            case AskIndex():
+            case ReadIndexRequest():
                 self._tokens.read_for(self._log.core, now, src, message.number)
             case IndexAt():
                 self._read_index.on_response(message.number, message.index)
@@ -393,7 +393,7 @@ class Member:
         known = self._known.number
         if number > known:
             if not self._log.has_heard_of(number):
-                self._outbox.send(src, AskEpoch(self._lineage, known))
+                self._outbox.send(src, EpochRequest(self._lineage, known))
         elif number < known:
             self._announce_to(src)
         else:

@@ -2,10 +2,10 @@
 
     InEpoch      a message between the cores of two members of one epoch
     EpochKnown   the sender's newest epoch, which is valid regardless of the sender
-    AskEpoch     a request for ``EpochKnown``
+    EpochRequest     a request for ``EpochKnown``
     Fetch        a learner's request for committed entries
     Fetched      the response, sent as soon as there are new entries
-    AskIndex     a learner's request for a read index
+    ReadIndexRequest     a learner's request for a read index
     IndexAt      the response
 
 Messages are encoded as positional MessagePack with integer tags, so new fields must be appended.
@@ -41,7 +41,7 @@ class EpochKnown(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """
 
 
-class AskEpoch(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+class EpochRequest(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """A request for ``EpochKnown``. ``number`` is the sender's newest epoch, or 0 for none."""
 
     lineage: int
@@ -83,7 +83,7 @@ class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     released: bool
 
 
-class AskIndex(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
+class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
     """A learner's request for a read index. Several reads may share one request."""
 
     lineage: int
@@ -91,14 +91,14 @@ class AskIndex(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class IndexAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """The response to ``AskIndex``. An index of 0 means that the request was rejected."""
+    """The response to ``ReadIndexRequest``. An index of 0 means that the request was rejected."""
 
     lineage: int
     number: int
     index: Index
 
 
-PeerMessage = InEpoch | EpochKnown | AskEpoch | Fetch | Fetched | AskIndex | IndexAt
+PeerMessage = InEpoch | EpochKnown | EpochRequest | Fetch | Fetched | ReadIndexRequest | IndexAt
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[PeerMessage] = msgspec.msgpack.Decoder(PeerMessage)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns, Token
 from waypost._consensus.epochs.outbox import Outbox
-from waypost._consensus.epochs.peer_messages import AskIndex
+from waypost._consensus.epochs.peer_messages import ReadIndexRequest
 from waypost._consensus.epochs.tokens import Tokens
 
 TIMEOUT_ELECTIONS = 2
@@ -33,7 +33,7 @@ class ReadIndexRequests:
         self._pending: dict[int, tuple[Token, Ns]] = {}  # oldest first
         self.deadline: Ns = FOREVER
 
-    def ask(self, now: Ns, leader: Nid, token: Token) -> None:
+    def request(self, now: Ns, leader: Nid, token: Token) -> None:
         """Request a read index from the leader, or fail the read if no leader is known."""
         if leader == 0:
             self._outbox.reads_failed.append(token)
@@ -41,7 +41,7 @@ class ReadIndexRequests:
         self._number += 1
         self._pending[self._number] = (token, now + self._timeout)
         self.deadline = min(self.deadline, now + self._timeout)
-        self._outbox.send(leader, AskIndex(self._lineage, self._number))
+        self._outbox.send(leader, ReadIndexRequest(self._lineage, self._number))
 
     def on_response(self, number: int, index: Index) -> None:
         """Handle the leader's response. An index of 0 means that the read was not confirmed."""

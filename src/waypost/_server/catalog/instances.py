@@ -220,11 +220,11 @@ def unknown_session(session_id: SessionId) -> Refused:
     )
 
 
-def superseded(instance_id: InstanceId, asked: int, held: int) -> Refused:
+def superseded(instance_id: InstanceId, requested: int, held: int) -> Refused:
     """Refuse an earlier life what is said of a later one."""
     return Refused(
         Superseded.code,
-        f"incarnation: {instance_id!r} is held by {held}, newer than {asked}: stand down, or "
+        f"incarnation: {instance_id!r} is held by {held}, newer than {requested}: stand down, or "
         "register without an incarnation to take it over",
     )
 

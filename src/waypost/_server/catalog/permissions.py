@@ -92,7 +92,7 @@ def subject_of(command: Command) -> tuple[str, str] | None:
     return None
 
 
-def may_ask(identity: Identity, kind: int, service: ServiceName = "") -> bool:
+def may_request(identity: Identity, kind: int, service: ServiceName = "") -> bool:
     """Whether an identity may send this kind of native request, about this service if any."""
     if identity.grants.admin:
         return True

@@ -251,8 +251,10 @@ def _held_on(catalog: Catalog, node: NodeName, ids: tuple[InstanceId, ...]) -> R
 
 def _is_stale(operation: CatalogOperation, revision: int) -> bool:
     """Whether it asks for another revision; 0 is of what is not there, and nothing to delete."""
-    asked = operation.cas
-    return asked >= 0 and (asked != revision or (operation.verb == "delete" and not revision))
+    requested = operation.cas
+    return requested >= 0 and (
+        requested != revision or (operation.verb == "delete" and not revision)
+    )
 
 
 def _missed(outcome: Outcome) -> Miss | None:

@@ -48,7 +48,7 @@ from waypost.errors import ProtocolViolation, Unavailable, WaypostError
 log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 0.2
-ASK_TIMEOUT_S: Final = 1.0
+REQUEST_TIMEOUT_S: Final = 1.0
 _LOG_EVERY_S: Final = 5.0
 _T = TypeVar("_T")
 
@@ -92,14 +92,14 @@ async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> Boots
     loop = asyncio.get_running_loop()
     port.enter(lambda: _BootstrapPeer(search))
     others = [at for name, at in node.members.items() if name != node.name]
-    askers = [loop.create_task(search.keep_asking(at)) for at in (*others, *node.seeds)]
+    pollers = [loop.create_task(search.poll(at)) for at in (*others, *node.seeds)]
     reporter = loop.create_task(search.keep_logging())
     try:
         return await search.found
     finally:
-        for task in (*askers, reporter):
+        for task in (*pollers, reporter):
             task.cancel()
-        await asyncio.gather(*askers, reporter, return_exceptions=True)
+        await asyncio.gather(*pollers, reporter, return_exceptions=True)
 
 
 class _ClusterSearch:
@@ -122,12 +122,12 @@ class _ClusterSearch:
         request = BootstrapRequest(PEER_VERSION, node.nid, node.name, node.address, names)
         return encode_frame(BOOTSTRAP, 1, peer_frames.encode(request))
 
-    async def keep_asking(self, address: str) -> None:
+    async def poll(self, address: str) -> None:
         """Ask one other node until a cluster is found."""
         while not self.found.done():
             try:
-                async with asyncio.timeout(ASK_TIMEOUT_S):
-                    response, key = await ask(address, self.question, self.keys)
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    response, key = await send_request(address, self.question, self.keys)
                 self._problems.pop(address, None)
                 self._take_response(response, key, address)
             except (OSError, TimeoutError, ValueError, WaypostError) as error:
@@ -233,25 +233,29 @@ def response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResp
     return BootstrapResponse(PEER_VERSION, nid, name, cluster.cluster, epoch, cluster.released)
 
 
-async def ask(address: str, question: bytes, keys: NodeKeys) -> tuple[BootstrapResponse, bytes]:
+async def send_request(
+    address: str, question: bytes, keys: NodeKeys
+) -> tuple[BootstrapResponse, bytes]:
     """Ask one node; returns its answer, and the key that it has proved to own."""
     host, port = split_host_port(address)
-    with contextlib.closing(_OneQuestion()) as asking:
+    with contextlib.closing(_OneQuestion()) as connection:
         transport, _ = await asyncio.get_running_loop().create_connection(
-            lambda: asking, host, port, **keys.dials
+            lambda: connection, host, port, **keys.dials
         )
         proof = proof_of(transport)
         require_secret(proof, keys.fingerprint)
-        return await asking.ask(question, peer_frames.decode_bootstrap_response), proof.key
+        return await connection.send_request(
+            question, peer_frames.decode_bootstrap_response
+        ), proof.key
 
 
-async def ask_with_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
+async def redeem_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
     """Show an invite, but only to a node that has proved the fingerprint."""
-    with contextlib.closing(_OneQuestion()) as asking:
+    with contextlib.closing(_OneQuestion()) as connection:
         async with asyncio.timeout(wire.DEADLINE_MS / 1000):
-            await connect_to_node(asking, address, fingerprint)
+            await connect_to_node(connection, address, fingerprint)
             question = encode_frame(INVITED, 1, peer_frames.encode(invited))
-            return await asking.ask(question, peer_frames.decode_admitted)
+            return await connection.send_request(question, peer_frames.decode_admitted)
 
 
 class _OneQuestion(asyncio.Protocol):
@@ -261,7 +265,7 @@ class _OneQuestion(asyncio.Protocol):
         self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
         self._transport: asyncio.Transport | None = None
 
-    async def ask(self, question: bytes, decode: Callable[[bytes], _T]) -> _T:
+    async def send_request(self, question: bytes, decode: Callable[[bytes], _T]) -> _T:
         reader = FrameReader(wire.REQUEST_BYTES_MAX)
         if self._transport is not None:
             self._transport.write(question)

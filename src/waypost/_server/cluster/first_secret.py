@@ -6,7 +6,7 @@ import logging
 from waypost._protocol.certificates import signing_request
 from waypost._protocol.connection_string import ConnectionString
 from waypost._protocol.identities import sha256_of
-from waypost._server.cluster.bootstrap import RETRY_S, ask_with_invite
+from waypost._server.cluster.bootstrap import RETRY_S, redeem_invite
 from waypost._server.cluster.directory_identity import has_cluster
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import (
@@ -65,7 +65,7 @@ async def _spend(invite: ConnectionString, name: str, keys: NodeKeys) -> None:
     while True:
         for address in invite.addresses:
             try:
-                admitted = await ask_with_invite(
+                admitted = await redeem_invite(
                     address, invite.fingerprint, Invited(invite.token, name, request)
                 )
             except (OSError, Unavailable) as error:

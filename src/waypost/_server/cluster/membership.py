@@ -20,7 +20,7 @@ import msgspec
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.epochs.member import MemberStatus
 from waypost._protocol import wire
-from waypost._protocol.wire import ClusterAsk, ClusterState, MemberView
+from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.peer_calls import CLUSTER, JOIN, PREFLIGHT, PeerCalls
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.engine.etcd.external_log import ANYWAY, EtcdLogs
@@ -74,49 +74,49 @@ class Membership:
         self.external_logs: EtcdLogs | None = None
         """Tests whether this node can use an etcd."""
         self._one_at_a_time = asyncio.Lock()
-        calls.serve(PREFLIGHT, self._preflight_asked)
-        calls.serve(CLUSTER, self._asked)
-        calls.serve(JOIN, self._join_asked)
+        calls.serve(PREFLIGHT, self._handle_preflight)
+        calls.serve(CLUSTER, self._handle_cluster_request)
+        calls.serve(JOIN, self._handle_join)
 
-    async def ask(self, ask: ClusterAsk) -> ClusterState:
+    async def handle(self, request: ClusterRequest) -> ClusterState:
         """Answer a question of one of this node's clients, or make the change that it asks for."""
-        if ask.operation != "status":
+        if request.operation != "status":
             await self._until(lambda: self._engine.member_status.leader != 0, LEADERLESS_S)
         leader = self._engine.member_status.leader
         if leader == self._me.nid:
-            return await self._perform(ask)
-        if ask.operation == "status" and not self._peers.is_up(leader):
+            return await self._perform(request)
+        if request.operation == "status" and not self._peers.is_up(leader):
             return self.state()
         if leader == 0:
             raise Unavailable(
                 f"members: {self._me.name} knows of no leader: a majority of the "
                 "members must be up and reach each other"
             )
-        within_s = CHANGE_S + EPOCH_START_S + (PREFLIGHT_S if ask.engine == ETCD else 0)
-        body = await self._calls.call(leader, CLUSTER, wire.encode(ask), within_s)
+        within_s = CHANGE_S + EPOCH_START_S + (PREFLIGHT_S if request.engine == ETCD else 0)
+        body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
         return wire.decode_cluster_state(body)
 
-    async def _asked(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
-        ask = wire.decode_cluster_ask(body)
+    async def _handle_cluster_request(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+        request = wire.decode_cluster_request(body)
         if self._engine.member_status.leader != self._me.nid:
             raise Unavailable("members: the leader has just changed: ask again")
-        return wire.encode(await self._perform(ask))
+        return wire.encode(await self._perform(request))
 
-    async def _perform(self, ask: ClusterAsk) -> ClusterState:
-        if ask.operation == "status":
+    async def _perform(self, request: ClusterRequest) -> ClusterState:
+        if request.operation == "status":
             return self.state()  # also while a change is under way
         async with self._one_at_a_time:
-            match ask.operation:
+            match request.operation:
                 case "add":
-                    await self._add(self._learner(ask.name), ask.engine)
+                    await self._add(self._learner(request.name), request.engine)
                 case "remove":
-                    await self._remove(ask.name)
+                    await self._remove(request.name)
                 case "replace":
-                    await self._replace(self._member(ask.name), self._learner(ask.other))
+                    await self._replace(self._member(request.name), self._learner(request.other))
                 case "transfer":
-                    await self._transfer(ask.name)
+                    await self._transfer(request.name)
                 case "switch":
-                    await self._switch(ask)
+                    await self._switch(request)
         return self.state()
 
     # Changes
@@ -146,13 +146,15 @@ class Membership:
         members[hello.nid] = _peer(hello)
         await self._change(epoch.engine, members)
 
-    async def _switch(self, ask: ClusterAsk) -> None:
+    async def _switch(self, request: ClusterRequest) -> None:
         epoch = self._engine.member_status.epoch
-        if ask.engine not in ENGINES:
-            raise Invalid(f"engine: {none_of(ask.engine, ENGINES)}", field="engine")
-        if ask.engine != epoch.engine:
-            settings = {key: told for key, told in ask.settings.items() if key in KNOWN_SETTINGS}
-            await self._change(ask.engine, dict(epoch.members), settings)
+        if request.engine not in ENGINES:
+            raise Invalid(f"engine: {none_of(request.engine, ENGINES)}", field="engine")
+        if request.engine != epoch.engine:
+            settings = {
+                key: told for key, told in request.settings.items() if key in KNOWN_SETTINGS
+            }
+            await self._change(request.engine, dict(epoch.members), settings)
 
     async def _transfer(self, name: str) -> None:
         epoch = self._engine.member_status.epoch
@@ -209,7 +211,7 @@ class Membership:
         body = msgspec.msgpack.encode(settings)
         others = [nid for nid in members if nid != self._me.nid and self._peers.is_up(nid)]
         responses = await asyncio.gather(
-            self._preflight_asked(self._me.nid, body),
+            self._handle_preflight(self._me.nid, body),
             *(self._calls.call(nid, PREFLIGHT, body, PREFLIGHT_S) for nid in others),
         )
         ids = sorted({response.decode() for response in responses})
@@ -221,7 +223,7 @@ class Membership:
             )
         return {**settings, ETCD: ids[0]}
 
-    async def _preflight_asked(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+    async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         assert self.external_logs is not None, "a member has a disk, and may go to an etcd"
         return (await self.external_logs.preflight(_decode_settings(body))).encode()
 
@@ -362,7 +364,7 @@ class Membership:
                         log.warning("not a member yet: %s", error)
             await asyncio.sleep(JOIN_AGAIN_S)
 
-    async def _join_asked(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
+    async def _handle_join(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         status = self._engine.member_status
         if status.leader != self._me.nid:
             raise Unavailable("members: the leader has just changed: ask again")

@@ -10,7 +10,7 @@ import msgspec
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.epochs.peer_messages import PeerMessage, decode_message, encode_message
 from waypost._consensus.storage.snapshots import SnapshotStore
-from waypost._protocol.wire import ClusterAsk, ClusterState, MemberView
+from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.cluster.client_rebalance import ClientRebalance
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.peer_calls import LOAD, RENEW, RESPONSE_TIMEOUT_S, SEEN, PeerCalls
@@ -163,9 +163,9 @@ class Cluster:
             self._node.load_rounds.add(load)
         return b""
 
-    async def ask(self, ask: ClusterAsk) -> ClusterState:
+    async def handle(self, request: ClusterRequest) -> ClusterState:
         """Answer a client's question about the members, or make the change that it asks for."""
-        state = await self.membership.ask(ask)
+        state = await self.membership.handle(request)
         return msgspec.structs.replace(state, trouble=self._node.trouble)
 
     # For the engine
@@ -232,10 +232,10 @@ class Cluster:
         """Answer a node that is looking for its cluster; raises ``Invalid`` for a stranger."""
         proof = proof_of(transport)
         self.peers.require_secret(proof)
-        asked = peer_frames.decode_bootstrap_request(body)
-        self.validate_peer(asked.nid, proof.key)
+        request = peer_frames.decode_bootstrap_request(body)
+        self.validate_peer(request.nid, proof.key)
         status = self._engine.member_status
-        log.info("%s (%08x) at %s asks for its cluster", asked.name, asked.nid, asked.address)
+        log.info("%s (%08x) at %s asks for its cluster", request.name, request.nid, request.address)
         epoch = encode_epoch(status.epoch) if status.epoch.number else b""
         cluster = self._me.cluster if epoch else ""
         addresses = dict(self._addresses)

@@ -40,8 +40,8 @@ class ClusterSecurity:
         self._peers = peers
         self._calls = calls
         self._itself = OperatorPrincipal(node, protocol="cluster")
-        calls.serve(STAGE, self._stage_asked)
-        calls.serve(UNSECURED, self._unsecured_asked)
+        calls.serve(STAGE, self._handle_stage)
+        calls.serve(UNSECURED, self._handle_unsecured)
         node.on_new_access.insert(0, self._obey_log)  # before the doors, which look at the keys
         self._keys.on_change.append(peers.reconsider)
         self._obey_log()
@@ -148,7 +148,7 @@ class ClusterSecurity:
                 "this version; remove one that is lost, or leave it out of a rotation by --without"
             ) from None
 
-    async def _stage_asked(self, src: int, body: bytes) -> bytes:
+    async def _handle_stage(self, src: int, body: bytes) -> bytes:
         fingerprint, text = _decode_texts(body)
         await self._node.barrier()  # applying an earlier change would drop what is staged now
         if text:
@@ -169,7 +169,7 @@ class ClusterSecurity:
             found += _decode_texts(await self._calls.call(hello.nid, UNSECURED, flaw.encode()))
         return found
 
-    async def _unsecured_asked(self, _: int, body: bytes) -> bytes:
+    async def _handle_unsecured(self, _: int, body: bytes) -> bytes:
         return encode(self._node.connection_tracker.unsecured(body.decode()))
 
     # The keys of nodes

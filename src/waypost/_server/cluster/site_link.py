@@ -38,9 +38,9 @@ from waypost.model import Query, Record, Revision, validate_instance
 
 log = logging.getLogger("waypost.cluster.sites")
 
-ASK_EVERY_S: Final = 0.25
+POLL_INTERVAL_S: Final = 0.25
 SILENT_TICKS: Final = 6
-"""A link is down when nothing was heard for so many times ``ASK_EVERY_S``.  Counting them leaves
+"""A link is down when nothing was heard for so many times ``POLL_INTERVAL_S``.  Counting them leaves
 out the time in which this node itself stood still."""
 CONFIRM_AFTER_S: Final = 0.1
 """A drain there waits for the confirmation.  This lets the change reach consumers here first."""
@@ -144,7 +144,7 @@ class SiteLink:
     async def _notice_silence(self) -> None:
         heard_at, ticks = 0.0, 0
         while True:
-            await asyncio.sleep(ASK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
             connection, ticks = self._channel.connection, ticks + 1
             if connection is not None and connection.heard_at > heard_at:
                 heard_at, ticks = connection.heard_at, 0
@@ -156,20 +156,20 @@ class SiteLink:
     async def _follow(self, connection: Connection) -> None:
         while connection is self._channel.connection:
             try:
-                await self._ask(connection)
+                await self._poll(connection)
             except (WaypostError, msgspec.MsgspecError) as error:
                 if connection is self._channel.connection:
                     self._set_trouble(str(error))
-            await asyncio.sleep(ASK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _ask(self, connection: Connection) -> None:
+    async def _poll(self, connection: Connection) -> None:
         """Find out how the other node is, and begin to watch there if that has not been done."""
-        site, asked_s = self.site, time.monotonic()
-        status = wire.decode_status(await connection.ask(wire.STATUS))
+        site, requested_s = self.site, time.monotonic()
+        status = wire.decode_status(await connection.request(wire.STATUS))
         await self._applied()
         if connection is not self._channel.connection:
             return
-        current_at_s = asked_s - status.age_ms / 1000
+        current_at_s = requested_s - status.age_ms / 1000
         is_behind = status.cluster == site.cluster and status.revision < site.revision
         # A node that is more recent than the copy, and still behind, was restored from a backup.
         if not self._watch_id and not (is_behind and current_at_s < self._changed_at_s):
@@ -203,7 +203,7 @@ class SiteLink:
         read = wire.Resolve(name, Query("starting"), "linearizable")
         try:
             async with asyncio.timeout(CATCH_UP_S):
-                await connection.ask(wire.RESOLVE, wire.encode(read))
+                await connection.request(wire.RESOLVE, wire.encode(read))
                 await connection.fence()  # changes that waited for a full buffer come after it
                 await self._applied()
                 while self._parts:

@@ -19,7 +19,7 @@ from waypost._consensus.storage.wal import Wal
 from waypost.errors import ReadOnly
 
 _MARK_AFTER_SECONDS: Final = 0.05
-_ASK_FOR_SPACE_SECONDS: Final = 0.5
+_SPACE_CHECK_INTERVAL_S: Final = 0.5
 _Job = Callable[[], None]
 Ts = TypeVarTuple("Ts")
 
@@ -134,7 +134,7 @@ class DiskThread:
     def _patience(self, is_marked: bool) -> float | None:
         if not is_marked:
             return _MARK_AFTER_SECONDS
-        return None if self._has_space else _ASK_FOR_SPACE_SECONDS
+        return None if self._has_space else _SPACE_CHECK_INTERVAL_S
 
     def _prepare(self) -> None:
         """Reserve the next segment on another thread, because that takes a while."""

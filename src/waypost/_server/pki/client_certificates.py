@@ -28,7 +28,7 @@ class ClientCertificates:
     def _signers(self) -> list[SigningKey]:
         return [each.clients_key for each in (self._keys.present, self._keys.previous) if each]
 
-    def ask_for(self, context: ssl.SSLContext) -> None:
+    def request_certificate(self, context: ssl.SSLContext) -> None:
         """Let a server ask its clients for a certificate.  They need not have one."""
         own = [registry_certificate(key).public_bytes(Encoding.PEM) for key in self._signers]
         if authorities := b"".join(own).decode() + self._users:

@@ -88,7 +88,7 @@ class Probes:
         return await self._dialer.dial(
             host,
             check.registered_from,
-            lambda address: _ask(check, address, port, check.tls_server_name or host, context),
+            lambda address: _exchange(check, address, port, check.tls_server_name or host, context),
         )
 
 
@@ -142,7 +142,7 @@ class _ProbeConnection(asyncio.Protocol):
             self.found.cancel()
 
 
-async def _ask(
+async def _exchange(
     check: Check, address: str, port: int, server_name: str, context: ssl.SSLContext | None
 ) -> ProbeResult:
     request = b""

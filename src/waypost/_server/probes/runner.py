@@ -277,11 +277,11 @@ class CheckRunner:
             self._probe_now(entry)
 
     async def _run(self, entry: RosterEntry) -> None:
-        check = asked = entry.state.check
+        check = requested = entry.state.check
         if self._best_node(entry, self._members) not in ("", self._node.name):
-            asked = from_outside(self._node.catalog, entry.key, check)
+            requested = from_outside(self._node.catalog, entry.key, check)
         try:
-            result = await self._probes.probe(asked)
+            result = await self._probes.probe(requested)
         except Exception as error:
             log.exception("a probe of %s failed unexpectedly", entry.key)
             result = ProbeResult("critical", f"the probe failed: {error}")
@@ -293,7 +293,7 @@ class CheckRunner:
         this = asyncio.current_task()
         assert this is not None
         entry.probes.discard(this)
-        if asked is not check and (result.is_refused or result.is_forbidden):
+        if requested is not check and (result.is_refused or result.is_forbidden):
             return
         # A check of an earlier version does not say where it came from.
         is_unknown = result.is_busy or (result.is_forbidden and not check.registered_from)

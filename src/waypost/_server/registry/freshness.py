@@ -50,11 +50,11 @@ class Freshness:
 
     def barrier(self) -> "asyncio.Future[None]":
         """Wait until every entry committed before this call has been applied on this node."""
-        asked_ns = self._clock()
+        requested_ns = self._clock()
 
         def note_freshness(done: "asyncio.Future[None]") -> None:
             if not done.cancelled() and done.exception() is None:
-                self._fresh_ns = max(self._fresh_ns, asked_ns)
+                self._fresh_ns = max(self._fresh_ns, requested_ns)
 
         barrier = self.reads.barrier()
         barrier.add_done_callback(note_freshness)

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from waypost._consensus.epochs.peer_messages import PeerMessage
-from waypost._protocol.wire import ClusterAsk, ClusterState, MemberView
+from waypost._protocol.wire import ClusterRequest, ClusterState, MemberView
 from waypost._server.transport.peer_frames import Admitted, Invited
 
 
@@ -66,7 +66,7 @@ class PeerNodes(Protocol):
         """Answer a node that is looking for its cluster."""
         ...
 
-    async def ask(self, ask: ClusterAsk) -> ClusterState:
+    async def handle(self, request: ClusterRequest) -> ClusterState:
         """Answer a client's question about the members, or make the change that it asks for."""
         ...
 

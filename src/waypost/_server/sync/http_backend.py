@@ -39,7 +39,7 @@ class HttpSide(SingleWrites):
         ) as self._http:
             await self.watch()
 
-    async def ask(
+    async def request(
         self, method: str, path: str, *, accept: tuple[int, ...] = (), **request: Any
     ) -> httpx2.Response:
         """Make a request.  Any status but success and those in ``accept`` raises an error."""

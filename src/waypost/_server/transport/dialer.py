@@ -123,7 +123,7 @@ class Dialer:
 def _is_of_this_machine(address: str) -> bool:
     """Whether this machine has an address: the one from which it would then reach it itself."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as asking:
-        asking.connect((address, 9))  # UDP: this sends nothing
-        return read_address(asking.getsockname()[0]) == read_address(address)
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.connect((address, 9))  # UDP: this sends nothing
+        return read_address(sock.getsockname()[0]) == read_address(address)
     return False

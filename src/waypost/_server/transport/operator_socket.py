@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 
 SOCKET_FILE: Final = "waypost.sock"
-ASK_FOR_LINE: Final = b"LINE\n"
+CONNECTION_STRING_REQUEST: Final = b"LINE\n"
 _USUAL_DATA_DIR: Final = Path("/var/lib/waypost")
 _UNMAPPED_UID: Final = 65_534
 """What the kernel reports for any user of another user namespace."""
@@ -63,11 +63,11 @@ def operator_line(data_dir: Path) -> str:
     """Ask the node of a data directory for a connection string; raises ``OSError``."""
     if not hasattr(socket, "AF_UNIX"):
         raise OSError("this system has no Unix sockets")
-    with socket.socket(socket.AF_UNIX) as asking, _short_name(data_dir / SOCKET_FILE) as name:
-        asking.settimeout(_TIMEOUT_S)
-        asking.connect(name)
-        asking.sendall(ASK_FOR_LINE)
-        if line := asking.recv(4096):
+    with socket.socket(socket.AF_UNIX) as sock, _short_name(data_dir / SOCKET_FILE) as name:
+        sock.settimeout(_TIMEOUT_S)
+        sock.connect(name)
+        sock.sendall(CONNECTION_STRING_REQUEST)
+        if line := sock.recv(4096):
             return line.decode()
     raise PermissionError("only root and the node's own user may use it")
 

@@ -118,7 +118,7 @@ class _DeferredCall:
     async def _real(self) -> Any:
         return (await asyncio.shield(self._outcome))[0]
 
-    async def _ask(self, what: str) -> Any:
+    async def _get_metadata(self, what: str) -> Any:
         try:
             return await getattr(await self._real(), what)()
         except AioRpcError as error:
@@ -149,16 +149,16 @@ class _DeferredCall:
         return outcome[1]
 
     async def initial_metadata(self) -> Any:
-        return await self._ask("initial_metadata")
+        return await self._get_metadata("initial_metadata")
 
     async def trailing_metadata(self) -> Any:
-        return await self._ask("trailing_metadata")
+        return await self._get_metadata("trailing_metadata")
 
     async def code(self) -> Any:
-        return await self._ask("code")
+        return await self._get_metadata("code")
 
     async def details(self) -> Any:
-        return await self._ask("details")
+        return await self._get_metadata("details")
 
     async def wait_for_connection(self) -> None:
         await (await self._real()).wait_for_connection()

@@ -88,7 +88,7 @@ class Scene(Mounted):
         body = body or {"mcp": server | described}
         replica.path = f"/api/v1/services/{service}/instances/{replica.port}"
         address = {"host": "127.0.0.1", "port": replica.port, "ttl": 0}
-        await self.ask(replica.path, 201, method="PUT", json=address | body)
+        await self.request(replica.path, 201, method="PUT", json=address | body)
 
         def is_checked() -> bool:
             states = self.registry.unfiltered.catalog.checks.own((service, str(replica.port)))
@@ -98,15 +98,15 @@ class Scene(Mounted):
         return replica
 
     async def remove(self, replica: Scripted) -> None:
-        await self.ask(replica.path, method="DELETE")
+        await self.request(replica.path, method="DELETE")
 
     async def get(self, path: str, **params: Any) -> Any:
-        return (await self.ask(path, params=params)).json()
+        return (await self.request(path, params=params)).json()
 
     async def post(
         self, path: str, body: object, status: int = 200, **more: Any
     ) -> httpx2.Response:
-        return await self.ask(path, status, method="POST", json=body, **more)
+        return await self.request(path, status, method="POST", json=body, **more)
 
     async def urls(self, name: str = "com.example/clock") -> list[str]:
         server = (await self.get(f"/v0.1/servers/{name}"))["server"]

@@ -47,10 +47,10 @@ async def test_replicas_are_one_entry_at_every_path_that_clients_ask(scenario: S
         assert (await scenario.get(f"{name}/versions"))["servers"] == [entry]
         for rest in ("", "/versions/latest", "/versions/1.0.0%2Bb"):
             assert await scenario.get(name + rest) == entry
-        assert (await scenario.ask(f"{name}/versions/2", 404)).json() == {
+        assert (await scenario.request(f"{name}/versions/2", 404)).json() == {
             "error": "Server not found"
         }
-    card = await scenario.ask(f"{CLOCK}/server-card")
+    card = await scenario.request(f"{CLOCK}/server-card")
     assert card.json()["remotes"] == remotes
     assert card.headers["content-type"] == SERVER_CARD
     assert "packages" not in card.json()
@@ -74,7 +74,7 @@ async def test_who_does_not_answer_the_protocol_is_not_listed_and_why_says_so(
 
     await until(lambda: said in scenario.registry.unfiltered.record("clock", str(replica.port)).why)
     assert await scenario.listed(updated_since=EVER) == []
-    await scenario.ask(f"{CLOCK}/server-card", 404)
+    await scenario.request(f"{CLOCK}/server-card", 404)
 
 
 async def test_a_description_without_a_check_or_that_is_unreadable_is_not_listed(
@@ -113,12 +113,12 @@ async def test_the_highest_live_version_is_the_latest_and_an_aggregator_hears_of
         card = await scenario.get(f"{CLOCK}/versions/{entry['server']['version']}/server-card")
         assert card["remotes"] == entry["server"]["remotes"]
 
-    asked = datetime.now(UTC).isoformat()
-    assert await scenario.listed(updated_since=asked) == []
+    requested_at = datetime.now(UTC).isoformat()
+    assert await scenario.listed(updated_since=requested_at) == []
     await scenario.remove(newest)
 
     assert await scenario.listed(version="latest") == ["clock 1.10.0-rc.1", "other 1.0.0"]
-    changed = await scenario.listed(updated_since=asked)
+    changed = await scenario.listed(updated_since=requested_at)
     assert changed == ["clock 1.10.0 deleted", "clock 1.10.0-rc.1", "clock 1.9.0"]
 
 
@@ -211,7 +211,7 @@ async def test_the_three_registry_probes_of_ard_pass_with_entries_that_match(
 
 async def test_both_files_have_one_list_whose_cards_lead_to_the_replicas(scenario: Scene) -> None:
     replica = await scenario.add("planner", body={"a2a": AGENT})
-    first = await scenario.ask("/.well-known/ard.json")
+    first = await scenario.request("/.well-known/ard.json")
     agent, _ = entries = first.json()["entries"]
 
     assert (await scenario.get("/.well-known/ai-catalog.json"))["entries"] == entries
@@ -221,10 +221,10 @@ async def test_both_files_have_one_list_whose_cards_lead_to_the_replicas(scenari
     await scenario.post(card["supportedInterfaces"][0]["url"], {"method": "SendMessage"})
     assert replica.requests[0][""] == "POST /rpc HTTP/1.1"
     known = {"if-none-match": first.headers["etag"]}
-    await scenario.ask("/.well-known/ard.json", 304, headers=known)
+    await scenario.request("/.well-known/ard.json", 304, headers=known)
     await scenario.remove(replica)
-    await scenario.ask("/.well-known/ard.json", 200, headers=known)
-    await scenario.ask(agent["url"], 404)
+    await scenario.request("/.well-known/ard.json", 200, headers=known)
+    await scenario.request(agent["url"], 404)
 
 
 async def test_a_wrong_parameter_is_named(scenario: Scene) -> None:
@@ -234,7 +234,7 @@ async def test_a_wrong_parameter_is_named(scenario: Scene) -> None:
     ):
         for field in fields:
             for value in ("0", "é", "-1"):
-                assert field in (await scenario.ask(path, 400, params={field: value})).text
+                assert field in (await scenario.request(path, 400, params={field: value})).text
     for body in ({}, [], {"query": {}}, {"query": {"text": 1}}):
         assert (await scenario.post("/search", body, 400)).json()["errorCode"] == "INVALID_ARGUMENT"
 
@@ -255,7 +255,7 @@ async def test_a_server_stays_listed_with_further_checks_and_new_metadata(scenar
 async def test_the_api_can_be_closed() -> None:
     async with mounted(without=["agents"]) as server:
         for path in ("/v0.1/servers", "/.well-known/ard.json", "/agents"):
-            await server.ask(path, 404)
+            await server.request(path, 404)
 
 
 @pytest.mark.parametrize("title", ["", "x" * 150])
@@ -271,7 +271,7 @@ async def test_only_live_replicas_have_urls(scenario: Scene) -> None:
     first, second = await scenario.add(), await scenario.add()
     await scenario.add(to_checks=http_response("hello", 503))
     draining = await scenario.add()
-    await scenario.ask(f"{draining.path}/drain", method="POST")
+    await scenario.request(f"{draining.path}/drain", method="POST")
     assert await scenario.urls() == [f"{first.origin}/mcp", f"{second.origin}/mcp"]
 
     await scenario.remove(first)
@@ -298,7 +298,7 @@ async def test_listings_allow_cross_origin_reads(scenario: Scene) -> None:
     await scenario.add()
 
     for path in ("/v0.1/servers", f"{CLOCK}/server-card"):
-        response = await scenario.ask(path, headers={"origin": "https://example.com"})
+        response = await scenario.request(path, headers={"origin": "https://example.com"})
         assert response.headers["access-control-allow-origin"] == "*"
 
 
@@ -335,7 +335,7 @@ async def test_invalid_public_base_url_is_rejected(scenario: Scene) -> None:
     for url in ("", "example.com", "ftp://a", *(f"https://{host}" for host in hosts)):
         meta = {"mcp": "/mcp", "public_base_url": url}
         body: dict[str, object] = {"host": "127.0.0.1", "port": 1, "meta": meta}
-        response = await scenario.ask(
+        response = await scenario.request(
             "/api/v1/services/a/instances/1", 400, method="PUT", json=body
         )
         assert "public_base_url" in response.text
@@ -354,6 +354,6 @@ async def test_calls_to_the_registry_get_an_error(scenario: Scene) -> None:
 
     for path in (CLOCK, f"{CLOCK}/versions/1.0.0", "/a2a/planner", "/a2a/planner/message:send"):
         for method in ("GET", "POST", "DELETE"):
-            response = await scenario.ask(path, 404, method=method)
+            response = await scenario.request(path, 404, method=method)
             assert "does not forward calls" in response.json()["error"]["message"]
     assert not any(replica.requests for replica in replicas)

@@ -3,7 +3,7 @@
 from tests.server.api.agents.scripted import CLOCK, Scene
 
 from waypost._protocol.identities import Grants, sha256_of, token_of
-from waypost._protocol.wire import AccessAsk
+from waypost._protocol.wire import AccessRequest
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
 GRANTS = {"ann": Grants(admin=True), "sky": Grants(register=("sky", "team/*"))}
@@ -16,32 +16,34 @@ async def secure(scenario: Scene) -> None:
     await scenario.add("sky")
     await scenario.remove(await scenario.add("clock", version="0.1"))
     for name, grants in GRANTS.items():
-        await scenario.registry.identities.ask(
-            AccessAsk("allow", name, grants, sha256_of(TOKENS[name]))
+        await scenario.registry.identities.handle(
+            AccessRequest("allow", name, grants, sha256_of(TOKENS[name]))
         )
         PRINCIPAL.set(principal_of(scenario.server.node, TOKENS["ann"]))
-    await scenario.registry.identities.ask(AccessAsk("enforce"))
+    await scenario.registry.identities.handle(AccessRequest("enforce"))
 
 
 async def test_listings_follow_the_resolve_grants(scenario: Scene) -> None:
     await secure(scenario)
-    await scenario.ask("/v0.1/servers", 401)
-    await scenario.ask("/v0.1/servers", 204, method="OPTIONS")
-    await scenario.registry.identities.ask(AccessAsk("allow", "anyone", Grants(resolve=("sky",))))
+    await scenario.request("/v0.1/servers", 401)
+    await scenario.request("/v0.1/servers", 204, method="OPTIONS")
+    await scenario.registry.identities.handle(
+        AccessRequest("allow", "anyone", Grants(resolve=("sky",)))
+    )
     question = {"query": {"text": "time"}, "resultType": {"facets": [{"field": "identifier"}]}}
 
     for headers in ({}, SKY):
         scenario.client.headers.update(headers)
         lists = ["/.well-known/ard.json", "/.well-known/ai-catalog.json", "/agents"]
         responses = [
-            await scenario.ask(each) for each in [*lists, "/v0/servers?include_deleted=true"]
+            await scenario.request(each) for each in [*lists, "/v0/servers?include_deleted=true"]
         ]
         responses += [await scenario.post(each, question) for each in ("/search", "/explore")]
         assert all("sky" in each.text and "clock" not in each.text for each in responses)
         for path in (f"{CLOCK}/server-card", "/v0/servers/com.example/clock/versions"):
-            await scenario.ask(path, 404)
+            await scenario.request(path, 404)
         assert await scenario.urls("com.example/sky") == [f"{scenario.replicas[1].origin}/mcp"]
-        await scenario.ask("/mcp/com.example/sky/server-card")
+        await scenario.request("/mcp/com.example/sky/server-card")
 
 
 async def test_nobody_takes_the_name_of_a_server_that_they_may_not_register(
@@ -49,14 +51,14 @@ async def test_nobody_takes_the_name_of_a_server_that_they_may_not_register(
 ) -> None:
     await secure(scenario)
     path, address = "/api/v1/services/sky/instances/1", {"host": "127.0.0.1", "port": 1}
-    await scenario.ask(path, 201, method="PUT", json=address, headers=SKY)
+    await scenario.request(path, 201, method="PUT", json=address, headers=SKY)
 
     for name, status in (("com.example/clock", 403), ("com.example/sky", 200)):
         body = address | {"mcp": {"name": name, "description": "", "version": "9"}}
-        await scenario.ask(path, status, method="PUT", json=body, headers=SKY)
+        await scenario.request(path, status, method="PUT", json=body, headers=SKY)
     for name, status in (("com.team/clock", 403), ("com.example.team/clock", 201)):
         body = address | {"mcp": {"name": name, "description": "", "version": "9"}}
-        await scenario.ask(
+        await scenario.request(
             path.replace("sky", "clock.team"), status, method="PUT", json=body, headers=SKY
         )
 

@@ -15,11 +15,11 @@ texts = st.text(min_size=1, max_size=40)
 
 
 async def register(server: Mounted, body: dict[str, Any], **options: Any) -> None:
-    await server.ask(REGISTER, method="PUT", json=body, **options)
+    await server.request(REGISTER, method="PUT", json=body, **options)
 
 
 async def services(server: Mounted, **options: Any) -> set[str]:
-    return set((await server.ask("/v1/agent/services", **options)).json())
+    return set((await server.request("/v1/agent/services", **options)).json())
 
 
 async def test_the_same_id_on_two_nodes_is_two_instances(server: Mounted) -> None:
@@ -30,7 +30,7 @@ async def test_the_same_id_on_two_nodes_is_two_instances(server: Mounted) -> Non
     other = {"params": {"node": "web-2"}}
     await register(server, {"ID": "web", "Name": "web", "Address": "10.0.0.3", "Port": 1}, **other)
 
-    entries = (await server.ask("/v1/health/service/web")).json()
+    entries = (await server.request("/v1/health/service/web")).json()
     assert [each["Service"]["ID"] for each in entries] == ["web", "web", "web"]
     assert {each["Service"]["Address"] for each in entries} == {"10.0.0.1", "10.0.0.2", "10.0.0.3"}
     assert [each["Node"]["Node"] for each in entries] == ["local", "web-1", "web-2"]
@@ -39,8 +39,8 @@ async def test_the_same_id_on_two_nodes_is_two_instances(server: Mounted) -> Non
         "web@web-1",
         "web@web-2",
     }
-    await server.ask("/v1/agent/service/deregister/web", method="PUT", headers=ON)
-    left = (await server.ask("/v1/health/service/web")).json()
+    await server.request("/v1/agent/service/deregister/web", method="PUT", headers=ON)
+    left = (await server.request("/v1/health/service/web")).json()
     assert [each["Node"]["Node"] for each in left] == ["local", "web-2"]
 
 
@@ -50,12 +50,12 @@ async def test_each_node_sees_and_changes_only_its_own(server: Mounted) -> None:
 
     assert await services(server) == {"db"}
     assert await services(server, headers=ON) == {"web"}
-    assert (await server.ask("/v1/agent/checks")).json() == {}
-    assert set((await server.ask("/v1/agent/checks", headers=ON)).json()) == {"service:web"}
-    await server.ask("/v1/agent/service/deregister/web", 404, method="PUT")
-    await server.ask("/v1/agent/check/pass/service:web", 404, method="PUT")
-    await server.ask("/v1/agent/check/pass/service:web", method="PUT", headers=ON)
-    self_ = (await server.ask("/v1/agent/self", headers=ON)).json()
+    assert (await server.request("/v1/agent/checks")).json() == {}
+    assert set((await server.request("/v1/agent/checks", headers=ON)).json()) == {"service:web"}
+    await server.request("/v1/agent/service/deregister/web", 404, method="PUT")
+    await server.request("/v1/agent/check/pass/service:web", 404, method="PUT")
+    await server.request("/v1/agent/check/pass/service:web", method="PUT", headers=ON)
+    self_ = (await server.request("/v1/agent/self", headers=ON)).json()
     assert self_["Config"]["NodeName"] == "web-1"
 
 
@@ -69,25 +69,25 @@ async def test_an_id_that_moves_to_another_name_leaves_the_old_one(server: Mount
 
 async def test_a_node_is_known_while_it_has_services(server: Mounted) -> None:
     await register(server, {"Name": "web"}, headers=ON)
-    nodes = (await server.ask("/v1/catalog/nodes")).json()
+    nodes = (await server.request("/v1/catalog/nodes")).json()
     assert {each["Node"]: each["Address"] for each in nodes} == {
         "local": "127.0.0.1",
         "web-1": "127.0.0.1",
     }
 
-    await server.ask("/v1/agent/service/deregister/web", method="PUT", headers=ON)
+    await server.request("/v1/agent/service/deregister/web", method="PUT", headers=ON)
 
-    nodes = (await server.ask("/v1/catalog/nodes")).json()
+    nodes = (await server.request("/v1/catalog/nodes")).json()
     assert [each["Node"] for each in nodes] == ["local"]
 
 
 async def test_a_node_with_a_check_and_no_service_is_known(server: Mounted) -> None:
     check = {"Name": "disk", "TTL": "1h", "Status": "passing"}
-    await server.ask("/v1/agent/check/register", method="PUT", json=check, headers=ON)
+    await server.request("/v1/agent/check/register", method="PUT", json=check, headers=ON)
 
-    nodes = (await server.ask("/v1/catalog/nodes")).json()
+    nodes = (await server.request("/v1/catalog/nodes")).json()
     assert [each["Node"] for each in nodes] == ["local", "web-1"]
-    checks = (await server.ask("/v1/health/node/web-1")).json()
+    checks = (await server.request("/v1/health/node/web-1")).json()
     assert [each["CheckID"] for each in checks] == ["disk", "serfHealth"]
 
 
@@ -97,8 +97,8 @@ async def test_ids_that_waypost_has_not_are_found_again(server: Mounted) -> None
     assert await services(server) == {"_nomad-task-1", "a/b c", "é", "x" * 200}
 
     for path in ("_nomad-task-1", "a%2Fb%20c", "%C3%A9", "x" * 200):
-        await server.ask(f"/v1/agent/service/{path}")
-        await server.ask(f"/v1/agent/service/deregister/{path}", method="PUT")
+        await server.request(f"/v1/agent/service/{path}")
+        await server.request(f"/v1/agent/service/deregister/{path}", method="PUT")
 
     assert await services(server) == set()
 
@@ -107,9 +107,9 @@ async def test_an_address_that_is_the_nodes_comes_back_if_it_was_given(server: M
     await register(server, {"Name": "a", "Address": "127.0.0.1", "Port": 1})
     await register(server, {"Name": "b", "Port": 1})
 
-    shown = (await server.ask("/v1/agent/services")).json()
+    shown = (await server.request("/v1/agent/services")).json()
     assert (shown["a"]["Address"], shown["b"]["Address"]) == ("127.0.0.1", "")
-    (flat,) = (await server.ask("/v1/catalog/service/b")).json()
+    (flat,) = (await server.request("/v1/catalog/service/b")).json()
     assert (flat["Address"], flat["ServiceAddress"]) == ("127.0.0.1", "")
 
 

@@ -32,11 +32,11 @@ WEB = {
 
 
 async def put(server: Mounted, path: str, body: Any = None, status: int = 200) -> Any:
-    return await server.ask(path, status, method="PUT", json=body)
+    return await server.request(path, status, method="PUT", json=body)
 
 
 async def read(server: Mounted, path: str) -> Any:
-    response = await server.ask(path)
+    response = await server.request(path)
     assert {name for name in response.headers if name.startswith("x-consul")} == READ_HEADERS
     assert int(response.headers["x-consul-index"]) >= 1
     assert response.headers["x-consul-knownleader"] == "true"
@@ -132,7 +132,7 @@ async def test_agent_services_has_exactly_these_fields_and_no_consul(server: Mou
     response = await put(server, "/v1/agent/service/register", WEB)
 
     assert response.content == b""
-    response = await server.ask("/v1/agent/services")
+    response = await server.request("/v1/agent/services")
     assert response.json() == {"web-1": {**WEB_SHOWN, "Datacenter": "dc1"}}
     assert "x-consul-index" not in response.headers
 
@@ -140,7 +140,7 @@ async def test_agent_services_has_exactly_these_fields_and_no_consul(server: Mou
 async def test_a_service_needs_no_more_than_a_name(server: Mounted) -> None:
     await put(server, "/v1/agent/service/register", {"name": "foo"})
 
-    assert (await server.ask("/v1/agent/services")).json() == {
+    assert (await server.request("/v1/agent/services")).json() == {
         "foo": {
             "ID": "foo",
             "Service": "foo",
@@ -230,7 +230,7 @@ async def test_catalog_services_nodes_and_datacenters(server: Mounted) -> None:
     assert await read(server, "/v1/catalog/services") == {"Web": ["B", "a", "c"], "consul": []}
     (node,) = await read(server, "/v1/catalog/nodes")
     assert without(node, "ID") == node_of(server)
-    response = await server.ask("/v1/catalog/datacenters")
+    response = await server.request("/v1/catalog/datacenters")
     assert response.json() == ["dc1"]
     assert "x-consul-index" not in response.headers
 
@@ -284,12 +284,12 @@ async def test_agent_checks_are_those_of_the_services_and_the_node(server: Mount
     await put(server, "/v1/agent/service/register", WEB)
     await put(server, "/v1/agent/check/register", {"Name": "disk", "TTL": "1m", "Notes": "space"})
 
-    checks = (await server.ask("/v1/agent/checks")).json()
+    checks = (await server.request("/v1/agent/checks")).json()
 
     assert set(checks) == {"disk", "service:web-1"}
     assert (checks["disk"]["Status"], checks["disk"]["ServiceID"]) == ("critical", "")
     assert without(checks["service:web-1"], *INDEXES) == without(web_check(server), *INDEXES)
-    few = await server.ask('/v1/agent/checks?filter=ServiceID == "web-1"')
+    few = await server.request('/v1/agent/checks?filter=ServiceID == "web-1"')
     assert set(few.json()) == {"service:web-1"}
 
 
@@ -297,7 +297,7 @@ async def test_what_a_ttl_check_is_told_is_its_status_and_output(server: Mounted
     await put(server, "/v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10s"}})
 
     async def now() -> tuple[str, str]:
-        check = (await server.ask("/v1/agent/checks")).json()["service:web"]
+        check = (await server.request("/v1/agent/checks")).json()["service:web"]
         return check["Status"], check["Output"]
 
     assert await now() == ("critical", "")
@@ -317,7 +317,7 @@ async def test_several_checks_are_numbered(server: Mounted) -> None:
     checks = [{"TTL": "10s"}, {"TCP": "127.0.0.1:1", "Interval": "10s"}, {"TTL": "5s", "Name": "x"}]
     await put(server, "/v1/agent/service/register", {"Name": "web", "Checks": checks})
 
-    shown = (await server.ask("/v1/agent/checks")).json()
+    shown = (await server.request("/v1/agent/checks")).json()
 
     assert sorted(shown) == ["service:web:1", "service:web:2", "service:web:3"]
     assert shown["service:web:2"]["Type"] == "tcp"
@@ -326,22 +326,22 @@ async def test_several_checks_are_numbered(server: Mounted) -> None:
     assert shown["service:web:3"]["Name"] == "x"
     again = {"Name": "web", "Check": {"CheckID": "only", "TTL": "10s"}}
     await put(server, "/v1/agent/service/register?replace-existing-checks", again)
-    assert set((await server.ask("/v1/agent/checks")).json()) == {"only"}
+    assert set((await server.request("/v1/agent/checks")).json()) == {"only"}
 
 
 async def test_maintenance_of_a_service_and_of_the_node(server: Mounted) -> None:
     await put(server, "/v1/agent/service/register", WEB)
 
     await put(server, "/v1/agent/service/maintenance/web-1?enable=true&reason=rest")
-    check = (await server.ask("/v1/agent/checks")).json()["_service_maintenance:web-1"]
+    check = (await server.request("/v1/agent/checks")).json()["_service_maintenance:web-1"]
     assert (check["Status"], check["Notes"]) == ("critical", "rest")
     assert check["Name"] == "Service Maintenance Mode"
     assert await read(server, "/v1/health/service/web?passing") == []
-    await server.ask("/v1/agent/health/service/id/web-1", 503)
+    await server.request("/v1/agent/health/service/id/web-1", 503)
     await put(server, "/v1/agent/service/maintenance/web-1?enable=false")
     assert len(await read(server, "/v1/health/service/web?passing")) == 1
     await put(server, "/v1/agent/maintenance?enable=true")
-    assert "_node_maintenance" in (await server.ask("/v1/agent/checks")).json()
+    assert "_node_maintenance" in (await server.request("/v1/agent/checks")).json()
     assert await read(server, "/v1/health/service/web?passing") == []
     await put(server, "/v1/agent/maintenance?enable=false")
     await put(server, "/v1/agent/maintenance?enable=false")
@@ -352,32 +352,32 @@ async def test_agent_health_is_a_status_a_word_and_json(server: Mounted) -> None
     await put(server, "/v1/agent/service/register", WEB)
     path = "/v1/agent/health/service/id/web-1"
 
-    response = await server.ask(path)
+    response = await server.request(path)
     assert response.headers["x-consul-reason"] == "passing"
     assert set(response.json()) == {"AggregatedStatus", "Service", "Checks"}
     assert response.json()["AggregatedStatus"] == "passing"
     await put(server, "/v1/agent/check/warn/service:web-1")
-    assert (await server.ask(f"{path}?format=text", 429)).text == "warning"
+    assert (await server.request(f"{path}?format=text", 429)).text == "warning"
     await put(server, "/v1/agent/check/fail/service:web-1")
-    response = await server.ask(path, 503, headers={"accept": "text/plain"})
+    response = await server.request(path, 503, headers={"accept": "text/plain"})
     assert response.text == "critical"
-    named = await server.ask("/v1/agent/health/service/name/web", 503)
+    named = await server.request("/v1/agent/health/service/name/web", 503)
     assert [each["Service"]["ID"] for each in named.json()] == ["web-1"]
-    await server.ask("/v1/agent/health/service/id/nothing", 404)
-    await server.ask("/v1/agent/health/service/name/nothing", 404)
+    await server.request("/v1/agent/health/service/id/nothing", 404)
+    await server.request("/v1/agent/health/service/name/nothing", 404)
 
 
 async def test_agent_self_tells_the_datacenter_the_node_and_a_version(server: Mounted) -> None:
-    shown = (await server.ask("/v1/agent/self")).json()
+    shown = (await server.request("/v1/agent/self")).json()
 
     assert set(shown) == {"Config", "DebugConfig", "Coord", "Member", "Stats", "Meta", "xDS"}
     assert shown["Config"]["Datacenter"] == shown["Config"]["PrimaryDatacenter"] == "dc1"
     assert shown["Config"]["NodeName"] == server.registry.unfiltered.name
     assert [int(part) for part in shown["Config"]["Version"].split(".")] >= [1, 16]
-    leader = (await server.ask("/v1/status/leader")).json()
+    leader = (await server.request("/v1/status/leader")).json()
     assert shown["Stats"]["consul"]["leader_addr"] == leader
     assert len(shown["Coord"]["Vec"]) == 8
-    assert (await server.ask("/v1/agent/members")).json() == [shown["Member"]]
+    assert (await server.request("/v1/agent/members")).json() == [shown["Member"]]
 
 
 async def test_catalog_register_takes_a_node_a_service_and_checks(server: Mounted) -> None:
@@ -409,7 +409,7 @@ async def test_catalog_register_takes_a_node_a_service_and_checks(server: Mounte
     assert entry["Service"]["ID"] == "redis1"
     assert entry["Service"]["Address"] == ""
     assert [each["CheckID"] for each in entry["Checks"]] == ["serfHealth", "service:redis1"]
-    assert (await server.ask("/v1/agent/services")).json() == {}
+    assert (await server.request("/v1/agent/services")).json() == {}
     assert len(await read(server, "/v1/health/service/redis?node-meta=somekey:somevalue")) == 1
     assert await read(server, "/v1/health/service/redis?node-meta=somekey:other") == []
     few = await read(server, "/v1/catalog/services?node-meta=somekey:somevalue")
@@ -468,7 +468,7 @@ async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(server: Mounted
     await server.registry.drain("web", record.instance.id, 0)
 
     assert await read(server, "/v1/health/service/web?passing") == []
-    response = await server.ask("/v1/agent/health/service/id/web-1?format=text", 503)
+    response = await server.request("/v1/agent/health/service/id/web-1?format=text", 503)
     assert response.text == "maintenance"
     await put(server, "/v1/agent/service/maintenance/web-1?enable=false")
     assert len(await read(server, "/v1/health/service/web?passing")) == 1

@@ -8,7 +8,7 @@ INDEXES = ("CreateIndex", "ModifyIndex")
 
 
 async def put(server: Mounted, path: str, body: object, status: int = 200) -> str:
-    return (await server.ask(path, status, method="PUT", json=body)).text
+    return (await server.request(path, status, method="PUT", json=body)).text
 
 
 def told(shown: dict[str, object]) -> dict[str, object]:
@@ -21,7 +21,7 @@ async def test_a_catalog_can_be_copied_from_what_health_service_shows(server: Mo
     ports = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "admin", "Port": 81}]
     books = {"Name": "books", "Ports": ports, "Address": "10.0.0.1", "Check": check}
     await put(server, REGISTER, books)
-    (entry,) = (await server.ask("/v1/health/service/books")).json()
+    (entry,) = (await server.request("/v1/health/service/books")).json()
     assert "Proxy" in entry["Service"]
     assert "Connect" in entry["Service"]
 
@@ -36,7 +36,8 @@ async def test_a_catalog_can_be_copied_from_what_health_service_shows(server: Mo
     await put(server, "/v1/txn", checks)
 
     found = {
-        each["Node"]["Node"]: each for each in (await server.ask("/v1/health/service/books")).json()
+        each["Node"]["Node"]: each
+        for each in (await server.request("/v1/health/service/books")).json()
     }
     for name in ("m5", "m6"):
         assert told(found[name]["Service"]) == told(entry["Service"])
@@ -52,7 +53,7 @@ async def test_what_to_look_at_is_kept_for_whoever_does(server: Mounted) -> None
     machine = {"Node": "m1", "Address": "10.0.0.1", "NodeMeta": {"external-probe": "true"}}
     await put(server, "/v1/catalog/register", {**machine, "Checks": [check]})
 
-    page, _ = (await server.ask("/v1/health/node/m1")).json()
+    page, _ = (await server.request("/v1/health/node/m1")).json()
     assert (page["CheckID"], page["Type"]) == ("page", "http")
     spans = {"Interval": "1m30s", "Timeout": "1s"}
     assert page["Definition"] == {"HTTP": "http://10.0.0.1/", "Header": headers, **spans}
@@ -78,13 +79,13 @@ async def test_named_ports_are_kept_and_the_default_is_the_service_s(server: Mou
     ]
     await put(server, REGISTER, {"Name": "web", "Address": "10.0.0.1", "Ports": ports})
 
-    (entry,) = (await server.ask("/v1/health/service/web")).json()
+    (entry,) = (await server.request("/v1/health/service/web")).json()
     assert (entry["Service"]["Port"], entry["Service"]["Ports"]) == (8080, ports)
-    (instance,) = (await server.ask("/api/v1/services/web")).json()["instances"]
+    (instance,) = (await server.request("/api/v1/services/web")).json()["instances"]
     assert (instance["port"], instance["ports"]) == (8080, {"metrics": 9100, "http": 8080})
-    (flat,) = (await server.ask("/v1/catalog/service/web")).json()
+    (flat,) = (await server.request("/v1/catalog/service/web")).json()
     assert (flat["ServicePort"], flat["ServicePorts"]) == (8080, ports)
-    (target,) = (await server.ask("/prometheus/sd?service=web")).json()
+    (target,) = (await server.request("/prometheus/sd?service=web")).json()
     assert target["targets"] == ["10.0.0.1:9100"]
 
 
@@ -100,7 +101,7 @@ async def test_names_and_texts_are_as_long_and_as_many_as_a_request(server: Moun
     body = {"Name": "w" * 2_000, "Ports": ports, "Checks": [{"TTL": "1h"}, page]}
     await put(server, f"{REGISTER}?node={'m' * 250}", body)
 
-    (entry,) = (await server.ask(f"/v1/health/service/{'w' * 2_000}")).json()
+    (entry,) = (await server.request(f"/v1/health/service/{'w' * 2_000}")).json()
     assert entry["Service"]["Ports"] == ports
     assert {check["Name"] for check in entry["Checks"][1:]} == {f"Service '{'w' * 2_000}' check"}
 
@@ -125,16 +126,16 @@ async def test_a_locality_s_zone_is_the_instance_s(server: Mounted) -> None:
     locality = {"Region": "eu-west-1", "Zone": "eu-west-1a"}
     await put(server, REGISTER, {"Name": "web", "Port": 80, "Locality": locality})
 
-    (instance,) = (await server.ask("/api/v1/services/web?zone=eu-west-1a")).json()["instances"]
+    (instance,) = (await server.request("/api/v1/services/web?zone=eu-west-1a")).json()["instances"]
     assert instance["zone"] == "eu-west-1a"
-    (flat,) = (await server.ask("/v1/catalog/service/web")).json()
+    (flat,) = (await server.request("/v1/catalog/service/web")).json()
     assert flat["ServiceLocality"] == locality
 
 
 async def test_a_socket_s_path_is_kept(server: Mounted) -> None:
     await put(server, REGISTER, {"Name": "sock", "SocketPath": "/run/x.sock"})
 
-    (flat,) = (await server.ask("/v1/catalog/service/sock")).json()
+    (flat,) = (await server.request("/v1/catalog/service/sock")).json()
     assert (flat["ServiceSocketPath"], flat["ServicePort"]) == ("/run/x.sock", 0)
 
 
@@ -153,7 +154,7 @@ async def test_a_socket_s_path_is_kept(server: Mounted) -> None:
     ],
 )
 async def test_a_list_of_what_there_is_none_of_is_empty(server: Mounted, path: str) -> None:
-    response = await server.ask(f"/v1/{path}")
+    response = await server.request(f"/v1/{path}")
 
     assert response.json() == []
     assert int(response.headers["x-consul-index"]) > 0
@@ -164,28 +165,28 @@ async def test_namespaces_and_partitions_are_refused_as_consul_does(
     server: Mounted, path: str
 ) -> None:
     for name, feature in (("ns", "Namespaces"), ("partition", "Partitions")):
-        response = await server.ask(f"/v1/{path}?{name}=default", 400)
+        response = await server.request(f"/v1/{path}?{name}=default", 400)
         assert response.text == (
             f'Invalid query parameter: "{name}" - {feature} are a Consul Enterprise feature'
         )
 
 
 async def test_what_the_agent_does_not_have_is_critical_in_json(server: Mounted) -> None:
-    by_id = await server.ask("/v1/agent/health/service/id/nobody", 404)
+    by_id = await server.request("/v1/agent/health/service/id/nobody", 404)
     assert by_id.json() == {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-    assert (await server.ask("/v1/agent/health/service/name/nobody", 404)).json() == []
+    assert (await server.request("/v1/agent/health/service/name/nobody", 404)).json() == []
 
 
 async def test_the_datacenter_has_the_name_that_it_was_given() -> None:
     async with mounted(datacenter="eu1") as server:
         await put(server, REGISTER, {"Name": "web", "Port": 80})
 
-        assert (await server.ask("/v1/catalog/datacenters")).json() == ["eu1"]
-        (entry,) = (await server.ask("/v1/health/service/web?dc=eu1")).json()
+        assert (await server.request("/v1/catalog/datacenters")).json() == ["eu1"]
+        (entry,) = (await server.request("/v1/health/service/web?dc=eu1")).json()
         assert entry["Node"]["Datacenter"] == "eu1"
-        config = (await server.ask("/v1/agent/self")).json()["Config"]
+        config = (await server.request("/v1/agent/self")).json()["Config"]
         assert config["Datacenter"] == "eu1"
-        await server.ask("/v1/health/service/web?dc=dc1", 500)
+        await server.request("/v1/health/service/web?dc=dc1", 500)
         await put(
             server,
             "/v1/catalog/register",

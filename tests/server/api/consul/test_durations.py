@@ -66,9 +66,9 @@ def test_a_wait_has_a_default_and_a_limit(query: str, seconds: float) -> None:
 
 
 def test_datacenter_goes_before_dc() -> None:
-    asked = ConsulQuery(b"dc=a&datacenter=b", {})
+    request = ConsulQuery(b"dc=a&datacenter=b", {})
 
-    assert asked.datacenter == "b"
+    assert request.datacenter == "b"
 
 
 @pytest.mark.parametrize(
@@ -78,21 +78,21 @@ async def test_every_field_takes_every_form(server: Mounted, given: str | float)
     probed = {"CheckID": "probed", "TCP": "127.0.0.1:1", "Interval": given, "Timeout": given}
     told = {"CheckID": "told", "TTL": given, "DeregisterCriticalServiceAfter": given}
     body = {"Name": "web", "Port": 80, "Checks": [probed, told]}
-    await server.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.request("/v1/agent/service/register", method="PUT", json=body)
     session = {"LockDelay": given, "TTL": given if isinstance(given, str) else f"{given:.0f}ns"}
-    await server.ask("/v1/session/create", method="PUT", json=session)
+    await server.request("/v1/session/create", method="PUT", json=session)
 
-    checks = (await server.ask("/v1/agent/checks")).json()
+    checks = (await server.request("/v1/agent/checks")).json()
     assert (checks["probed"]["Interval"], checks["probed"]["Timeout"]) == ("1m0s", "1m0s")
     spans = {"TTL": "1m0s", "DeregisterCriticalServiceAfter": "1m0s"}
     assert checks["told"]["Definition"] == spans
-    (opened,) = (await server.ask("/v1/session/list")).json()
+    (opened,) = (await server.request("/v1/session/list")).json()
     assert (opened["LockDelay"], opened["TTL"]) == (60 * 10**9, "1m0s")
 
 
 async def test_a_check_of_no_time_is_none(server: Mounted) -> None:
     nothing = [{"TTL": "0s"}, {"TTL": 0}, {"Interval": "0s", "Timeout": "0s"}, {}]
     body = {"Name": "web", "Port": 80, "Checks": nothing}
-    await server.ask("/v1/agent/service/register", method="PUT", json=body)
+    await server.request("/v1/agent/service/register", method="PUT", json=body)
 
-    assert (await server.ask("/v1/agent/checks")).json() == {}
+    assert (await server.request("/v1/agent/checks")).json() == {}

@@ -54,7 +54,7 @@ CHECK = "/v1/agent/check/register"
 async def test_a_wrong_write(
     server: Mounted, path: str, body: Any, status: int, words: str
 ) -> None:
-    response = await server.ask(path, status, method="PUT", json=body)
+    response = await server.request(path, status, method="PUT", json=body)
 
     assert words in response.text
     assert response.headers["content-type"].startswith("text/plain")
@@ -78,22 +78,22 @@ async def test_a_wrong_write(
     ],
 )
 async def test_a_wrong_read(server: Mounted, query: str, status: int, words: str) -> None:
-    assert words in (await server.ask(f"/v1/health/service/web?{query}", status)).text
+    assert words in (await server.request(f"/v1/health/service/web?{query}", status)).text
 
 
 async def test_a_wrong_cache_control_is_refused_and_a_right_one_read(server: Mounted) -> None:
     path = "/v1/health/service/web?cached"
 
-    await server.ask(path, 400, headers={"cache-control": "max-age=old"})
-    response = await server.ask(path, headers={"cache-control": "max-age=5, must-revalidate"})
+    await server.request(path, 400, headers={"cache-control": "max-age=old"})
+    response = await server.request(path, headers={"cache-control": "max-age=5, must-revalidate"})
     assert (response.headers["x-cache"], response.headers["age"]) == ("HIT", "0")
 
 
 async def test_a_check_that_is_not_told_cannot_be_told(server: Mounted) -> None:
     check = {"Name": "x", "TCP": "127.0.0.1:1", "Interval": "1h"}
-    await server.ask(CHECK, method="PUT", json=check)
+    await server.request(CHECK, method="PUT", json=check)
 
-    response = await server.ask("/v1/agent/check/pass/x", 500, method="PUT")
+    response = await server.request("/v1/agent/check/pass/x", 500, method="PUT")
 
     assert response.text == 'CheckID "x" does not have associated TTL'
 
@@ -104,13 +104,13 @@ async def test_a_token_is_taken_wherever_it_is_given(server: Mounted) -> None:
         {"headers": {"authorization": "Bearer t"}},
         {"params": {"token": "t"}},
     ):
-        await server.ask("/v1/catalog/services", **options)
+        await server.request("/v1/catalog/services", **options)
 
 
 async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:
     headers = {"origin": "http://evil.example"}
 
-    await server.ask(REGISTER, 403, method="PUT", json={"Name": "x"}, headers=headers)
+    await server.request(REGISTER, 403, method="PUT", json={"Name": "x"}, headers=headers)
 
 
 async def test_names_are_read_in_any_case_and_unknown_ones_are_ignored(server: Mounted) -> None:
@@ -123,11 +123,11 @@ async def test_names_are_read_in_any_case_and_unknown_ones_are_ignored(server: M
         "meta": {"Some_Key": "v"},
         "check": {"ttl": 10_000_000_000, "deregister_critical_service_after": "1m30s"},
     }
-    await server.ask(REGISTER, method="PUT", json=body)
+    await server.request(REGISTER, method="PUT", json=body)
 
-    shown = (await server.ask("/v1/agent/services")).json()["web"]
+    shown = (await server.request("/v1/agent/services")).json()["web"]
     assert shown["EnableTagOverride"] is True
     assert shown["TaggedAddresses"] == {"Lan": {"Address": "10.0.0.9", "Port": 9}}
     assert shown["Meta"] == {"Some_Key": "v"}
-    check = (await server.ask("/v1/agent/checks")).json()["service:web"]
+    check = (await server.request("/v1/agent/checks")).json()["service:web"]
     assert check["Definition"] == {"TTL": "10s", "DeregisterCriticalServiceAfter": "1m30s"}

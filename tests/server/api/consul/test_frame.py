@@ -4,34 +4,36 @@ from tests.server.api.mounted import Mounted, mounted
 
 
 async def test_status_names_the_leader_as_a_json_string(server: Mounted) -> None:
-    response = await server.ask("/v1/status/leader")
+    response = await server.request("/v1/status/leader")
 
     assert response.json() == server.server.native_address
     assert response.headers["content-type"] == "application/json"
     assert "x-consul-index" not in response.headers
-    assert (await server.ask("/v1/status/peers")).json() == [server.server.native_address]
+    assert (await server.request("/v1/status/peers")).json() == [server.server.native_address]
 
 
 async def test_an_unknown_path_is_404_in_plain_text(server: Mounted) -> None:
-    response = await server.ask("/v1/nothing", 404)
+    response = await server.request("/v1/nothing", 404)
 
     assert response.text == "Invalid URL path: /v1/nothing"
     assert response.headers["content-type"].startswith("text/plain")
 
 
 async def test_what_is_not_supported_says_why(server: Mounted) -> None:
-    assert (await server.ask("/v1/acl/tokens", 401)).text == "ACL support disabled"
-    assert (await server.ask("/v1/agent/token/x", 401, method="PUT")).text == "ACL support disabled"
-    assert "no service mesh" in (await server.ask("/v1/connect/ca/roots", 404)).text
-    assert "prepared queries" in (await server.ask("/v1/query", 404, method="POST")).text
-    assert "SIGTERM" in (await server.ask("/v1/agent/leave", 404, method="PUT")).text
+    assert (await server.request("/v1/acl/tokens", 401)).text == "ACL support disabled"
+    assert (
+        await server.request("/v1/agent/token/x", 401, method="PUT")
+    ).text == "ACL support disabled"
+    assert "no service mesh" in (await server.request("/v1/connect/ca/roots", 404)).text
+    assert "prepared queries" in (await server.request("/v1/query", 404, method="POST")).text
+    assert "SIGTERM" in (await server.request("/v1/agent/leave", 404, method="PUT")).text
 
 
 async def test_a_wrong_method_is_405_and_names_the_right_ones(server: Mounted) -> None:
-    response = await server.ask("/v1/status/leader", 405, method="DELETE")
+    response = await server.request("/v1/status/leader", 405, method="DELETE")
 
     assert response.headers["allow"] == "OPTIONS,GET"
-    options = await server.ask("/v1/status/leader", 200, method="OPTIONS")
+    options = await server.request("/v1/status/leader", 200, method="OPTIONS")
     assert options.headers["allow"] == "OPTIONS,GET"
     assert options.content == b""
 
@@ -45,16 +47,16 @@ async def test_a_path_with_empty_parts_leads_to_the_one_without(server: Mounted)
     ):
         for method in ("GET", "PUT"):
             url = f"http://{server.server.http_address}{path}"
-            response = await server.ask(url, 301, method=method)
+            response = await server.request(url, 301, method=method)
             assert response.headers["location"] == location
-    assert (await server.ask("/v1/kv/?keys")).json() == []
+    assert (await server.request("/v1/kv/?keys")).json() == []
 
 
 async def test_pretty_is_indented(server: Mounted) -> None:
-    assert (await server.ask("/v1/status/peers?pretty")).text.startswith("[\n    ")
+    assert (await server.request("/v1/status/peers?pretty")).text.startswith("[\n    ")
 
 
 async def test_a_api_that_is_left_out_is_not_there() -> None:
     async with mounted(without={"consul"}) as server:
-        response = await server.ask("/v1/status/leader", 404)
+        response = await server.request("/v1/status/leader", 404)
         assert response.headers["content-type"] == "application/problem+json"

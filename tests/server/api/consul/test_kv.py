@@ -9,13 +9,13 @@ from tests.server.api.mounted import Mounted
 
 
 async def put(server: Mounted, path: str, value: bytes = b"v", **params: str) -> bool:
-    response = await server.ask(f"/v1/kv/{path}", method="PUT", content=value, params=params)
+    response = await server.request(f"/v1/kv/{path}", method="PUT", content=value, params=params)
     assert response.headers["content-type"] == "application/json"
     return bool(response.json())
 
 
 async def session(server: Mounted, **fields: object) -> str:
-    response = await server.ask("/v1/session/create", method="PUT", json=fields)
+    response = await server.request("/v1/session/create", method="PUT", json=fields)
     return str(response.json()["ID"])
 
 
@@ -26,7 +26,7 @@ def index_of(response: object) -> int:
 async def test_a_key_is_shown_with_every_field(server: Mounted) -> None:
     assert await put(server, "a/b", b"value", flags=str(2**64 - 1))
 
-    response = await server.ask("/v1/kv/a/b")
+    response = await server.request("/v1/kv/a/b")
 
     (entry,) = response.json()
     assert entry == {
@@ -45,26 +45,30 @@ async def test_a_key_is_shown_with_every_field(server: Mounted) -> None:
 async def test_an_empty_value_is_null(server: Mounted) -> None:
     await put(server, "empty", b"")
 
-    assert (await server.ask("/v1/kv/empty")).json()[0]["Value"] is None
-    assert (await server.ask("/v1/kv/empty?raw")).content == b""
+    assert (await server.request("/v1/kv/empty")).json()[0]["Value"] is None
+    assert (await server.request("/v1/kv/empty?raw")).content == b""
 
 
 async def test_a_missing_key_is_404_with_nothing_but_its_index(server: Mounted) -> None:
     for path in ("none", "none?raw", "none?recurse", "none?keys", "?recurse"):
-        response = await server.ask(f"/v1/kv/{path}", 404)
+        response = await server.request(f"/v1/kv/{path}", 404)
         assert response.content == b""
         assert index_of(response) == 1
 
     await put(server, "other")
     await put(server, "another")
-    assert index_of(await server.ask("/v1/kv/none", 404)) == server.registry.unfiltered.revision > 1
-    assert (await server.ask("/v1/kv/", 400)).text == "Missing key name"
+    assert (
+        index_of(await server.request("/v1/kv/none", 404))
+        == server.registry.unfiltered.revision
+        > 1
+    )
+    assert (await server.request("/v1/kv/", 400)).text == "Missing key name"
 
 
 async def test_raw_is_the_bytes_and_no_browser_runs_them(server: Mounted) -> None:
     await put(server, "page", b"<script>\x00\xff")
 
-    response = await server.ask("/v1/kv/page?raw")
+    response = await server.request("/v1/kv/page?raw")
 
     assert response.content == b"<script>\x00\xff"
     assert response.headers["content-type"] == "text/plain"
@@ -82,27 +86,27 @@ async def test_keys_may_be_any_text(server: Mounted) -> None:
         ("100%25", "100%"),
     ):
         assert await put(server, path)
-        assert (await server.ask(f"/v1/kv/{path}")).json()[0]["Key"] == key
+        assert (await server.request(f"/v1/kv/{path}")).json()[0]["Key"] == key
 
 
 async def test_recurse_lists_all_under_a_prefix_by_key(server: Mounted) -> None:
     for key in ("app/b", "app/a", "apple", "app", "other", "app/a/x"):
         await put(server, key)
 
-    listed = (await server.ask("/v1/kv/app?recurse")).json()
+    listed = (await server.request("/v1/kv/app?recurse")).json()
     assert [entry["Key"] for entry in listed] == ["app", "app/a", "app/a/x", "app/b", "apple"]
-    listed = (await server.ask("/v1/kv/app/?recurse=")).json()
+    listed = (await server.request("/v1/kv/app/?recurse=")).json()
     assert [entry["Key"] for entry in listed] == ["app/a", "app/a/x", "app/b"]
-    assert len((await server.ask("/v1/kv/?recurse")).json()) == 6
+    assert len((await server.request("/v1/kv/?recurse")).json()) == 6
 
 
 async def test_keys_are_names_up_to_the_separator(server: Mounted) -> None:
-    assert (await server.ask("/v1/kv/?keys")).json() == []
+    assert (await server.request("/v1/kv/?keys")).json() == []
     for key in ("web/a", "web/b/1", "web/b/2", "web/bc", "x"):
         await put(server, key)
 
     async def names(path: str) -> object:
-        return (await server.ask(f"/v1/kv/{path}")).json()
+        return (await server.request(f"/v1/kv/{path}")).json()
 
     assert await names("web/?keys") == ["web/a", "web/b/1", "web/b/2", "web/bc"]
     assert await names("web/?keys&separator=/") == ["web/a", "web/b/", "web/bc"]
@@ -114,48 +118,48 @@ async def test_cas_sets_what_it_says_and_nothing_else(server: Mounted) -> None:
     assert not await put(server, "k", cas="7")
     assert await put(server, "k", b"1", cas="0")
     assert not await put(server, "k", b"2", cas="0")
-    modified = (await server.ask("/v1/kv/k")).json()[0]["ModifyIndex"]
+    modified = (await server.request("/v1/kv/k")).json()[0]["ModifyIndex"]
     assert not await put(server, "k", b"2", cas=str(modified + 1))
     assert await put(server, "k", b"2", cas=str(modified))
 
-    stale = await server.ask(f"/v1/kv/k?cas={modified}", method="DELETE")
+    stale = await server.request(f"/v1/kv/k?cas={modified}", method="DELETE")
     assert stale.json() is False
-    modified = (await server.ask("/v1/kv/k")).json()[0]["ModifyIndex"]
-    assert (await server.ask(f"/v1/kv/k?cas={modified}", method="DELETE")).json() is True
-    assert (await server.ask("/v1/kv/k?cas=3", method="DELETE")).json() is True  # it is gone
-    await server.ask("/v1/kv/k", 404)
+    modified = (await server.request("/v1/kv/k")).json()[0]["ModifyIndex"]
+    assert (await server.request(f"/v1/kv/k?cas={modified}", method="DELETE")).json() is True
+    assert (await server.request("/v1/kv/k?cas=3", method="DELETE")).json() is True  # it is gone
+    await server.request("/v1/kv/k", 404)
 
 
 async def test_delete_answers_true_and_takes_a_tree_with_recurse(server: Mounted) -> None:
     for key in ("a/1", "a/2", "ab", "b"):
         await put(server, key)
 
-    assert (await server.ask("/v1/kv/none", method="DELETE")).json() is True
-    assert (await server.ask("/v1/kv/a/1", method="DELETE")).json() is True
-    assert (await server.ask("/v1/kv/a?recurse", method="DELETE")).json() is True
-    assert (await server.ask("/v1/kv/?keys")).json() == ["b"]
-    assert (await server.ask("/v1/kv/", 400, method="DELETE")).text == "Missing key name"
-    assert (await server.ask("/v1/kv/?recurse", method="DELETE")).json() is True
-    assert (await server.ask("/v1/kv/?keys")).json() == []
+    assert (await server.request("/v1/kv/none", method="DELETE")).json() is True
+    assert (await server.request("/v1/kv/a/1", method="DELETE")).json() is True
+    assert (await server.request("/v1/kv/a?recurse", method="DELETE")).json() is True
+    assert (await server.request("/v1/kv/?keys")).json() == ["b"]
+    assert (await server.request("/v1/kv/", 400, method="DELETE")).text == "Missing key name"
+    assert (await server.request("/v1/kv/?recurse", method="DELETE")).json() is True
+    assert (await server.request("/v1/kv/?keys")).json() == []
 
 
 async def test_what_cannot_be_combined_or_read_is_400(server: Mounted) -> None:
     for path in ("k?cas=0&acquire=x", "k?acquire=x&release=x", "k?cas=1&release=x"):
-        response = await server.ask(f"/v1/kv/{path}", 400, method="PUT")
+        response = await server.request(f"/v1/kv/{path}", 400, method="PUT")
         assert response.text.startswith("Conflicting flags: ")
-    await server.ask("/v1/kv/k?recurse&cas=1", 400, method="DELETE")
+    await server.request("/v1/kv/k?recurse&cas=1", 400, method="DELETE")
     for path in ("k?flags=-1", "k?flags=x", f"k?flags={2**64}", "k?cas="):
-        assert "ParseUint" in (await server.ask(f"/v1/kv/{path}", 400, method="PUT")).text
-    assert (await server.ask("/v1/kv/", 400, method="PUT")).text == "Missing key name"
-    await server.ask("/v1/kv/k", 404)
+        assert "ParseUint" in (await server.request(f"/v1/kv/{path}", 400, method="PUT")).text
+    assert (await server.request("/v1/kv/", 400, method="PUT")).text == "Missing key name"
+    await server.request("/v1/kv/k", 404)
 
 
 async def test_a_value_over_512_kib_is_413(server: Mounted) -> None:
     assert await put(server, "k", bytes(512 * 1024))
 
-    too_large = await server.ask("/v1/kv/k", 413, method="PUT", content=bytes(512 * 1024 + 1))
+    too_large = await server.request("/v1/kv/k", 413, method="PUT", content=bytes(512 * 1024 + 1))
     assert "max size: 524288 bytes" in too_large.text
-    await server.ask("/v1/kv/k", 413, method="PUT", content=bytes(3 << 20))
+    await server.request("/v1/kv/k", 413, method="PUT", content=bytes(3 << 20))
 
 
 async def test_keys_take_no_more_than_they_may(server: Mounted) -> None:
@@ -163,13 +167,13 @@ async def test_keys_take_no_more_than_they_may(server: Mounted) -> None:
     await put(server, "old", bytes(2_000))
     node.settings = replace(node.settings, keys_bytes_max=node.catalog.keys.size + 1_000)
 
-    refused = await server.ask("/v1/kv/k", 500, method="PUT", content=bytes(2_000))
+    refused = await server.request("/v1/kv/k", 500, method="PUT", content=bytes(2_000))
 
     assert "--keys-max" in refused.text
     assert await put(server, "old", bytes(1_999))  # what shrinks always goes through
     body = [{"KV": {"Verb": "set", "Key": f"k{number}", "Value": ""}} for number in range(4)]
-    assert "--keys-max" in (await server.ask("/v1/txn", 500, method="PUT", json=body)).text
-    await server.ask("/v1/kv/old", method="DELETE")
+    assert "--keys-max" in (await server.request("/v1/txn", 500, method="PUT", json=body)).text
+    await server.request("/v1/kv/old", method="DELETE")
     assert await put(server, "k", bytes(2_000))
 
 
@@ -178,18 +182,18 @@ async def test_one_session_holds_a_lock(server: Mounted) -> None:
 
     assert await put(server, "lock", b"one", acquire=one)
     assert not await put(server, "lock", b"two", acquire=two)
-    (entry,) = (await server.ask("/v1/kv/lock")).json()
+    (entry,) = (await server.request("/v1/kv/lock")).json()
     assert (entry["Session"], entry["LockIndex"]) == (one, 1)
     assert not await put(server, "lock", b"", release=two)
     assert await put(server, "lock", b"", release=one)
-    (entry,) = (await server.ask("/v1/kv/lock")).json()
+    (entry,) = (await server.request("/v1/kv/lock")).json()
     assert "Session" not in entry
     assert await put(server, "lock", b"two", acquire=two)
-    assert (await server.ask("/v1/kv/lock")).json()[0]["LockIndex"] == 2
+    assert (await server.request("/v1/kv/lock")).json()[0]["LockIndex"] == 2
 
-    response = await server.ask("/v1/kv/lock?acquire=nobody", 500, method="PUT")
+    response = await server.request("/v1/kv/lock?acquire=nobody", 500, method="PUT")
     assert response.text == 'invalid session "nobody"'
-    await server.ask("/v1/kv/lock?acquire=", 500, method="PUT")
+    await server.request("/v1/kv/lock?acquire=", 500, method="PUT")
 
 
 # Blocking queries
@@ -210,7 +214,7 @@ async def blocked(server: Mounted, path: str, index: int) -> "asyncio.Task[objec
 
 async def test_a_blocking_query_wakes_for_its_own_key_alone(server: Mounted) -> None:
     await put(server, "a", b"1")
-    index = index_of(await server.ask("/v1/kv/a"))
+    index = index_of(await server.request("/v1/kv/a"))
     waiting = await blocked(server, "kv/a", index)
 
     await put(server, "b", b"1")
@@ -227,7 +231,7 @@ async def test_a_blocking_query_wakes_for_its_own_key_alone(server: Mounted) -> 
 
 async def test_a_query_on_a_missing_key_waits_until_it_is_there(server: Mounted) -> None:
     await put(server, "other")
-    index = index_of(await server.ask("/v1/kv/new", 404))
+    index = index_of(await server.request("/v1/kv/new", 404))
     waiting = await blocked(server, "kv/new", index)
 
     await put(server, "another")
@@ -240,12 +244,12 @@ async def test_a_query_on_a_missing_key_waits_until_it_is_there(server: Mounted)
 
 async def test_a_removal_wakes_who_waits_and_is_seen_by_who_comes_later(server: Mounted) -> None:
     await put(server, "dir/a")
-    index = index_of(await server.ask("/v1/kv/dir/a"))
-    listed = index_of(await server.ask("/v1/kv/dir/?recurse"))
+    index = index_of(await server.request("/v1/kv/dir/a"))
+    listed = index_of(await server.request("/v1/kv/dir/?recurse"))
     single = await blocked(server, "kv/dir/a", index)
     tree = await blocked(server, "kv/dir/?recurse", listed)
 
-    await server.ask("/v1/kv/dir?recurse", method="DELETE")
+    await server.request("/v1/kv/dir?recurse", method="DELETE")
 
     for waiting, path, before in (
         (single, "kv/dir/a?", index),
@@ -261,7 +265,7 @@ async def test_a_removal_wakes_who_waits_and_is_seen_by_who_comes_later(server: 
 
 async def test_a_prefix_wakes_for_what_is_under_it_alone(server: Mounted) -> None:
     await put(server, "p/a")
-    index = index_of(await server.ask("/v1/kv/p/?keys"))
+    index = index_of(await server.request("/v1/kv/p/?keys"))
     waiting = await blocked(server, "kv/p/?keys", index)
 
     await put(server, "p")
@@ -279,9 +283,9 @@ async def test_who_asks_for_several_prefixes_in_turn_does_not_sleep_on_an_empty_
     """As Spring does: for the configuration of all programs, and then for its own."""
     await put(server, "config/shop/color", b"red")
     await put(server, "config/gone/color")
-    await server.ask("/v1/kv/config/gone/color", method="DELETE")
+    await server.request("/v1/kv/config/gone/color", method="DELETE")
     for empty in ("config/application/", "config/gone/", "config/shop/color/", "zebra/"):
-        index = index_of(await server.ask(f"/v1/kv/{empty}?recurse", 404))
+        index = index_of(await server.request(f"/v1/kv/{empty}?recurse", 404))
         waiting = await blocked(server, f"kv/{empty}?recurse", index)
         if empty == "zebra/":
             await put(server, "elsewhere", b"1")
@@ -299,7 +303,7 @@ async def test_who_comes_back_to_a_missing_key_is_answered_if_any_key_changed_me
     server: Mounted,
 ) -> None:
     await put(server, "a")
-    index = index_of(await server.ask("/v1/kv/none", 404))
+    index = index_of(await server.request("/v1/kv/none", 404))
     await put(server, "a", b"other")
 
     response = await server.client.get(f"/v1/kv/none?index={index}&wait=60s")

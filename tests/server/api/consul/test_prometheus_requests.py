@@ -22,7 +22,7 @@ SERVICE = "/v1/health/service/web?stale=&tag=a&wait=120000ms"
 
 async def sent(server: Mounted, path: str, index: int = 0) -> tuple[Any, int]:
     at = f"&index={index}" if index else ""
-    response = await server.ask(path + at, headers=HEADERS)
+    response = await server.request(path + at, headers=HEADERS)
     assert response.headers["content-type"] == "application/json"
     assert response.headers["x-consul-knownleader"] == "true"
     assert int(response.headers["x-consul-lastcontact"]) >= 0
@@ -31,7 +31,7 @@ async def sent(server: Mounted, path: str, index: int = 0) -> tuple[Any, int]:
 
 
 async def test_it_finds_the_datacenter(server: Mounted) -> None:
-    response = await server.ask("/v1/agent/self", headers=HEADERS)
+    response = await server.request("/v1/agent/self", headers=HEADERS)
 
     assert response.json()["Config"]["Datacenter"] == "dc1"
 
@@ -79,7 +79,7 @@ async def test_it_chooses_by_node_meta_and_by_filter(server: Mounted) -> None:
             "NodeMeta": {"rack": rack},
             "Service": {"Service": name, "Tags": ["a"], "Port": 80},
         }
-        await server.ask("/v1/catalog/register", method="PUT", json=body)
+        await server.request("/v1/catalog/register", method="PUT", json=body)
 
     assert (await sent(server, SERVICES))[0] == {"web": ["a"]}
     chosen = "&filter=NodeMeta.rack+%3D%3D+%22r2%22"

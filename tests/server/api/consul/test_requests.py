@@ -21,7 +21,7 @@ class AsgiClient:
     def __init__(self, api: ConsulApi) -> None:
         self.api = api
 
-    async def ask(
+    async def request(
         self,
         method: str,
         path: str,
@@ -69,9 +69,9 @@ async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() 
         body = json.dumps({"Name": "web", "Port": 80}).encode()
         path = "/v1/agent/service/register"
         for host in ("10.0.0.9", "127.0.0.1", "::1", "::ffff:10.0.0.7", "2001:db8::1"):
-            assert await client.ask("PUT", path, body=body, host=host) == (200, b"")
-        await client.ask("PUT", path, body=body, headers={"x-waypost-node": "m1"})
-        _, told = await client.ask("GET", "/v1/health/service/web")
+            assert await client.request("PUT", path, body=body, host=host) == (200, b"")
+        await client.request("PUT", path, body=body, headers={"x-waypost-node": "m1"})
+        _, told = await client.request("GET", "/v1/health/service/web")
         nodes = {each["Node"]["Node"]: each["Node"]["Address"] for each in json.loads(told)}
         assert nodes == {
             "10.0.0.9": "10.0.0.9",
@@ -80,9 +80,9 @@ async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() 
             "2001:db8::1": "2001:db8::1",
             "m1": "10.0.0.9",
         }
-        _, told = await client.ask("GET", "/v1/agent/services", host="127.0.0.2")
+        _, told = await client.request("GET", "/v1/agent/services", host="127.0.0.2")
         assert list(json.loads(told)) == ["web"]
-        _, told = await client.ask("GET", "/v1/agent/services", host="10.0.0.8")
+        _, told = await client.request("GET", "/v1/agent/services", host="10.0.0.8")
         assert json.loads(told) == {}
 
 
@@ -131,14 +131,14 @@ async def test_whatever_is_asked_is_answered_and_no_mistake_of_ours(
 ) -> None:
     async with api() as client, asyncio.timeout(60):
         for method, path, rest, query, body in requests:
-            asked = "/v1/" + path.replace("{rest}", rest)
-            status, told = await client.ask(method, asked, query=query, body=body)
+            request = "/v1/" + path.replace("{rest}", rest)
+            status, told = await client.request(method, request, query=query, body=body)
             assert 200 <= status < 600
-            assert not told.startswith(b"internal error"), (method, asked, query, body)
+            assert not told.startswith(b"internal error"), (method, request, query, body)
 
 
 async def test_a_body_nested_without_end_is_refused() -> None:
     async with api() as client:
         for body in (b"[" * 100_000, b'{"Check":' * 100_000, b'{"Meta":{"a":1}}'):
-            status, told = await client.ask("PUT", "/v1/agent/service/register", body=body)
+            status, told = await client.request("PUT", "/v1/agent/service/register", body=body)
             assert status == 400, told

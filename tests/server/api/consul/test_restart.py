@@ -55,14 +55,14 @@ async def test_no_index_is_lower_after_a_restart_and_waiting_goes_on(tmp_path: P
         after = await indexes(client)
         assert all(after[path] >= before[path] for path in PATHS), (before, after)
         assert after["health/service/web"] == before["health/service/web"]
-        asked = [
+        tasks = [
             asyncio.create_task(client.get(path, params={"index": before[path], "wait": "15s"}))
             for path in ("health/service/web", "health/service/gone")
         ]
         await asyncio.sleep(0.1)
-        assert not any(each.done() for each in asked), "nothing has changed"
+        assert not any(each.done() for each in tasks), "nothing has changed"
         await client.put("agent/check/fail/service:web")
         await client.put("agent/service/register", json={"Name": "gone", "Port": 80})
-        for each in asked:
+        for each in tasks:
             response = await asyncio.wait_for(each, 5)
             assert len(response.json()) == 1

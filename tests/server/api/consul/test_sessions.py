@@ -12,18 +12,18 @@ from waypost._server.registry.writes.errors import unwrap
 
 
 async def create(server: Mounted, **fields: object) -> str:
-    response = await server.ask("/v1/session/create", method="PUT", json=fields)
+    response = await server.request("/v1/session/create", method="PUT", json=fields)
     assert list(response.json()) == ["ID"]
     return str(response.json()["ID"])
 
 
 async def info(server: Mounted, session: str) -> Any:
-    (shown,) = (await server.ask(f"/v1/session/info/{session}")).json()
+    (shown,) = (await server.request(f"/v1/session/info/{session}")).json()
     return shown
 
 
 async def test_a_session_has_the_fields_and_defaults_of_consul(server: Mounted) -> None:
-    response = await server.ask("/v1/session/create", method="PUT")
+    response = await server.request("/v1/session/create", method="PUT")
     session = response.json()["ID"]
 
     assert str(uuid.UUID(session)) == session
@@ -62,32 +62,32 @@ async def test_what_is_asked_for_is_kept(server: Mounted) -> None:
 
 async def test_a_session_ends_with_a_check_of_its_node(server: Mounted) -> None:
     service = {"Name": "web", "Check": {"TTL": "60s", "Status": "passing"}}
-    await server.ask("/v1/agent/service/register", method="PUT", json=service)
+    await server.request("/v1/agent/service/register", method="PUT", json=service)
     checks = [{"ID": "service:web", "Namespace": ""}]
 
     session = await create(server, ServiceChecks=checks, LockDelay="0s")
-    await server.ask(f"/v1/kv/lock?acquire={session}", method="PUT", content=b"x")
+    await server.request(f"/v1/kv/lock?acquire={session}", method="PUT", content=b"x")
 
     assert (await info(server, session))["ServiceChecks"] == checks
-    await server.ask("/v1/agent/check/fail/service:web", method="PUT")
-    assert (await server.ask(f"/v1/session/info/{session}")).json() == []
-    assert "Session" not in (await server.ask("/v1/kv/lock")).json()[0]
-    refused = await server.ask(
+    await server.request("/v1/agent/check/fail/service:web", method="PUT")
+    assert (await server.request(f"/v1/session/info/{session}")).json() == []
+    assert "Session" not in (await server.request("/v1/kv/lock")).json()[0]
+    refused = await server.request(
         "/v1/session/create", 500, method="PUT", json={"ServiceChecks": checks}
     )
     assert "'service:web'" in refused.text
 
 
 async def test_a_session_is_on_a_node_that_is_known(server: Mounted) -> None:
-    refused = await server.ask("/v1/session/create", 500, method="PUT", json={"Node": "far"})
+    refused = await server.request("/v1/session/create", 500, method="PUT", json={"Node": "far"})
     assert refused.text == "Missing node registration"
     node = {"Node": "far", "Address": "10.0.0.9"}
-    await server.ask("/v1/catalog/register", method="PUT", json=node)
+    await server.request("/v1/catalog/register", method="PUT", json=node)
 
     session = await create(server, Node="far")
     assert (await info(server, session))["Node"] == "far"
-    await server.ask("/v1/catalog/deregister", method="PUT", json={"Node": "far"})
-    assert (await server.ask("/v1/session/list")).json() == []
+    await server.request("/v1/catalog/deregister", method="PUT", json={"Node": "far"})
+    assert (await server.request("/v1/session/list")).json() == []
 
 
 @pytest.mark.parametrize(
@@ -111,56 +111,56 @@ async def test_what_cannot_be_is_refused(server: Mounted) -> None:
         ({"TTL": 10}, 400, "Request decode failed"),
         ({"Name": "n" * 3000}, 500, "2048"),
     ):
-        response = await server.ask("/v1/session/create", status, method="PUT", json=fields)
+        response = await server.request("/v1/session/create", status, method="PUT", json=fields)
         assert says in response.text
-    await server.ask("/v1/session/create", 400, method="PUT", content=b"{")
-    assert (await server.ask("/v1/session/list")).json() == []
+    await server.request("/v1/session/create", 400, method="PUT", content=b"{")
+    assert (await server.request("/v1/session/list")).json() == []
 
 
 async def test_one_that_is_unknown_is_an_empty_list_and_destroyed_already(server: Mounted) -> None:
-    response = await server.ask("/v1/session/info/nobody")
+    response = await server.request("/v1/session/info/nobody")
     assert response.json() == []
     assert int(response.headers["x-consul-index"]) >= 1
-    assert (await server.ask("/v1/session/destroy/nobody", method="PUT")).json() is True
-    renewed = await server.ask("/v1/session/renew/nobody", 404, method="PUT")
+    assert (await server.request("/v1/session/destroy/nobody", method="PUT")).json() is True
+    renewed = await server.request("/v1/session/renew/nobody", 404, method="PUT")
     assert renewed.text == "Session id 'nobody' not found"
     for path in ("info/", "destroy/", "renew/"):
         method = "GET" if path == "info/" else "PUT"
         assert (
-            await server.ask(f"/v1/session/{path}", 400, method=method)
+            await server.request(f"/v1/session/{path}", 400, method=method)
         ).text == "Missing session"
 
 
 async def test_lists_are_of_all_or_of_a_node_by_id(server: Mounted) -> None:
     sessions = sorted([await create(server, Name=name) for name in "abc"])
 
-    listed = await server.ask("/v1/session/list")
+    listed = await server.request("/v1/session/list")
     assert [each["ID"] for each in listed.json()] == sessions
-    of_node = await server.ask(f"/v1/session/node/{server.registry.unfiltered.name}")
+    of_node = await server.request(f"/v1/session/node/{server.registry.unfiltered.name}")
     assert of_node.json() == listed.json()
-    assert (await server.ask("/v1/session/node/elsewhere")).json() == []
-    await server.ask("/v1/session/node/", 400)
+    assert (await server.request("/v1/session/node/elsewhere")).json() == []
+    await server.request("/v1/session/node/", 400)
 
 
 async def test_destroying_a_session_frees_its_keys_after_the_lock_delay(server: Mounted) -> None:
     one, two = await create(server, LockDelay="10s"), await create(server)
-    await server.ask(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
+    await server.request(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
 
-    assert (await server.ask(f"/v1/session/destroy/{one}", method="PUT")).json() is True
+    assert (await server.request(f"/v1/session/destroy/{one}", method="PUT")).json() is True
 
-    (entry,) = (await server.ask("/v1/kv/lock")).json()
+    (entry,) = (await server.request("/v1/kv/lock")).json()
     assert "Session" not in entry
-    again = await server.ask(f"/v1/kv/lock?acquire={two}", method="PUT", content=b"y")
+    again = await server.request(f"/v1/kv/lock?acquire={two}", method="PUT", content=b"y")
     assert again.json() is False  # until 10 s have passed
 
 
 async def test_a_session_may_take_its_keys_with_it(server: Mounted) -> None:
     one = await create(server, Behavior="delete")
-    await server.ask(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
+    await server.request(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
 
-    await server.ask(f"/v1/session/destroy/{one}", method="PUT")
+    await server.request(f"/v1/session/destroy/{one}", method="PUT")
 
-    await server.ask("/v1/kv/lock", 404)
+    await server.request("/v1/kv/lock", 404)
 
 
 async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -> None:
@@ -171,7 +171,7 @@ async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -
     assert held is not None
     heard_ns = held.heard_ns
 
-    response = await server.ask(f"/v1/session/renew/{one}", method="PUT")
+    response = await server.request(f"/v1/session/renew/{one}", method="PUT")
 
     assert response.json() == [await info(server, one)]
     assert "x-consul-index" not in response.headers
@@ -184,21 +184,21 @@ async def test_a_session_that_is_not_renewed_ends_after_twice_its_ttl_and_not_be
 ) -> None:
     node = server.server.node
     one = await create(server, TTL="10s", LockDelay="0s")
-    await server.ask(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
+    await server.request(f"/v1/kv/lock?acquire={one}", method="PUT", content=b"x")
     held = node.sessions.find(session_of(one))
     assert held is not None
 
     node.sessions.tick(held.heard_ns + 19_900_000_000)
     assert await info(server, one)
-    await server.ask(f"/v1/session/renew/{one}", method="PUT")
+    await server.request(f"/v1/session/renew/{one}", method="PUT")
     node.sessions.tick(held.heard_ns + 19_900_000_000)
     assert await info(server, one)
     node.sessions.tick(held.heard_ns + 20_000_000_001)
-    while (await server.ask(f"/v1/session/info/{one}")).json():
+    while (await server.request(f"/v1/session/info/{one}")).json():
         pass
 
-    assert "Session" not in (await server.ask("/v1/kv/lock")).json()[0]
-    await server.ask(f"/v1/session/renew/{one}", 404, method="PUT")
+    assert "Session" not in (await server.request("/v1/kv/lock")).json()[0]
+    await server.request(f"/v1/session/renew/{one}", 404, method="PUT")
 
 
 async def test_a_session_of_an_older_build_has_its_whole_lease_from_its_next_renewal_on(
@@ -208,7 +208,7 @@ async def test_a_session_of_an_older_build_has_its_whole_lease_from_its_next_ren
     done = await server.registry.write([Attach(session_of(one), node.name, 10_000, 10_000)])
     node.own_session(session_of(one), unwrap(done.outcomes[0]), 10_000, 10_000, None)
 
-    await server.ask(f"/v1/session/renew/{one}", method="PUT")
+    await server.request(f"/v1/session/renew/{one}", method="PUT")
 
     session, held = node.catalog.sessions.find(session_of(one)), node.sessions.find(session_of(one))
     assert session is not None
@@ -225,7 +225,7 @@ async def test_a_session_that_is_about_to_end_is_saved_by_a_renewal_or_is_gone(
     assert held is not None
     held.is_expiring = True  # its Expire was proposed and has not come back
 
-    await server.ask(f"/v1/session/renew/{one}", method="PUT")
+    await server.request(f"/v1/session/renew/{one}", method="PUT")
 
     renewed = server.server.node.sessions.find(session_of(one))
     assert renewed is not None
@@ -236,13 +236,13 @@ async def test_a_session_that_is_about_to_end_is_saved_by_a_renewal_or_is_gone(
 
 async def test_the_list_wakes_for_sessions_and_not_for_keys(server: Mounted) -> None:
     await create(server)
-    response = await server.ask("/v1/session/list")
+    response = await server.request("/v1/session/list")
     index = int(response.headers["x-consul-index"])
-    await server.ask("/v1/kv/a", method="PUT", content=b"1")
+    await server.request("/v1/kv/a", method="PUT", content=b"1")
 
-    unchanged = await server.ask(f"/v1/session/list?index={index}&wait=20ms")
+    unchanged = await server.request(f"/v1/session/list?index={index}&wait=20ms")
     assert int(unchanged.headers["x-consul-index"]) == index
     session = await create(server)
-    response = await server.ask(f"/v1/session/list?index={index}&wait=60s")
+    response = await server.request(f"/v1/session/list?index={index}&wait=60s")
     assert session in [each["ID"] for each in response.json()]
     assert int(response.headers["x-consul-index"]) > index

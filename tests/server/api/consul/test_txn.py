@@ -12,7 +12,7 @@ def step(verb: str, key: str, value: bytes | None = None, **fields: object) -> d
 
 
 async def transact(server: Mounted, *steps: dict[str, Any], status: int = 200) -> Any:
-    response = await server.ask("/v1/txn", status, method="PUT", json=list(steps))
+    response = await server.request("/v1/txn", status, method="PUT", json=list(steps))
     assert response.headers["content-type"] == "application/json"
     return response.json()
 
@@ -78,11 +78,11 @@ async def test_one_that_fails_changes_nothing_and_names_what_failed(server: Moun
             "What": 'failed to unlock key "a", lock isn\'t held, or is held by another session',
         },
     ]
-    assert (await server.ask("/v1/kv/?keys")).json() == ["a"]
+    assert (await server.request("/v1/kv/?keys")).json() == ["a"]
 
 
 async def test_every_verb_does_what_it_says(server: Mounted) -> None:
-    session = (await server.ask("/v1/session/create", method="PUT")).json()["ID"]
+    session = (await server.request("/v1/session/create", method="PUT")).json()["ID"]
     await transact(
         server,
         *[step("set", key, b"v") for key in ("t/1", "t/2", "d", "e", "c", "tree/1", "tree/2")],
@@ -118,14 +118,14 @@ async def test_every_verb_does_what_it_says(server: Mounted) -> None:
     ]
     assert done["Results"][3]["KV"]["Session"] == session
     assert "Session" not in done["Results"][5]["KV"]
-    assert (await server.ask("/v1/kv/?keys")).json() == ["c", "fresh", "lock", "t/1", "t/2"]
+    assert (await server.request("/v1/kv/?keys")).json() == ["c", "fresh", "lock", "t/1", "t/2"]
 
 
 async def test_one_that_only_reads_writes_nothing_and_says_how_fresh_it_is(server: Mounted) -> None:
     await transact(server, step("set", "a", b"1"))
     revision = server.registry.unfiltered.revision
 
-    response = await server.ask("/v1/txn?consistent", method="PUT", json=[step("get", "a")])
+    response = await server.request("/v1/txn?consistent", method="PUT", json=[step("get", "a")])
 
     assert response.json()["Results"][0]["KV"]["Value"] == "MQ=="
     assert response.headers["x-consul-knownleader"] == "true"
@@ -140,18 +140,18 @@ async def test_what_it_does_wakes_who_waits(server: Mounted) -> None:
 
     await transact(server, step("set", "b", b"1"), step("delete", "a"))
 
-    response = await server.ask(f"/v1/kv/a?index={index}&wait=60s", 404)
+    response = await server.request(f"/v1/kv/a?index={index}&wait=60s", 404)
     assert int(response.headers["x-consul-index"]) > index
 
 
 async def test_a_key_that_is_held_back_cannot_be_locked(server: Mounted) -> None:
-    one = (await server.ask("/v1/session/create", method="PUT")).json()["ID"]
-    two = (await server.ask("/v1/session/create", method="PUT")).json()["ID"]
+    one = (await server.request("/v1/session/create", method="PUT")).json()["ID"]
+    two = (await server.request("/v1/session/create", method="PUT")).json()["ID"]
     await transact(server, step("lock", "k", b"", Session=one))
     held = await transact(server, step("lock", "k", b"", Session=two), status=409)
     assert held["Errors"][0]["What"] == 'failed to lock key "k", lock is already held'
 
-    await server.ask(f"/v1/session/destroy/{one}", method="PUT")
+    await server.request(f"/v1/session/destroy/{one}", method="PUT")
 
     failed = await transact(server, step("lock", "k", b"", Session=two), status=409)
     assert failed["Errors"][0]["What"] == 'failed to lock key "k" due to lock delay'
@@ -159,7 +159,7 @@ async def test_a_key_that_is_held_back_cannot_be_locked(server: Mounted) -> None
 
 async def test_what_cannot_be_is_refused_whole(server: Mounted) -> None:
     async def refused(steps: object, status: int) -> str:
-        return (await server.ask("/v1/txn", status, method="PUT", json=steps)).text
+        return (await server.request("/v1/txn", status, method="PUT", json=steps)).text
 
     many = [step("set", f"k{number}", b"") for number in range(129)]
     assert "(129 > 128)" in await refused(many, 413)
@@ -175,7 +175,7 @@ async def test_what_cannot_be_is_refused_whole(server: Mounted) -> None:
     ):
         failed = await transact(server, step("set", "k", b""), wrong, status=409)
         assert failed["Errors"] == [{"OpIndex": 1, "What": what}]
-    assert (await server.ask("/v1/kv/?keys")).json() == []
+    assert (await server.request("/v1/kv/?keys")).json() == []
 
 
 async def test_all_that_fails_is_named_also_beside_what_cannot_be_read(server: Mounted) -> None:
@@ -197,4 +197,4 @@ async def test_all_that_fails_is_named_also_beside_what_cannot_be_read(server: M
         (3, 'failed to set key "k", index is stale'),
         (4, 'service "s" on node "far" doesn\'t exist'),
     ]
-    await server.ask("/v1/kv/new", 404)
+    await server.request("/v1/kv/new", 404)

@@ -23,7 +23,7 @@ def key(verb: str, name: str, value: str = "") -> dict[str, Any]:
 
 
 async def transact(server: Mounted, *steps: dict[str, Any], status: int = 200) -> Any:
-    response = await server.ask("/v1/txn", status, method="PUT", json=list(steps))
+    response = await server.request("/v1/txn", status, method="PUT", json=list(steps))
     assert response.headers["content-type"] == "application/json"
     return response.json()
 
@@ -46,7 +46,7 @@ WEB = (
 async def everything(server: Mounted) -> dict[str, Any]:
     """What the other endpoints show."""
     return {
-        path: (await server.ask(path)).json()
+        path: (await server.request(path)).json()
         for path in ("/v1/catalog/nodes", "/v1/health/service/web", "/v1/health/state/any")
     }
 
@@ -85,7 +85,7 @@ async def test_a_node_its_service_their_checks_and_a_key_come_in_one_entry(serve
     assert (told["Status"], told["Notes"], told["ModifyIndex"]) == ("passing", "n", index)
     assert (disk["Check"]["ServiceID"], disk["Check"]["Output"]) == ("", "12% used")
     assert made_key["KV"]["Key"] == "web/deployed"
-    (entry,) = (await server.ask("/v1/health/service/web?passing")).json()
+    (entry,) = (await server.request("/v1/health/service/web?passing")).json()
     assert (entry["Node"]["Address"], entry["Service"]["ID"]) == ("10.0.0.1", "web-1")
     assert {each["CheckID"] for each in entry["Checks"]} == {"http", "disk", "serfHealth"}
 
@@ -100,7 +100,7 @@ async def test_what_is_read_is_what_was_set_and_costs_no_entry(server: Mounted) 
         check("get", "m1", "disk"),
     )
 
-    response = await server.ask("/v1/txn?consistent", method="PUT", json=list(reads))
+    response = await server.request("/v1/txn?consistent", method="PUT", json=list(reads))
 
     assert response.json()["Results"] == written[:4]
     assert response.headers["x-consul-knownleader"] == "true"
@@ -147,7 +147,7 @@ async def test_one_that_fails_changes_nothing_and_names_each_that_failed(server:
         (12, "Missing node registration"),
     ]
     assert await everything(server) == before
-    assert (await server.ask("/v1/kv/?keys")).json() == ["web/deployed"]
+    assert (await server.request("/v1/kv/?keys")).json() == ["web/deployed"]
 
 
 async def test_with_the_index_that_it_was_read_at_a_thing_is_set_once(server: Mounted) -> None:
@@ -178,7 +178,7 @@ async def test_with_the_index_that_it_was_read_at_a_thing_is_set_once(server: Mo
         service("delete-cas", "m1", "web-1", ModifyIndex=index),
         check("delete-cas", "m1", "disk", ModifyIndex=index),
     )
-    assert (await server.ask("/v1/catalog/service/web")).json() == []
+    assert (await server.request("/v1/catalog/service/web")).json() == []
 
 
 async def test_a_node_goes_with_all_that_is_on_it_and_going_again_is_no_error(
@@ -194,8 +194,8 @@ async def test_a_node_goes_with_all_that_is_on_it_and_going_again_is_no_error(
     assert await transact(server, *gone) == {"Results": [], "Errors": None}
 
     assert await transact(server, *gone) == {"Results": [], "Errors": None}
-    assert (await server.ask("/v1/health/service/web")).json() == []
-    assert "m1" not in {each["Node"] for each in (await server.ask("/v1/catalog/nodes")).json()}
+    assert (await server.request("/v1/health/service/web")).json() == []
+    assert "m1" not in {each["Node"] for each in (await server.request("/v1/catalog/nodes")).json()}
 
 
 async def test_each_operation_sees_what_those_before_it_did(server: Mounted) -> None:
@@ -212,7 +212,7 @@ async def test_each_operation_sees_what_those_before_it_did(server: Mounted) -> 
 
     read = done["Results"][2]["Service"]
     assert (read["Port"], read["Tags"]) == (82, [])
-    (entry,) = (await server.ask("/v1/health/service/web")).json()
+    (entry,) = (await server.request("/v1/health/service/web")).json()
     assert entry["Node"]["Address"] == "10.0.0.2"
     assert {each["CheckID"]: each["Status"] for each in entry["Checks"]} == {
         "serfHealth": "passing",
@@ -220,13 +220,13 @@ async def test_each_operation_sees_what_those_before_it_did(server: Mounted) -> 
     }
     failed = await refused(server, service("delete", "m1", "web-1"), service("get", "m1", "web-1"))
     assert failed == [(1, 'service "web-1" on node "m1" doesn\'t exist')]
-    assert (await server.ask("/v1/catalog/service/web")).json() != []
+    assert (await server.request("/v1/catalog/service/web")).json() != []
 
 
 async def test_it_sees_what_an_agent_registered_and_leaves_its_checks_to_it(
     server: Mounted,
 ) -> None:
-    await server.ask(
+    await server.request(
         "/v1/agent/service/register?node=m1",
         method="PUT",
         json={"Name": "web", "ID": "web-1", "Port": 80, "Check": {"TTL": "30s", "CheckID": "up"}},
@@ -238,16 +238,16 @@ async def test_it_sees_what_an_agent_registered_and_leaves_its_checks_to_it(
         service("get", "m1", "web-1"),
     )
     assert done["Results"][1]["Service"]["Service"] == "shop"
-    assert (await server.ask("/v1/catalog/service/web")).json() == []
+    assert (await server.request("/v1/catalog/service/web")).json() == []
 
-    await server.ask(
+    await server.request(
         "/v1/agent/check/register?node=m1",
         method="PUT",
         json={"Name": "up", "ServiceID": "web-1", "TTL": "30s"},
     )
     told = check("set", "m1", "up", ServiceID="web-1", Status="passing", Output="by hand")
     assert (await transact(server, told))["Results"][0]["Check"]["Definition"] == {"TTL": "30s"}
-    await server.ask("/v1/agent/check/fail/up?node=m1", method="PUT")
+    await server.request("/v1/agent/check/fail/up?node=m1", method="PUT")
 
 
 async def test_who_waits_for_a_service_is_woken_by_it(server: Mounted) -> None:
@@ -257,13 +257,13 @@ async def test_who_waits_for_a_service_is_woken_by_it(server: Mounted) -> None:
     await transact(server, check("set", "m1", "disk", Status="critical"))
 
     for path in ("/v1/health/service/web", "/v1/health/node/m1", "/v1/health/state/critical"):
-        response = await server.ask(f"{path}?index={index}&wait=60s")
+        response = await server.request(f"{path}?index={index}&wait=60s")
         assert int(response.headers["x-consul-index"]) > index, path
 
 
 async def test_who_watches_machines_says_that_one_died_and_that_it_is_back(server: Mounted) -> None:
     async def is_used(since: int) -> bool:
-        found = await server.ask(f"/v1/health/service/web?passing&index={since}&wait=60s")
+        found = await server.request(f"/v1/health/service/web?passing&index={since}&wait=60s")
         return found.json() != []
 
     await transact(server, *WEB)
@@ -272,7 +272,7 @@ async def test_who_watches_machines_says_that_one_died_and_that_it_is_back(serve
     revision = server.registry.unfiltered.revision
     done = await transact(server, check("get", "m1", "disk"), lost)
     assert not await is_used(revision)
-    shown = (await server.ask("/v1/health/node/m1")).json()
+    shown = (await server.request("/v1/health/node/m1")).json()
     assert {each["CheckID"]: each["Status"] for each in shown}["serfHealth"] == "critical"
 
     revision = server.registry.unfiltered.revision
@@ -284,18 +284,18 @@ async def test_who_watches_machines_says_that_one_died_and_that_it_is_back(serve
 async def test_a_session_ends_with_the_check_that_it_lived_by(server: Mounted) -> None:
     await transact(server, *WEB)
     session = (
-        await server.ask(
+        await server.request(
             "/v1/session/create",
             method="PUT",
             json={"Node": "m1", "NodeChecks": ["disk"], "LockDelay": "0s"},
         )
     ).json()["ID"]
-    await server.ask(f"/v1/kv/lock?acquire={session}", method="PUT", content=b"")
+    await server.request(f"/v1/kv/lock?acquire={session}", method="PUT", content=b"")
 
     await transact(server, check("set", "m1", "disk", Status="critical"), key("set", "k", "v"))
 
-    assert (await server.ask(f"/v1/session/info/{session}")).json() == []
-    assert "Session" not in (await server.ask("/v1/kv/lock")).json()[0]
+    assert (await server.request(f"/v1/session/info/{session}")).json() == []
+    assert "Session" not in (await server.request("/v1/kv/lock")).json()[0]
 
 
 async def test_the_node_of_the_registry_itself_is_there(server: Mounted) -> None:
@@ -309,7 +309,7 @@ async def test_the_node_of_the_registry_itself_is_there(server: Mounted) -> None
 
     assert done["Results"][0]["Node"]["Node"] == name
     assert done["Results"][0]["Node"]["Address"] == "127.0.0.1"
-    assert (await server.ask("/v1/agent/services")).json()["web-1"]["Port"] == 80
+    assert (await server.request("/v1/agent/services")).json()["web-1"]["Port"] == 80
 
 
 async def test_what_is_no_operation_is_named_with_its_number(server: Mounted) -> None:
@@ -343,9 +343,9 @@ async def test_weights_that_nothing_can_have_are_1_in_the_catalog(server: Mounte
     none = {"Passing": 0, "Warning": 0}  # what Consul's own client in Go sends for none
     body = {"Node": "m1", "Address": "10.0.0.1"}
     db = {"Service": "db", "Port": 1, "Weights": none}
-    await server.ask("/v1/catalog/register", method="PUT", json={**body, "Service": db})
+    await server.request("/v1/catalog/register", method="PUT", json={**body, "Service": db})
     await transact(server, service("set", "m1", "web", Service="web", Port=80, Weights=none))
 
     for name in ("db", "web"):
-        (found,) = (await server.ask(f"/v1/catalog/service/{name}")).json()
+        (found,) = (await server.request(f"/v1/catalog/service/{name}")).json()
         assert found["ServiceWeights"] == {"Passing": 1, "Warning": 1}

@@ -27,7 +27,7 @@ class World:
     async def register(self, service: str, instance_id: str, host: str, **fields: Any) -> None:
         await self.registry.register(Instance(service, instance_id, host, 80, **fields), ttl_ms=0)
 
-    async def ask(self, name: str, kind: str = "A") -> DNSRecord:
+    async def query(self, name: str, kind: str = "A") -> DNSRecord:
         query = DNSRecord.question(name, kind)
         reply = DNSRecord.parse(await self.send(bytes(query.pack())))
         assert reply.header.id == query.header.id

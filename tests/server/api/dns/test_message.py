@@ -91,9 +91,9 @@ def test_edns_is_answered_if_it_was_spoken_and_only_in_a_version_that_we_know(ap
 
 
 def test_options_of_edns_are_ignored(api: DnsApi) -> None:
-    asked = DNSRecord.question("web.service.waypost")
-    asked.add_ar(EDNS0(udp_len=1232, flags="do"))
-    data = bytes(asked.pack())
+    request = DNSRecord.question("web.service.waypost")
+    request.add_ar(EDNS0(udp_len=1232, flags="do"))
+    data = bytes(request.pack())
     cookie = b"\x00\x0a\x00\x08" + b"12345678"
     data = data[:-2] + struct.pack("!H", len(cookie)) + cookie
 

@@ -27,9 +27,9 @@ async def test_each_reply_is_counted_once_by_its_code_and_by_how_it_went() -> No
         assert counted(world) == {}
 
         for _ in range(2):  # made, then kept
-            assert (await world.ask("web.service.waypost")).header.tc == 1
-        assert code(await world.ask("nobody.service.waypost")) == "NXDOMAIN"
-        assert code(await world.ask("example.org")) == "REFUSED"
+            assert (await world.query("web.service.waypost")).header.tc == 1
+        assert code(await world.query("nobody.service.waypost")) == "NXDOMAIN"
+        assert code(await world.query("example.org")) == "REFUSED"
         assert code(DNSRecord.parse(await world.send(bytes(12)))) == "FORMERR"
 
         reader, writer = await asyncio.open_connection(*world.address)
@@ -51,7 +51,7 @@ async def test_what_gets_no_reply_is_counted_too() -> None:
     async with serving() as world:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.sendto(b"no query", world.address)
-        assert code(await world.ask("nobody.service.waypost")) == "NXDOMAIN"  # read after it
+        assert code(await world.query("nobody.service.waypost")) == "NXDOMAIN"  # read after it
         reader, writer = await asyncio.open_connection(*world.address)
         writer.write(frame(b"no query"))
         assert await reader.read() == b""

@@ -24,7 +24,7 @@ def test_the_question_comes_back_in_its_own_case_from_what_is_kept_too() -> None
     api = full(3)
 
     for name in ("web.service.waypost", "WeB.sErViCe.WaYpOsT", "WEB.SERVICE.WAYPOST"):
-        reply = api.ask(name)
+        reply = api.query(name)
         assert str(reply.q.qname) == f"{name}."
         assert {str(record.rname) for record in reply.rr} == {f"{name}."}
 
@@ -32,29 +32,29 @@ def test_the_question_comes_back_in_its_own_case_from_what_is_kept_too() -> None
 def test_a_change_is_seen_by_the_next_query_and_by_nobody_else_s() -> None:
     api = full(2)
     api.known.put(instance("other", "o", "10.9.0.1"))
-    first = [api.ask(f"{name}.service.waypost") for name in ("web", "other")]
+    first = [api.query(f"{name}.service.waypost") for name in ("web", "other")]
 
     api.known.drop("web", "i0001")
 
-    assert told(api.ask("web.service.waypost")) == ["10.0.0.0"]
-    assert told(api.ask("other.service.waypost")) == told(first[1])
+    assert told(api.query("web.service.waypost")) == ["10.0.0.0"]
+    assert told(api.query("other.service.waypost")) == told(first[1])
 
     api.known.drop("web", "i0000")
-    assert code(api.ask("web.service.waypost")) == "NXDOMAIN"
+    assert code(api.query("web.service.waypost")) == "NXDOMAIN"
     api.known.put(instance("web", "back", "10.0.0.9"))
-    assert told(api.ask("web.service.waypost")) == ["10.0.0.9"]
+    assert told(api.query("web.service.waypost")) == ["10.0.0.9"]
 
 
 def test_a_service_that_takes_a_tag_s_name_is_seen_by_the_next_query() -> None:
     api = DnsApi()
     api.known.put(instance("team", "t", "10.0.0.1", tags=("orders",)))
-    assert told(api.ask("orders.team.service.waypost")) == ["10.0.0.1"]
+    assert told(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
 
     api.known.put(instance("team/orders", "o", "10.0.0.2"))
-    assert told(api.ask("orders.team.service.waypost")) == ["10.0.0.2"]
+    assert told(api.query("orders.team.service.waypost")) == ["10.0.0.2"]
 
     api.known.drop("team/orders", "o")
-    assert told(api.ask("orders.team.service.waypost")) == ["10.0.0.1"]
+    assert told(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
 
 
 @given(count=st.integers(0, 120), payload=st.integers(0, 2000), kind=st.sampled_from(["A", "SRV"]))
@@ -64,7 +64,7 @@ def test_a_datagram_is_never_longer_than_asked_and_says_when_it_is_not_all(
     api = full(count)
     limit = max(payload, 512)
 
-    reply = api.ask("web.service.waypost", kind, edns=payload)
+    reply = api.query("web.service.waypost", kind, edns=payload)
 
     assert len(reply.pack()) <= limit + 64 * count  # the other library compresses less
     query = DNSRecord.question("web.service.waypost", kind)
@@ -72,7 +72,7 @@ def test_a_datagram_is_never_longer_than_asked_and_says_when_it_is_not_all(
     assert small is not None
     assert len(small) <= 512
     assert bool(reply.header.tc) == (len(reply.rr) < count)
-    by_tcp = api.ask("web.service.waypost", kind, over_tcp=True)
+    by_tcp = api.query("web.service.waypost", kind, over_tcp=True)
     assert (by_tcp.header.tc, len(by_tcp.rr)) == (0, count)
     if reply.header.tc:
         assert not [each for each in reply.ar if each.rtype == 1]
@@ -101,7 +101,7 @@ def test_without_edns_512_bytes_are_the_limit_and_with_it_what_is_said_up_to_123
 def test_sixty_five_thousand_bytes_are_what_tcp_holds() -> None:
     api = full(5_000)
 
-    reply = api.ask("web.service.waypost", over_tcp=True)
+    reply = api.query("web.service.waypost", over_tcp=True)
 
     assert reply.header.tc == 1
     assert len(reply.rr) > 4_000
@@ -113,7 +113,7 @@ def test_everybody_comes_first_as_often_as_his_weight_says() -> None:
         api.known.put(instance("web", name, f"10.0.0.{weight}", weight=weight))
     rounds = 4_000
 
-    first = Counter(str(api.ask("web.service.waypost").rr[0].rdata) for _ in range(rounds))
+    first = Counter(str(api.query("web.service.waypost").rr[0].rdata) for _ in range(rounds))
 
     for weight in (1, 2, 5):
         share = first[f"10.0.0.{weight}"] / rounds
@@ -133,7 +133,7 @@ def test_what_is_kept_is_bounded() -> None:
     api = full(1)
 
     for at in range(replies.KEPT_MAX + 10):
-        api.ask(f"x{at}.service.waypost")
+        api.query(f"x{at}.service.waypost")
 
     assert sum(map(len, api.replies._kept)) <= replies.KEPT_MAX
 
@@ -146,7 +146,7 @@ def test_the_first_of_very_many_are_drawn_by_weight_too() -> None:
 
     firsts: Counter[str] = Counter()
     for _ in range(800):
-        reply = api.ask("web.service.waypost")
+        reply = api.query("web.service.waypost")
         assert reply.header.tc
         assert len(set(told(reply))) == len(reply.rr) > 25
         firsts[str(reply.rr[0].rdata)[:5]] += 1
@@ -157,7 +157,7 @@ def test_the_first_of_very_many_are_drawn_by_weight_too() -> None:
 def test_at_a_low_rate_two_replies_are_hardly_ever_in_the_same_order() -> None:
     api = full(8)
 
-    orders = [[str(each.rdata) for each in api.ask("web.service.waypost").rr] for _ in range(16)]
+    orders = [[str(each.rdata) for each in api.query("web.service.waypost").rr] for _ in range(16)]
 
     assert len({tuple(order) for order in orders}) > 12
 
@@ -165,18 +165,18 @@ def test_at_a_low_rate_two_replies_are_hardly_ever_in_the_same_order() -> None:
 def test_a_change_among_many_is_told_a_little_later_and_among_few_at_once() -> None:
     many = replies.MANY + 1
     api = full(many)
-    api.ask("web.service.waypost", over_tcp=True)
+    api.query("web.service.waypost", over_tcp=True)
 
     api.known.drop("web", "i0000")
-    assert len(api.ask("web.service.waypost", over_tcp=True).rr) == many
+    assert len(api.query("web.service.waypost", over_tcp=True).rr) == many
     api.now_s += many * replies.PATIENCE_S
-    assert len(api.ask("web.service.waypost", over_tcp=True).rr) == many - 1
+    assert len(api.query("web.service.waypost", over_tcp=True).rr) == many - 1
     api.known.drop("web", "i0001")  # as many as are few
     api.now_s += many * replies.PATIENCE_S
-    api.ask("web.service.waypost", over_tcp=True)
+    api.query("web.service.waypost", over_tcp=True)
 
     api.known.drop("web", "i0002")
-    assert len(api.ask("web.service.waypost", over_tcp=True).rr) == many - 3
+    assert len(api.query("web.service.waypost", over_tcp=True).rr) == many - 3
 
 
 def test_queries_that_differ_only_by_case_share_a_reply_and_no_others_do() -> None:
@@ -191,11 +191,11 @@ def test_queries_that_differ_only_by_case_share_a_reply_and_no_others_do() -> No
 
 def test_what_is_kept_again_is_counted_once() -> None:
     api = full(20)
-    api.ask("web.service.waypost")
+    api.query("web.service.waypost")
     size = api.replies._kept_bytes
 
     for version in range(50):
         api.known.put(instance("web", "i0000", "10.0.0.0", version=str(version)))
-        api.ask("web.service.waypost")
+        api.query("web.service.waypost")
 
     assert api.replies._kept_bytes == size

@@ -32,7 +32,7 @@ class Flood:
         self._turn += 1
         return self._turn % 2 / 2
 
-    def ask(self, host: str, times: int) -> list[bytes]:
+    def query(self, host: str, times: int) -> list[bytes]:
         """What leaves for a host that seems to ask so often at once."""
         return [self.rate.allowed(host, self.reply) for _ in range(times)]
 
@@ -50,30 +50,30 @@ def test_a_network_gets_no_more_than_its_share_and_others_do_not_suffer(
     flood = Flood()
     often = 2 * int(BYTES_PER_S * BURST_S) // len(flood.reply)
 
-    left = [reply for host in victims for reply in flood.ask(host, often)]
+    left = [reply for host in victims for reply in flood.query(host, often)]
 
     whole = [reply for reply in left if reply == flood.reply]
     cut = [reply for reply in left if reply and reply != flood.reply]
     assert 0.9 * BYTES_PER_S < sum(map(len, whole)) <= BYTES_PER_S * BURST_S
     assert 0.45 < len(cut) / (len(left) - len(whole)) < 0.55
     assert all(len(reply) <= len(QUERY) for reply in cut)
-    assert flood.ask(neighbour, 1) == [flood.reply]
+    assert flood.query(neighbour, 1) == [flood.reply]
     flood.now_s += 0.1
-    assert flood.ask(victims[0], 50) == [flood.reply] * 50
+    assert flood.query(victims[0], 50) == [flood.reply] * 50
 
 
 def test_this_machine_is_answered_as_often_as_it_asks() -> None:
     flood = Flood()
     often = 3 * BYTES_PER_S // len(flood.reply)
 
-    assert set(flood.ask("127.0.0.1", often) + flood.ask("::1", often)) == {flood.reply}
+    assert set(flood.query("127.0.0.1", often) + flood.query("::1", often)) == {flood.reply}
 
 
 def test_forged_senders_from_everywhere_do_not_fill_the_memory() -> None:
     flood = Flood()
 
     for number in range(2 * NETWORKS_MAX):
-        flood.ask(f"10.{number >> 8}.{number & 255}.1", 1)
+        flood.query(f"10.{number >> 8}.{number & 255}.1", 1)
 
     assert len(flood.rate._full_at_s) <= NETWORKS_MAX
 

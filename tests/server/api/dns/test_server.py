@@ -58,15 +58,15 @@ async def test_a_reply_leaves_from_the_address_that_was_asked() -> None:
         for host in ("127.0.0.1", "127.0.0.77"):
             # A connected socket takes nothing from any other address.
             world.address = (host, world.address[1])
-            assert told(await world.ask("web.service.waypost")) == ["10.0.0.1"]
-        assert told(await world.ask("ns.waypost")) == []
+            assert told(await world.query("web.service.waypost")) == ["10.0.0.1"]
+        assert told(await world.query("ns.waypost")) == []
     async with serving(host="::1") as world:
         world.family = socket.AF_INET6
-        assert told(await world.ask("ns.waypost", "AAAA")) == ["::1"]
+        assert told(await world.query("ns.waypost", "AAAA")) == ["::1"]
     async with serving(host="::") as world:
         world.family = socket.AF_INET6
         world.address = ("::1", world.address[1])
-        assert code(await world.ask("web.service.waypost")) == "NXDOMAIN"
+        assert code(await world.query("web.service.waypost")) == "NXDOMAIN"
 
 
 async def test_many_queries_on_one_connection_are_all_answered_however_they_are_cut() -> None:
@@ -123,7 +123,7 @@ async def test_a_connection_for_which_no_file_is_left_is_sent_away_and_datagrams
         reader, writer = await asyncio.open_connection(*world.address)
         assert await reader.read() == b""
         writer.close()
-        assert code(await world.ask("web.service.waypost")) == "NXDOMAIN"
+        assert code(await world.query("web.service.waypost")) == "NXDOMAIN"
 
 
 class Deaf:
@@ -153,7 +153,7 @@ class Deaf:
 async def test_a_client_that_does_not_read_its_answers_gets_no_more_of_them_and_is_not_read() -> (
     None
 ):
-    client = DnsConnection(set(), lambda asking, query: asking.send(query), DnsMetrics(), Files())
+    client = DnsConnection(set(), lambda task, query: task.send(query), DnsMetrics(), Files())
     transport: Any = Deaf()
     transport.client = client
     client.connection_made(transport)
@@ -173,24 +173,28 @@ async def test_nodes_and_addresses_are_found_in_the_registry() -> None:
     async with serving() as world:
         await world.register("web", "a", "10.0.0.1", node="Rack-1")
         await world.register("team/orders", "b", "10.0.0.1", node="Rack-1")
-        assert told(await world.ask("rack-1.node.waypost")) == ["10.0.0.1"]
-        assert told(await world.ask("1.0.0.10.in-addr.arpa", "PTR")) == [
+        assert told(await world.query("rack-1.node.waypost")) == ["10.0.0.1"]
+        assert told(await world.query("1.0.0.10.in-addr.arpa", "PTR")) == [
             "orders.team.service.dc1.consul.",
             "web.service.dc1.consul.",
         ]
 
         await world.registry.put_node(NodeEntry("Rack-1", "10.0.9.9", meta={"room": "b"}))
-        assert told(await world.ask("rack-1.node.waypost")) == ["10.0.9.9"]
-        assert told(await world.ask("rack-1.node.waypost", "TXT")) == ['"room=b"']
+        assert told(await world.query("rack-1.node.waypost")) == ["10.0.9.9"]
+        assert told(await world.query("rack-1.node.waypost", "TXT")) == ['"room=b"']
 
         await world.register("web", "a", "10.0.0.2", node="Rack-1")
         await world.register("new", "n", "10.0.0.3")
-        assert told(await world.ask("2.0.0.10.in-addr.arpa", "PTR")) == ["web.service.dc1.consul."]
-        assert told(await world.ask("3.0.0.10.in-addr.arpa", "PTR")) == ["new.service.dc1.consul."]
+        assert told(await world.query("2.0.0.10.in-addr.arpa", "PTR")) == [
+            "web.service.dc1.consul."
+        ]
+        assert told(await world.query("3.0.0.10.in-addr.arpa", "PTR")) == [
+            "new.service.dc1.consul."
+        ]
         await world.registry.set_health("team/orders", "b", "critical")
-        assert code(await world.ask("1.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
+        assert code(await world.query("1.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
         await world.registry.deregister("new", "n")
-        assert code(await world.ask("3.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
+        assert code(await world.query("3.0.0.10.in-addr.arpa", "PTR")) == "REFUSED"
 
 
 class Upstream(asyncio.DatagramProtocol):
@@ -199,14 +203,14 @@ class Upstream(asyncio.DatagramProtocol):
     def __init__(self, zone: dict[str, str], *, lies: bool = False) -> None:
         self._zone = zone
         self._lies = lies
-        self.asked: list[str] = []
+        self.requests: list[str] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport: Any = transport
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         query = DNSRecord.parse(data)
-        self.asked.append(str(query.q.qname))
+        self.requests.append(str(query.q.qname))
         reply = query.reply()
         zone = self._zone.get(str(query.q.qname), f"{query.q.qname} 60 A 192.0.2.1")
         reply.add_answer(*RR.fromZone(zone))
@@ -241,10 +245,10 @@ async def test_other_names_are_asked_of_others_if_we_are_told_to_and_ours_never(
         upstream() as (other, address),
         serving(dns=DnsSettings(forward=(address,))) as world,
     ):
-        reply = await world.ask("example.org")
+        reply = await world.query("example.org")
         assert (told(reply), reply.header.ra, reply.header.aa) == (["192.0.2.1"], 1, 0)
-        assert code(await world.ask("nobody.service.waypost")) == "NXDOMAIN"
-        assert other.asked == ["example.org."]
+        assert code(await world.query("nobody.service.waypost")) == "NXDOMAIN"
+        assert other.requests == ["example.org."]
         forwarded = {each.name: each.samples for each in world.registry.metrics()}
         assert forwarded["waypost_dns_forwarded_total"] == [({}, 1)]
 
@@ -264,9 +268,9 @@ async def test_an_answer_that_was_not_asked_for_is_none_and_the_next_server_is_a
         serving(dns=DnsSettings(forward=(first, second))) as world,
         serving(dns=DnsSettings(forward=(first,))) as other,
     ):
-        assert told(await world.ask("example.org")) == ["192.0.2.1"]
-        assert code(await other.ask("example.org")) == "SERVFAIL"
-        assert len(liar.asked) == 2
+        assert told(await world.query("example.org")) == ["192.0.2.1"]
+        assert code(await other.query("example.org")) == "SERVFAIL"
+        assert len(liar.requests) == 2
 
 
 class Failing(Upstream):
@@ -278,7 +282,7 @@ class Failing(Upstream):
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         query = DNSRecord.parse(data)
-        self.asked.append(str(query.q.qname))
+        self.requests.append(str(query.q.qname))
         knows = self._code != "referral"
         reply = query.reply(ra=knows, aa=knows)
         reply.header.rcode = 0 if self._code == "referral" else getattr(RCODE, self._code)
@@ -297,11 +301,11 @@ async def test_the_next_server_is_asked_when_one_cannot_say(failure: str) -> Non
         await world.register("ext", "a", "www.example.org")
         await other.register("ext", "a", "www.example.org")
 
-        assert told(await world.ask("example.org")) == ["192.0.2.1"]
-        assert told(await world.ask("ext.service.waypost")) == ["192.0.2.1", "www.example.org."]
-        assert code(await other.ask("example.org")) == failure.replace("referral", "NOERROR")
-        assert code(await other.ask("ext.service.waypost")) == "SERVFAIL"
-        assert len(failing.asked) == 4
+        assert told(await world.query("example.org")) == ["192.0.2.1"]
+        assert told(await world.query("ext.service.waypost")) == ["192.0.2.1", "www.example.org."]
+        assert code(await other.query("example.org")) == failure.replace("referral", "NOERROR")
+        assert code(await other.query("ext.service.waypost")) == "SERVFAIL"
+        assert len(failing.requests) == 4
 
 
 async def test_that_a_name_does_not_exist_is_an_answer() -> None:
@@ -310,8 +314,8 @@ async def test_that_a_name_does_not_exist_is_an_answer() -> None:
         upstream() as (other, second),
         serving(dns=DnsSettings(forward=(first, second))) as world,
     ):
-        assert code(await world.ask("example.org")) == "NXDOMAIN"
-        assert other.asked == []
+        assert code(await world.query("example.org")) == "NXDOMAIN"
+        assert other.requests == []
 
 
 class Cutting(Upstream):
@@ -347,7 +351,7 @@ async def test_addresses_that_another_server_cuts_are_fetched_or_told_as_cut(
             server.close()
         await world.register("ext", "a", "www.example.org")
 
-        reply = await world.ask("ext.service.waypost")
+        reply = await world.query("ext.service.waypost")
         assert reply.header.tc == 1, "100 addresses do not fit into a datagram"
         reader, writer = await asyncio.open_connection(*world.address)
         writer.write(frame(bytes(DNSRecord.question("ext.service.waypost").pack())))
@@ -367,7 +371,7 @@ async def test_an_answer_of_another_server_that_is_too_long_for_a_datagram_is_fe
         upstream({"www.example.org.": long}) as (_, address),
         serving(dns=DnsSettings(forward=(address,))) as world,
     ):
-        reply = await world.ask("www.example.org")
+        reply = await world.query("www.example.org")
 
         assert (reply.header.tc, reply.rr) == (1, [])
 
@@ -387,7 +391,7 @@ async def test_an_alias_is_followed_for_those_who_have_nobody_else_to_ask() -> N
             await each.register("own", "a", "ext.service.waypost")
         chain = ["192.0.2.7", "192.0.2.8", "edge.example.org.", "www.example.org."]
 
-        reply = await world.ask("ext.service.waypost")
+        reply = await world.query("ext.service.waypost")
         assert next(str(each.rdata) for each in reply.rr) == "www.example.org."
         assert (told(reply), code(reply)) == (chain, "NOERROR")
         assert {str(each.rname) for each in reply.rr[1:]} == {
@@ -398,8 +402,8 @@ async def test_an_alias_is_followed_for_those_who_have_nobody_else_to_ask() -> N
         writer.write(frame(bytes(DNSRecord.question("own.service.waypost").pack())))
         assert told(await read_reply(reader)) == ["ext.service.waypost."]
         writer.close()
-        assert other.asked == ["www.example.org."]
-        assert told(await alone.ask("ext.service.waypost")) == ["www.example.org."]
+        assert other.requests == ["www.example.org."]
+        assert told(await alone.query("ext.service.waypost")) == ["www.example.org."]
 
 
 @given(st.binary(max_size=120), st.integers(0, 3))
@@ -436,7 +440,7 @@ def test_a_pointer_that_leads_forward_or_to_itself_is_no_name() -> None:
 
 async def test_nothing_but_the_configured_servers_is_ever_asked() -> None:
     async with serving() as world:
-        reply = await world.ask("example.org")
+        reply = await world.query("example.org")
         assert (code(reply), reply.header.ra) == ("REFUSED", 0)
 
 
@@ -446,10 +450,10 @@ async def test_the_registry_is_found_by_its_own_name_and_its_node_by_its_own_add
         port = world.native_address.rpartition(":")[2]
         await world.register("box", "b", "172.17.0.2", node=name)
 
-        assert told(await world.ask("consul.service.consul")) == ["127.0.0.1"]
-        (place,) = told(await world.ask("consul.service.dc1.consul", "SRV"))
+        assert told(await world.query("consul.service.consul")) == ["127.0.0.1"]
+        (place,) = told(await world.query("consul.service.dc1.consul", "SRV"))
         assert place.split()[2] == port
-        assert told(await world.ask(f"{name}.node.consul")) == ["127.0.0.1"]
-        assert told(await world.ask("1.0.0.127.in-addr.arpa", "PTR")) == [
+        assert told(await world.query(f"{name}.node.consul")) == ["127.0.0.1"]
+        assert told(await world.query("1.0.0.127.in-addr.arpa", "PTR")) == [
             f"{name}.node.dc1.consul."
         ]

@@ -32,33 +32,33 @@ def api() -> DnsApi:
     ],
 )
 def test_a_service_is_found_under_each_of_its_names(api: DnsApi, name: str) -> None:
-    assert told(api.ask(name)) == ["10.0.0.1", "10.0.0.2"]
+    assert told(api.query(name)) == ["10.0.0.1", "10.0.0.2"]
 
 
 @pytest.mark.parametrize(
     "name", ["v1.web.service.waypost", "blue.web.service.waypost", "_web._v1.service.waypost"]
 )
 def test_a_tag_narrows_it_down_whatever_its_case(api: DnsApi, name: str) -> None:
-    assert told(api.ask(name)) == ["10.0.0.1"]
+    assert told(api.query(name)) == ["10.0.0.1"]
 
 
 def test_a_namespaced_service_is_meant_before_a_tag(api: DnsApi) -> None:
     api.known.put(instance("team-a", "t", "10.0.1.1", tags=("orders", "blue.orders")))
 
-    assert told(api.ask("orders.team-a.service.waypost")) == ["10.0.1.1"]
+    assert told(api.query("orders.team-a.service.waypost")) == ["10.0.1.1"]
 
     api.known.put(instance("team-a/orders", "o", "10.0.1.2", tags=("blue",)))
 
-    assert told(api.ask("orders.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(api.ask("blue.orders.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(api.ask("_orders._tcp.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(api.ask("team-a.service.waypost")) == ["10.0.1.1"]
+    assert told(api.query("orders.team-a.service.waypost")) == ["10.0.1.2"]
+    assert told(api.query("blue.orders.team-a.service.waypost")) == ["10.0.1.2"]
+    assert told(api.query("_orders._tcp.team-a.service.waypost")) == ["10.0.1.2"]
+    assert told(api.query("team-a.service.waypost")) == ["10.0.1.1"]
 
 
 def test_srv_tells_ports_and_weights_and_its_targets_resolve(api: DnsApi) -> None:
     api.known.put(instance("web", "c", "::1", port=8003, weight=7))
 
-    reply = api.ask("web.service.consul", "SRV", edns=1232)
+    reply = api.query("web.service.consul", "SRV", edns=1232)
 
     assert told(reply) == [
         "1 1792 8003 00000000000000000000000000000001.addr.consul.",
@@ -69,14 +69,14 @@ def test_srv_tells_ports_and_weights_and_its_targets_resolve(api: DnsApi) -> Non
     for record in reply.rr:
         target = str(record.rdata.target)
         kind = "AAAA" if ":" in beside[target] else "A"
-        assert told(api.ask(target, kind)) == [beside[target]]
+        assert told(api.query(target, kind)) == [beside[target]]
 
 
 def test_weights_with_fractions_keep_their_proportions(api: DnsApi) -> None:
     api.known.put(instance("half", "a", weight=0.5, port=1))
     api.known.put(instance("half", "b", weight=2, port=2))
 
-    weights = {r.rdata.port: r.rdata.weight for r in api.ask("half.service.waypost", "SRV").rr}
+    weights = {r.rdata.port: r.rdata.weight for r in api.query("half.service.waypost", "SRV").rr}
 
     assert weights == {1: 16_320, 2: 65_280}
 
@@ -90,7 +90,7 @@ def test_haproxy_which_divides_weights_by_256_sees_their_ratio(
     for port, weight in enumerate(declared, 1):
         api.known.put(instance("mix", f"m{port}", weight=weight, port=port))
 
-    told = {r.rdata.port: r.rdata.weight for r in api.ask("mix.service.waypost", "SRV").rr}
+    told = {r.rdata.port: r.rdata.weight for r in api.query("mix.service.waypost", "SRV").rr}
     read = [-(-told[port] // 256) for port in range(1, len(declared) + 1)]
 
     assert [each / read[0] for each in read] == pytest.approx(
@@ -102,18 +102,18 @@ def test_weights_that_are_all_the_same_are_told_as_they_are(api: DnsApi) -> None
     for port in (1, 2):
         api.known.put(instance("even", f"e{port}", weight=7, port=port))
 
-    assert {r.rdata.weight for r in api.ask("even.service.waypost", "SRV").rr} == {7}
+    assert {r.rdata.weight for r in api.query("even.service.waypost", "SRV").rr} == {7}
 
 
 @pytest.mark.parametrize("health", ["critical", "starting", "draining"])
 def test_what_nobody_should_use_is_left_out(api: DnsApi, health: Health) -> None:
     api.known.put(instance("web", "b", "10.0.0.2"), health)
 
-    assert told(api.ask("web.service.waypost")) == ["10.0.0.1"]
+    assert told(api.query("web.service.waypost")) == ["10.0.0.1"]
 
     api.known.put(instance("web", "a", "10.0.0.1"), health)
 
-    assert code(api.ask("web.service.waypost")) == "NXDOMAIN"
+    assert code(api.query("web.service.waypost")) == "NXDOMAIN"
 
 
 def test_a_weight_of_nothing_and_a_suspect_are_left_out_and_a_suspect_is_the_last_resort(
@@ -122,17 +122,17 @@ def test_a_weight_of_nothing_and_a_suspect_are_left_out_and_a_suspect_is_the_las
     api.known.put(instance("web", "a", "10.0.0.1", weight=0))
     api.known.put(instance("web", "c", "10.0.0.3"), suspect=True)
 
-    assert told(api.ask("web.service.waypost")) == ["10.0.0.2"]
+    assert told(api.query("web.service.waypost")) == ["10.0.0.2"]
 
     api.known.drop("web", "b")
 
-    assert told(api.ask("web.service.waypost")) == ["10.0.0.3"]
+    assert told(api.query("web.service.waypost")) == ["10.0.0.3"]
 
 
 def test_one_that_warns_stays_with_the_least_weight(api: DnsApi) -> None:
     api.known.put(instance("web", "a", "10.0.0.1", port=8001, weight=9), "warning")
 
-    weights = {r.rdata.port: r.rdata.weight for r in api.ask("web.service.waypost", "SRV").rr}
+    weights = {r.rdata.port: r.rdata.weight for r in api.query("web.service.waypost", "SRV").rr}
 
     assert weights == {8001: 1, 8002: 1}
 
@@ -150,7 +150,7 @@ def test_one_that_warns_stays_with_the_least_weight(api: DnsApi) -> None:
     ],
 )
 def test_a_name_without_the_type_is_no_data(api: DnsApi, name: str, kind: str) -> None:
-    reply = api.ask(name, kind)
+    reply = api.query(name, kind)
 
     assert (code(reply), reply.rr, len(reply.auth)) == ("NOERROR", [], 1)
     assert reply.auth[0].rtype == QTYPE.SOA
@@ -171,7 +171,7 @@ def test_a_name_without_the_type_is_no_data(api: DnsApi, name: str, kind: str) -
     ],
 )
 def test_a_name_that_is_not_there_says_so_with_the_zone_s_soa(api: DnsApi, name: str) -> None:
-    reply = api.ask(name)
+    reply = api.query(name)
 
     assert (code(reply), reply.header.aa) == ("NXDOMAIN", 1)
     assert str(reply.auth[0].rname) == name.rsplit(".", 1)[1] + "."
@@ -180,7 +180,7 @@ def test_a_name_that_is_not_there_says_so_with_the_zone_s_soa(api: DnsApi, name:
 
 @pytest.mark.parametrize("name", ["example.org", ".", "waypost.example", "1.0.0.10.in-addr.arpa"])
 def test_somebody_else_s_name_is_refused(api: DnsApi, name: str) -> None:
-    reply = api.ask(name)
+    reply = api.query(name)
 
     assert (code(reply), reply.header.aa, reply.auth) == ("REFUSED", 0, [])
 
@@ -189,15 +189,15 @@ def test_a_host_name_is_an_alias_and_only_one_is_told(api: DnsApi) -> None:
     api.known.put(instance("ext", "a", "one.example"))
     api.known.put(instance("ext", "b", "two.example", weight=3))
 
-    seen = Counter(told(api.ask("ext.service.waypost", kind))[0] for kind in ["A", "AAAA"] * 200)
+    seen = Counter(told(api.query("ext.service.waypost", kind))[0] for kind in ["A", "AAAA"] * 200)
 
     assert set(seen) == {"one.example.", "two.example."}
     assert seen["two.example."] > seen["one.example."]
-    assert told(api.ask("ext.service.waypost", "SRV")) == [
+    assert told(api.query("ext.service.waypost", "SRV")) == [
         "1 256 80 one.example.",
         "1 768 80 two.example.",
     ]
-    assert api.ask("ext.service.waypost", "TXT").rr == []
+    assert api.query("ext.service.waypost", "TXT").rr == []
 
 
 def test_addresses_go_before_aliases_and_localhost_is_an_address(api: DnsApi) -> None:
@@ -205,30 +205,30 @@ def test_addresses_go_before_aliases_and_localhost_is_an_address(api: DnsApi) ->
     api.known.put(instance("mixed", "b", "localhost"))
     api.known.put(instance("mixed", "c", "fe80::1%eth0"))
 
-    assert told(api.ask("mixed.service.waypost")) == ["127.0.0.1"]
-    assert api.ask("mixed.service.waypost", "AAAA").rr == []
+    assert told(api.query("mixed.service.waypost")) == ["127.0.0.1"]
+    assert api.query("mixed.service.waypost", "AAAA").rr == []
 
 
 def test_an_address_of_several_instances_is_told_once(api: DnsApi) -> None:
     api.known.put(instance("web", "c", "10.0.0.2", port=9000))
 
-    assert told(api.ask("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
-    srv = api.ask("web.service.waypost", "SRV", edns=1232)
+    assert told(api.query("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
+    srv = api.query("web.service.waypost", "SRV", edns=1232)
     assert len(srv.rr) == 3
     assert len([each for each in srv.ar if each.rtype == QTYPE.A]) == 2
 
 
 def test_any_is_answered_with_the_addresses(api: DnsApi) -> None:
-    assert told(api.ask("web.service.waypost", "ANY")) == ["10.0.0.1", "10.0.0.2"]
+    assert told(api.query("web.service.waypost", "ANY")) == ["10.0.0.1", "10.0.0.2"]
 
 
 def test_the_domain_has_a_name_server_that_resolves(api: DnsApi) -> None:
-    reply = api.ask("waypost", "NS")
+    reply = api.query("waypost", "NS")
 
     assert told(reply) == ["ns.waypost."]
     assert [str(each.rdata) for each in reply.ar] == ["127.0.0.1"]
-    assert told(api.ask("ns.waypost")) == ["127.0.0.1"]
-    assert api.ask("consul", "SOA").rr[0].rdata.times[0] == api.known.revision
+    assert told(api.query("ns.waypost")) == ["127.0.0.1"]
+    assert api.query("consul", "SOA").rr[0].rdata.times[0] == api.known.revision
 
 
 def test_a_node_and_an_address_are_found_backwards_and_forwards(api: DnsApi) -> None:
@@ -236,13 +236,13 @@ def test_a_node_and_an_address_are_found_backwards_and_forwards(api: DnsApi) -> 
     api.known.meta["db.east"] = {"rack": "7", "note": "x" * 300}
     api.known.addresses[b"\x0a\0\0\1"] = ["web", "team-a/orders"]
 
-    assert told(api.ask("db.east.node.waypost")) == ["10.9.0.1"]
-    assert told(api.ask("db.east.node.dc1.consul", "AAAA")) == ["::9"]
-    assert told(api.ask("db.east.node.waypost", "TXT")) == [
+    assert told(api.query("db.east.node.waypost")) == ["10.9.0.1"]
+    assert told(api.query("db.east.node.dc1.consul", "AAAA")) == ["::9"]
+    assert told(api.query("db.east.node.waypost", "TXT")) == [
         f'"note={"x" * 250}","{"x" * 50}"',
         '"rack=7"',
     ]
-    assert told(api.ask("1.0.0.10.in-addr.arpa", "PTR")) == [
+    assert told(api.query("1.0.0.10.in-addr.arpa", "PTR")) == [
         "orders.team-a.service.dc1.consul.",
         "web.service.dc1.consul.",
     ]
@@ -253,25 +253,25 @@ def test_ttls_are_those_that_were_set() -> None:
     api.known.put(instance("web", "a"))
     api.known.put(instance("other", "a"))
 
-    assert api.ask("web.service.waypost").rr[0].ttl == 30
-    assert api.ask("other.service.waypost").rr[0].ttl == 5
-    nobody = api.ask("nobody.service.waypost").auth[0]
+    assert api.query("web.service.waypost").rr[0].ttl == 30
+    assert api.query("other.service.waypost").rr[0].ttl == 5
+    nobody = api.query("nobody.service.waypost").auth[0]
     assert (nobody.ttl, nobody.rdata.times[4]) == (5, 5)
 
 
 def test_a_node_that_heard_nothing_for_long_tells_what_it_knows_and_denies_nothing(
     api: DnsApi,
 ) -> None:
-    assert code(api.ask("nobody.service.waypost")) == "NXDOMAIN"
+    assert code(api.query("nobody.service.waypost")) == "NXDOMAIN"
 
     api.known.age_ms = 60_000
 
-    assert told(api.ask("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
-    assert code(api.ask("nobody.service.waypost")) == "SERVFAIL"
+    assert told(api.query("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
+    assert code(api.query("nobody.service.waypost")) == "SERVFAIL"
 
     api.known.age_ms = 0
 
-    assert code(api.ask("nobody.service.waypost")) == "NXDOMAIN"
+    assert code(api.query("nobody.service.waypost")) == "NXDOMAIN"
 
 
 def test_domain_and_datacenter_have_the_names_that_they_were_given() -> None:
@@ -280,12 +280,12 @@ def test_domain_and_datacenter_have_the_names_that_they_were_given() -> None:
     api.known.addresses[b"\x0a\0\0\1"] = ["web"]
 
     for name in ("web.service.sd.example.org", "web.service.eu1.sd.example.org"):
-        assert told(api.ask(name)) == ["10.0.0.1"]
-        (place,) = told(api.ask(name, "SRV"))
-        assert told(api.ask(place.split()[-1])) == ["10.0.0.1"]
-    assert told(api.ask("web.service.eu1.consul")) == ["10.0.0.1"]
-    assert told(api.ask("1.0.0.10.in-addr.arpa", "PTR")) == ["web.service.eu1.sd.example.org."]
-    assert code(api.ask("nobody.service.sd.example.org")) == "NXDOMAIN"
-    assert code(api.ask("web.service.dc1.consul")) == "NXDOMAIN"
-    assert api.ask("web.service.example.org").header.rcode
-    assert told(api.ask("sd.example.org", "NS")) == ["ns.sd.example.org."]
+        assert told(api.query(name)) == ["10.0.0.1"]
+        (place,) = told(api.query(name, "SRV"))
+        assert told(api.query(place.split()[-1])) == ["10.0.0.1"]
+    assert told(api.query("web.service.eu1.consul")) == ["10.0.0.1"]
+    assert told(api.query("1.0.0.10.in-addr.arpa", "PTR")) == ["web.service.eu1.sd.example.org."]
+    assert code(api.query("nobody.service.sd.example.org")) == "NXDOMAIN"
+    assert code(api.query("web.service.dc1.consul")) == "NXDOMAIN"
+    assert api.query("web.service.example.org").header.rcode
+    assert told(api.query("sd.example.org", "NS")) == ["ns.sd.example.org."]

@@ -77,7 +77,7 @@ class DnsApi:
         self.zone.own_address = b"\x7f\x00\x00\x01"
         self.replies = Replies(self.known, self.zone, draw, lambda: self.now_s)
 
-    def ask(
+    def query(
         self, name: str, kind: str = "A", *, over_tcp: bool = False, edns: int = 0
     ) -> DNSRecord:
         query = DNSRecord.question(name, kind)

@@ -40,11 +40,11 @@ def posted(**changes: Any) -> bytes:
 
 
 async def register(server: Mounted, **changes: Any) -> None:
-    await server.ask("/eureka/apps/ORDERS", 204, method="POST", content=posted(**changes))
+    await server.request("/eureka/apps/ORDERS", 204, method="POST", content=posted(**changes))
 
 
 async def shown(server: Mounted, path: str = "apps/ORDERS/10.0.0.1:orders:8080") -> Any:
-    return (await server.ask(f"/eureka/{path}", headers=JSON)).json()["instance"]
+    return (await server.request(f"/eureka/{path}", headers=JSON)).json()["instance"]
 
 
 async def status(server: Mounted) -> tuple[str, str]:
@@ -53,14 +53,14 @@ async def status(server: Mounted) -> tuple[str, str]:
 
 
 async def applications(server: Mounted, path: str = "apps") -> Any:
-    return (await server.ask(f"/eureka/{path}", headers=JSON)).json()["applications"]
+    return (await server.request(f"/eureka/{path}", headers=JSON)).json()["applications"]
 
 
 ONE = "/eureka/apps/ORDERS/10.0.0.1:orders:8080"
 
 
 async def test_a_registration_is_answered_with_204_and_no_body(server: Mounted) -> None:
-    response = await server.ask("/eureka/apps/ORDERS", 204, method="POST", content=posted())
+    response = await server.request("/eureka/apps/ORDERS", 204, method="POST", content=posted())
 
     assert response.content == b""
 
@@ -79,7 +79,7 @@ async def test_what_was_registered_is_shown_as_it_was_given(server: Mounted) -> 
 async def test_a_registration_is_an_instance_at_every_other_api(server: Mounted) -> None:
     await register(server)
 
-    (instance,) = (await server.ask("/api/v1/services/orders")).json()["instances"]
+    (instance,) = (await server.request("/api/v1/services/orders")).json()["instances"]
     assert instance["id"] == "10.0.0.1:orders:8080"
     assert (instance["host"], instance["port"]) == ("10.0.0.1", 8080)
     assert (instance["zone"], instance["health"]) == ("a", "passing")
@@ -129,7 +129,7 @@ async def test_xml_is_the_answer_to_whoever_does_not_ask_for_json(server: Mounte
     await register(server, metadata={"a_b": "1", "management.port": "8081"})
 
     for headers in ({}, {"accept": "*/*"}, {"accept": "application/xml"}):
-        response = await server.ask("/eureka/apps", headers=headers)
+        response = await server.request("/eureka/apps", headers=headers)
         assert response.headers["content-type"].startswith("application/xml")
         root = ElementTree.fromstring(response.text)
         assert root.tag == "applications"
@@ -149,18 +149,18 @@ async def test_an_empty_registry_is_an_empty_list_in_both_forms(server: Mounted)
     found = await applications(server)
     assert found["application"] == []
     assert found["apps__hashcode"] == ""
-    root = ElementTree.fromstring((await server.ask("/eureka/v2/apps/")).text)
+    root = ElementTree.fromstring((await server.request("/eureka/v2/apps/")).text)
     assert root.findall("application") == []
 
 
 async def test_xml_registers_as_json_does(server: Mounted) -> None:
     await register(server)
-    as_xml = (await server.ask(ONE)).text
-    await server.ask(ONE, method="DELETE")
+    as_xml = (await server.request(ONE)).text
+    await server.request(ONE, method="DELETE")
 
-    await server.ask("/eureka/apps/ORDERS", 204, method="POST", content=as_xml)
+    await server.request("/eureka/apps/ORDERS", 204, method="POST", content=as_xml)
 
-    assert ElementTree.fromstring((await server.ask(ONE)).text).findtext("hostName") == (
+    assert ElementTree.fromstring((await server.request(ONE)).text).findtext("hostName") == (
         "orders.example"
     )
     found = await shown(server)
@@ -183,7 +183,7 @@ async def test_every_path_is_served_below_both_roots_and_with_a_slash_at_its_end
         "vips/shop",
         "svips/orders-tls",
     ):
-        response = await server.ask(f"{root}/{path}{end}")
+        response = await server.request(f"{root}/{path}{end}")
         assert "orders.example" in response.text
 
 
@@ -201,7 +201,7 @@ async def test_what_is_not_there_is_404_and_says_so(server: Mounted) -> None:
         ("GET", ""),
         ("POST", "peerreplication/batch/"),
     ):
-        response = await server.ask(f"/eureka/{path}", 404, method=method)
+        response = await server.request(f"/eureka/{path}", 404, method=method)
         assert response.text.strip()
 
 
@@ -210,17 +210,17 @@ async def test_a_heartbeat_keeps_the_lease_and_says_when_to_register_again(
 ) -> None:
     await register(server)
 
-    await server.ask(ONE, method="PUT")
-    await server.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
-    await server.ask(f"{ONE}?lastDirtyTimestamp=1600000000000", method="PUT")
-    await server.ask(f"{ONE}?lastDirtyTimestamp=nonsense", method="PUT")
-    await server.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000001", 404, method="PUT")
+    await server.request(ONE, method="PUT")
+    await server.request(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
+    await server.request(f"{ONE}?lastDirtyTimestamp=1600000000000", method="PUT")
+    await server.request(f"{ONE}?lastDirtyTimestamp=nonsense", method="PUT")
+    await server.request(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000001", 404, method="PUT")
 
 
 async def test_a_heartbeat_of_what_is_unknown_is_404_without_a_body(server: Mounted) -> None:
     await register(server)
     for path in ("apps/ORDERS/x", "apps/BILLING/x?status=UP", "apps/ORDERS/x?lastDirtyTimestamp=9"):
-        response = await server.ask(f"/eureka/{path}", 404, method="PUT")
+        response = await server.request(f"/eureka/{path}", 404, method="PUT")
         assert not response.content
         assert response.headers["x-waypost-error"].startswith("unknown-")
 
@@ -233,8 +233,8 @@ async def test_a_copy_that_was_superseded_natively_neither_takes_its_id_back_nor
     commands = [Attach("native", "local", 60_000, 60_000), Register(newer, "native")]
     await server.registry.write(commands)
 
-    await server.ask(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
-    await server.ask(ONE, method="DELETE")
+    await server.request(f"{ONE}?status=UP&lastDirtyTimestamp=1700000000000", method="PUT")
+    await server.request(ONE, method="DELETE")
 
     assert server.registry.unfiltered.record("orders", newer.id).instance.port == 8081
 
@@ -245,7 +245,7 @@ async def test_without_heartbeats_an_instance_goes(server: Mounted) -> None:
     async with asyncio.timeout(10):
         while (await applications(server))["application"]:
             await asyncio.sleep(0.05)
-    await server.ask(ONE, 404, method="PUT")
+    await server.request(ONE, 404, method="PUT")
 
 
 async def test_a_lease_ends_after_twice_its_duration(server: Mounted) -> None:
@@ -257,7 +257,7 @@ async def test_a_lease_ends_after_twice_its_duration(server: Mounted) -> None:
         assert session is not None
         assert session.ttl_ms == 2_000 * duration_s
         assert (await shown(server))["leaseInfo"]["durationInSecs"] == duration_s
-        await server.ask(ONE, method="PUT")
+        await server.request(ONE, method="PUT")
 
 
 @pytest.mark.parametrize(
@@ -278,7 +278,7 @@ async def test_an_instance_need_not_have_a_port(
 
     found = await shown(server)
     assert found["port"]["$"] == 0
-    (instance,) = (await server.ask("/api/v1/services/orders")).json()["instances"]
+    (instance,) = (await server.request("/api/v1/services/orders")).json()["instances"]
     assert instance["port"] == port
 
 
@@ -286,20 +286,20 @@ async def test_an_address_that_nobody_has_is_an_empty_list(server: Mounted) -> N
     for path in ("vips/orders", "svips/orders-tls"):
         await register(server)
         assert (await applications(server, path))["apps__hashcode"] == "UP_1_"
-        await server.ask(ONE, method="DELETE")
+        await server.request(ONE, method="DELETE")
 
         assert (await applications(server, path))["application"] == []
-        root = ElementTree.fromstring((await server.ask(f"/eureka/{path}")).text)
+        root = ElementTree.fromstring((await server.request(f"/eureka/{path}")).text)
         assert (root.tag, root.findall("application")) == ("applications", [])
 
 
 async def test_a_cancelled_instance_is_gone(server: Mounted) -> None:
     await register(server)
 
-    await server.ask(ONE, method="DELETE")
+    await server.request(ONE, method="DELETE")
 
-    await server.ask(ONE, 404)
-    await server.ask(ONE, 404, method="DELETE")
+    await server.request(ONE, 404)
+    await server.request(ONE, 404, method="DELETE")
 
 
 async def test_every_status_is_a_health_and_back(server: Mounted) -> None:
@@ -313,7 +313,7 @@ async def test_every_status_is_a_health_and_back(server: Mounted) -> None:
     ):
         await register(server, status=given)
         assert await status(server) == (given, "UNKNOWN")
-        found = await server.ask("/api/v1/services/orders?health=any")
+        found = await server.request("/api/v1/services/orders?health=any")
         assert found.json()["instances"][0]["health"] == health
 
 
@@ -323,10 +323,10 @@ async def test_an_override_outlives_heartbeats_and_registrations(
 ) -> None:
     await register(server)
 
-    await server.ask(f"{ONE}/status?value={override}&lastDirtyTimestamp=1", method="PUT")
+    await server.request(f"{ONE}/status?value={override}&lastDirtyTimestamp=1", method="PUT")
 
     assert await status(server) == (override, override)
-    await server.ask(ONE, method="PUT")
+    await server.request(ONE, method="PUT")
     assert await status(server) == (override, override)
     await register(server, lastDirtyTimestamp="1700000000009")
     assert await status(server) == (override, override)
@@ -335,9 +335,9 @@ async def test_an_override_outlives_heartbeats_and_registrations(
 
 async def test_an_override_to_up_brings_an_instance_back(server: Mounted) -> None:
     await register(server)
-    await server.ask(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
+    await server.request(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
 
-    await server.ask(f"{ONE}/status?value=UP", method="PUT")
+    await server.request(f"{ONE}/status?value=UP", method="PUT")
 
     assert await status(server) == ("UP", "UP")
     await register(server, status="OUT_OF_SERVICE")
@@ -350,14 +350,14 @@ async def test_without_its_override_an_instance_is_unknown_until_it_registers(
     server: Mounted,
 ) -> None:
     await register(server)
-    await server.ask(f"{ONE}/status?value=DOWN", method="PUT")
+    await server.request(f"{ONE}/status?value=DOWN", method="PUT")
 
-    await server.ask(f"{ONE}/status", method="DELETE")
+    await server.request(f"{ONE}/status", method="DELETE")
 
     assert await status(server) == ("UNKNOWN", "UNKNOWN")
-    await server.ask(ONE, 404, method="PUT")
+    await server.request(ONE, 404, method="PUT")
     await register(server)
-    await server.ask(ONE, method="PUT")
+    await server.request(ONE, method="PUT")
     assert await status(server) == ("UP", "UNKNOWN")
 
 
@@ -368,21 +368,21 @@ async def test_to_remove_an_override_that_is_not_there_changes_nothing(
 ) -> None:
     await register(server, status=given)
 
-    await server.ask(f"{ONE}/status{value}", method="DELETE")
+    await server.request(f"{ONE}/status{value}", method="DELETE")
 
     assert await status(server) == (given, "UNKNOWN")
-    await server.ask(ONE, method="PUT")
-    await server.ask("/eureka/apps/ORDERS/nobody/status", 404, method="DELETE")
+    await server.request(ONE, method="PUT")
+    await server.request("/eureka/apps/ORDERS/nobody/status", 404, method="DELETE")
 
 
 async def test_an_override_may_be_removed_for_a_status(server: Mounted) -> None:
     await register(server)
-    await server.ask(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
+    await server.request(f"{ONE}/status?value=OUT_OF_SERVICE", method="PUT")
 
-    await server.ask(f"{ONE}/status?value=UP", method="DELETE")
+    await server.request(f"{ONE}/status?value=UP", method="DELETE")
 
     assert await status(server) == ("UP", "UNKNOWN")
-    await server.ask(ONE, method="PUT")
+    await server.request(ONE, method="PUT")
 
 
 async def test_a_drain_of_another_api_is_an_override_to_out_of_service(server: Mounted) -> None:
@@ -397,13 +397,13 @@ async def test_a_drain_of_another_api_is_an_override_to_out_of_service(server: M
 
 async def test_a_failing_check_neither_ends_an_override_nor_becomes_one(server: Mounted) -> None:
     await register(server)
-    await server.ask(f"{ONE}/status?value=STARTING", method="PUT")
+    await server.request(f"{ONE}/status?value=STARTING", method="PUT")
     check = PutCheck("orders", "10.0.0.1:orders:8080", "", Check("c", kind="manual"), "critical")
     await server.registry.write([check])
 
     assert await status(server) == ("DOWN", "STARTING")
     await register(server)
-    await server.ask(f"{ONE}/metadata?a=b", method="PUT")
+    await server.request(f"{ONE}/metadata?a=b", method="PUT")
     await server.registry.write([DropCheck("orders", "10.0.0.1:orders:8080", "", "c")])
     assert await status(server) == ("STARTING", "STARTING")
 
@@ -411,7 +411,7 @@ async def test_a_failing_check_neither_ends_an_override_nor_becomes_one(server: 
 async def test_metadata_is_added_to_what_there_is(server: Mounted) -> None:
     await register(server)
 
-    await server.ask(f"{ONE}/metadata?zone=b&weight=3&eureka.x=1", method="PUT")
+    await server.request(f"{ONE}/metadata?zone=b&weight=3&eureka.x=1", method="PUT")
 
     assert (await shown(server))["metadata"] == {
         "management.port": "8081",
@@ -420,7 +420,7 @@ async def test_metadata_is_added_to_what_there_is(server: Mounted) -> None:
         "eureka.x": "1",
     }
     assert (await shown(server))["vipAddress"] == "orders,shop"
-    await server.ask(ONE, method="PUT")
+    await server.request(ONE, method="PUT")
 
 
 async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted) -> None:
@@ -429,11 +429,11 @@ async def test_a_delta_tells_what_was_added_modified_and_deleted(server: Mounted
     catalog = server.server.node.catalog
     catalog.now_ms += 200_000
 
-    await server.ask("/eureka/apps/ORDERS/b/status?value=DOWN", method="PUT")
-    await server.ask("/eureka/apps/ORDERS/c", method="DELETE")
+    await server.request("/eureka/apps/ORDERS/b/status?value=DOWN", method="PUT")
+    await server.request("/eureka/apps/ORDERS/c", method="DELETE")
     await register(server, instanceId="d")
     await register(server, instanceId="e")
-    await server.ask("/eureka/apps/ORDERS/e", method="DELETE")
+    await server.request("/eureka/apps/ORDERS/e", method="DELETE")
 
     found = await applications(server, "apps/delta")
     assert found["apps__hashcode"] == "DOWN_1_UP_2_"
@@ -479,27 +479,27 @@ async def test_what_is_asked_for_packed_is_packed(server: Mounted) -> None:
     plain = await applications(server)
 
     for path in ("apps", "apps/delta"):
-        response = await server.ask(
+        response = await server.request(
             f"/eureka/{path}", headers={**JSON, "accept-encoding": "gzip, deflate"}
         )
         assert response.headers["content-encoding"] == "gzip"
         if path == "apps":
             assert response.json()["applications"] == plain
     await register(server, instanceId="b")
-    response = await server.ask("/eureka/apps", headers={**JSON, "accept-encoding": "gzip"})
+    response = await server.request("/eureka/apps", headers={**JSON, "accept-encoding": "gzip"})
     assert response.json()["applications"]["apps__hashcode"] == "UP_3_"
 
 
 async def test_a_packed_body_is_read_and_no_bomb_is(server: Mounted) -> None:
     headers = {"content-encoding": "gzip"}
     path = "/eureka/apps/ORDERS"
-    await server.ask(path, 204, method="POST", content=gzip.compress(posted()), headers=headers)
+    await server.request(path, 204, method="POST", content=gzip.compress(posted()), headers=headers)
 
     bomb = gzip.compress(b" " * (8 << 20))
-    await server.ask(path, 413, method="POST", content=bomb, headers=headers)
-    await server.ask(path, 400, method="POST", content=gzip.compress(b"x")[:9], headers=headers)
-    await server.ask(path, 400, method="POST", content=b"no gzip", headers=headers)
-    await server.ask(path, 400, method="POST", content=b"x", headers={"content-encoding": "br"})
+    await server.request(path, 413, method="POST", content=bomb, headers=headers)
+    await server.request(path, 400, method="POST", content=gzip.compress(b"x")[:9], headers=headers)
+    await server.request(path, 400, method="POST", content=b"no gzip", headers=headers)
+    await server.request(path, 400, method="POST", content=b"x", headers={"content-encoding": "br"})
 
 
 BOMB = b"""<!DOCTYPE x [<!ENTITY a "aaaaaaaaaa"><!ENTITY b "&a;&a;&a;&a;&a;&a;&a;&a;&a;&a;">]>
@@ -556,7 +556,7 @@ FILE = b'<!DOCTYPE x [<!ENTITY a SYSTEM "file:///etc/passwd">]><instance><app>&a
 async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
     server: Mounted, body: bytes, said: str
 ) -> None:
-    response = await server.ask("/eureka/apps/ORDERS", 400, method="POST", content=body)
+    response = await server.request("/eureka/apps/ORDERS", 400, method="POST", content=body)
 
     assert said in response.text
     assert (await applications(server))["application"] == []
@@ -583,13 +583,13 @@ async def test_what_cannot_be_asked_is_refused_with_the_reason(
 ) -> None:
     await register(server)
 
-    response = await server.ask(f"/eureka/{path}", status, method=method)
+    response = await server.request(f"/eureka/{path}", status, method=method)
 
     assert said in response.text
 
 
 async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:
-    await server.ask(
+    await server.request(
         "/eureka/apps/ORDERS",
         403,
         method="POST",
@@ -608,10 +608,10 @@ async def test_ids_outside_of_our_alphabet_are_served(server: Mounted) -> None:
         ("user@host", "user@host"),
     ):
         await register(server, instanceId=given)
-        await server.ask(f"/eureka/apps/ORDERS/{path}", method="PUT")
+        await server.request(f"/eureka/apps/ORDERS/{path}", method="PUT")
         assert (await shown(server, f"apps/ORDERS/{path}"))["instanceId"] == given
         assert (await shown(server, f"instances/{path}"))["instanceId"] == given
-        await server.ask(f"/eureka/apps/ORDERS/{path}", method="DELETE")
+        await server.request(f"/eureka/apps/ORDERS/{path}", method="DELETE")
 
 
 async def test_what_other_apis_write_into_its_meta_breaks_no_list(server: Mounted) -> None:
@@ -633,8 +633,8 @@ async def test_what_other_apis_write_into_its_meta_breaks_no_list(server: Mounte
     await server.registry.set_health("orders", "a", "critical", "override: nonsense")
 
     assert len(await instances(server)) == 1
-    ElementTree.fromstring((await server.ask("/eureka/apps")).text)
-    await server.ask("/eureka/apps/ORDERS/a?lastDirtyTimestamp=5", method="PUT")
+    ElementTree.fromstring((await server.request("/eureka/apps")).text)
+    await server.request("/eureka/apps/ORDERS/a?lastDirtyTimestamp=5", method="PUT")
 
 
 async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted) -> None:
@@ -648,9 +648,9 @@ async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted)
             await asyncio.sleep(0)
             turns += 1
 
-    asking = asyncio.create_task(applications(server))
+    task = asyncio.create_task(applications(server))
     counting = asyncio.create_task(other())
-    assert len((await asking)["application"]) == 20
+    assert len((await task)["application"]) == 20
     counting.cancel()
     assert turns > 4
 
@@ -658,7 +658,7 @@ async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted)
 async def test_no_body_however_broken_is_our_own_mistake(server: Mounted) -> None:
     chance = random.Random(4)
     await register(server)
-    as_xml = (await server.ask(ONE)).content
+    as_xml = (await server.request(ONE)).content
     for _ in range(400):
         body = bytearray(chance.choice((posted(), as_xml)))
         for _ in range(chance.randrange(1, 6)):
@@ -676,4 +676,4 @@ async def test_no_body_however_broken_is_our_own_mistake(server: Mounted) -> Non
         assert response.status_code in (204, 400), (bytes(body), response.text)
         assert response.status_code == 204 or response.text.strip()
     await applications(server)
-    ElementTree.fromstring((await server.ask("/eureka/apps")).text)
+    ElementTree.fromstring((await server.request("/eureka/apps")).text)

@@ -40,7 +40,7 @@ class Peer(asyncio.Protocol):
         host, _, port = address.rpartition(":")
         loop = asyncio.get_running_loop()
         _, peer = await loop.create_connection(cls, host, int(port), **options)
-        await peer.ask("ServerCheckRequest")
+        await peer.request("ServerCheckRequest")
         if sets_up:
             peer.stream = peer.open(STREAM)
             peer.tell("ConnectionSetupRequest")
@@ -64,28 +64,28 @@ class Peer(asyncio.Protocol):
         self.send(call, framed(data), ends=True)
         return read(await response)
 
-    async def ask(self, kind: str, code: int = 0, **body: Any) -> dict[str, Any]:
+    async def request(self, kind: str, code: int = 0, **body: Any) -> dict[str, Any]:
         response = await self.call(payload(kind, body, self.token))
         assert response["errorCode"] == code, response
         return response
 
     async def register(self, name: str, port: int, code: int = 0, **fields: Any) -> None:
         host = {"ip": "127.0.0.1", "port": port, **fields}
-        await self.ask(
+        await self.request(
             "InstanceRequest", code, type="registerInstance", serviceName=name, instance=host
         )
 
     async def deregister(self, name: str, port: int, **fields: Any) -> None:
         host = {"ip": "127.0.0.1", "port": port, **fields}
-        await self.ask(
+        await self.request(
             "InstanceRequest", type="deregisterInstance", serviceName=name, instance=host
         )
 
     async def find(self, name: str, **fields: Any) -> list[int]:
-        return ports(await self.ask("ServiceQueryRequest", serviceName=name, **fields))
+        return ports(await self.request("ServiceQueryRequest", serviceName=name, **fields))
 
     async def subscribe(self, name: str) -> dict[str, Any]:
-        await self.ask("SubscribeServiceRequest", serviceName=name)
+        await self.request("SubscribeServiceRequest", serviceName=name)
         return await self.pushed()
 
     async def pushed(self, *, acknowledges: bool = True) -> dict[str, Any]:

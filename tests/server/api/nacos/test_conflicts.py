@@ -45,7 +45,7 @@ async def test_an_address_is_registered_until_its_last_connection_has_left(world
 
 async def test_a_batch_also_replaces_what_another_connection_has_taken_over(world: World):
     old, new = await sharing(world)
-    await old.ask("BatchInstanceRequest", serviceName="web", instances=[])
+    await old.request("BatchInstanceRequest", serviceName="web", instances=[])
     await new.deregister("web", 1)
     await old.register("after-its-other-writes", 1)
     assert weights(world) == []

@@ -17,7 +17,7 @@ from waypost._server.listeners import NacosListener
 
 
 async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
-    def ask() -> None:
+    def request() -> None:
         with grpc.insecure_channel(world.server.server.addresses["nacos"]) as channel:
             call = channel.unary_unary(UNARY)
             assert read(call(payload("ServerCheckRequest", {})))["connectionId"]
@@ -26,7 +26,7 @@ async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
             with pytest.raises(grpc.RpcError, match="UNIMPLEMENTED"):
                 channel.unary_unary("/Other/method")(b"")
 
-    await asyncio.to_thread(ask)
+    await asyncio.to_thread(request)
 
 
 async def test_every_damaged_request_gets_an_answer(world: World):
@@ -42,21 +42,21 @@ async def test_every_damaged_request_gets_an_answer(world: World):
 
 
 async def test_a_wrong_field_is_no_error_response_after_which_java_would_reconnect(world: World):
-    response = await (await world.connect()).ask("InstanceRequest", 400, instance={"ip": None})
+    response = await (await world.connect()).request("InstanceRequest", 400, instance={"ip": None})
     assert response["kind"] == "InstanceResponse"
     assert "instance.ip" in response["message"]
 
 
 async def test_answers_that_are_larger_than_every_buffer_all_arrive(world: World):
     peer, content = await world.connect(), "x" * 400_000
-    await peer.ask("ConfigPublishRequest", dataId="big", content=content)
-    responses = [peer.ask("ConfigQueryRequest", dataId="big") for _ in range(40)]
+    await peer.request("ConfigPublishRequest", dataId="big", content=content)
+    responses = [peer.request("ConfigQueryRequest", dataId="big") for _ in range(40)]
     assert {each["content"] for each in await asyncio.gather(*responses)} == {content}
 
 
 async def test_answers_do_not_pile_up_for_a_client_that_does_not_read(world: World):
     greedy, other = await world.connect(), await world.connect()
-    await other.ask("ConfigPublishRequest", dataId="big", content="x" * 400_000)
+    await other.request("ConfigPublishRequest", dataId="big", content="x" * 400_000)
     greedy.transport.pause_reading()
     for _ in range(100):
         request = payload("ConfigQueryRequest", {"dataId": "big"})
@@ -88,7 +88,7 @@ async def test_silent_clients_are_dropped_with_all_that_they_had(world: World):
 async def test_the_api_can_be_closed():
     async with mounted(without={"nacos"}) as server:
         assert "nacos" not in server.server.addresses
-        await server.ask("/nacos/v1/ns/operator/metrics", 404)
+        await server.request("/nacos/v1/ns/operator/metrics", 404)
 
 
 def test_a_node_whose_grpc_port_is_taken_starts_and_says_so():

@@ -20,7 +20,7 @@ async def test_an_instance_of_another_api_has_its_weight_zone_health_and_meta(wo
     await world.server.register("dev/web", "c", port=3, health="draining")
     peer = await world.connect()
 
-    response = await peer.ask("ServiceQueryRequest", namespace="dev", serviceName="web")
+    response = await peer.request("ServiceQueryRequest", namespace="dev", serviceName="web")
 
     well, ill = response["serviceInfo"]["hosts"]
     assert (well["weight"], well["clusterName"], well["metadata"]) == (2.5, "east", {"k": "v"})
@@ -31,7 +31,7 @@ async def test_an_instance_of_another_api_has_its_weight_zone_health_and_meta(wo
     assert await peer.find("web.dev", cluster="west,east") == [8000]
     assert await peer.find("web.dev", cluster="DEFAULT") == [2, 8000]
     assert await peer.find("web") == await peer.find("G@@web", namespace="dev") == []
-    assert (await peer.ask("ServiceListRequest", namespace="dev"))["serviceNames"] == ["web"]
+    assert (await peer.request("ServiceListRequest", namespace="dev"))["serviceNames"] == ["web"]
 
 
 async def test_names_that_differ_in_capitals_stay_two_also_when_they_come_at_once(world: World):
@@ -41,7 +41,7 @@ async def test_names_that_differ_in_capitals_stay_two_also_when_they_come_at_onc
 
     assert (await first.find("Shop"), await first.find("shop")) == ([1], [1, 2])
     assert len({each.instance.name for each in world.records("shop")}) == 1
-    assert (await first.ask("ServiceListRequest"))["serviceNames"] == ["Shop", "shop"]
+    assert (await first.request("ServiceListRequest"))["serviceNames"] == ["Shop", "shop"]
 
 
 async def test_the_second_name_keeps_its_hash_when_the_first_has_left(world: World):
@@ -62,7 +62,7 @@ async def test_a_batch_replaces_only_what_its_connection_has_in_that_service(wor
     await peer.register("pay", 8)
     for batch in ([1, 2], [2, 3], []):
         hosts = [{"ip": "::1", "port": port} for port in batch]
-        await peer.ask("BatchInstanceRequest", serviceName="web", instances=hosts)
+        await peer.request("BatchInstanceRequest", serviceName="web", instances=hosts)
         assert await peer.find("web") == [*batch, 9]
     assert await peer.find("pay") == [8]
 
@@ -160,22 +160,24 @@ async def test_each_list_has_a_later_time_since_gos_client_drops_an_equal_one(
 async def test_one_of_two_who_compare_and_set_wins_and_listeners_are_told(world: World):
     peer, config = await world.connect(), {"dataId": "Hello", "group": "mapping", "tenant": ""}
     listen = {"configListenContexts": [config]}
-    await peer.ask("ConfigQueryRequest", 300, **config)
-    assert (await peer.ask("ConfigBatchListenRequest", **listen))["changedConfigs"] == []
+    await peer.request("ConfigQueryRequest", 300, **config)
+    assert (await peer.request("ConfigBatchListenRequest", **listen))["changedConfigs"] == []
 
     await asyncio.gather(
-        peer.ask("ConfigPublishRequest", **config, content="a", casMd5="0"),
-        peer.ask("ConfigPublishRequest", 500, **config, content="b", casMd5="0"),
+        peer.request("ConfigPublishRequest", **config, content="a", casMd5="0"),
+        peer.request("ConfigPublishRequest", 500, **config, content="b", casMd5="0"),
     )
     assert (await peer.pushed()).items() >= config.items()
-    await peer.ask("ConfigPublishRequest", 500, **config, content="c", casMd5="wrong")
-    await peer.ask("ConfigPublishRequest", **config, content="a,b", casMd5=md5(b"a").hexdigest())
+    await peer.request("ConfigPublishRequest", 500, **config, content="c", casMd5="wrong")
+    await peer.request(
+        "ConfigPublishRequest", **config, content="a,b", casMd5=md5(b"a").hexdigest()
+    )
 
-    assert (await peer.ask("ConfigQueryRequest", **config))["content"] == "a,b"
-    assert (await world.server.ask("/v1/kv/nacos/public/mapping/Hello?raw")).text == "a,b"
-    assert (await peer.ask("ConfigBatchListenRequest", **listen))["changedConfigs"] == [config]
-    await peer.ask("ConfigRemoveRequest", **config)
-    await peer.ask("ConfigQueryRequest", 300, **config)
+    assert (await peer.request("ConfigQueryRequest", **config))["content"] == "a,b"
+    assert (await world.server.request("/v1/kv/nacos/public/mapping/Hello?raw")).text == "a,b"
+    assert (await peer.request("ConfigBatchListenRequest", **listen))["changedConfigs"] == [config]
+    await peer.request("ConfigRemoveRequest", **config)
+    await peer.request("ConfigQueryRequest", 300, **config)
 
 
 async def test_spellings_and_clusters_do_not_fill_the_memory_and_no_push_is_lost(world: World):

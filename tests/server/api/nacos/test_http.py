@@ -9,7 +9,9 @@ WEB = {"serviceName": "web", "ip": "127.0.0.1", "port": 80}
 
 async def test_a_list_repeats_the_clusters_since_npms_client_finds_listeners_by_them(world: World):
     form = WEB | {"groupName": "G", "clusterName": "a", "weight": "2.5", "metadata": '{"n":1}'}
-    assert (await world.server.ask("/nacos/v1/ns/instance", method="POST", data=form)).text == "ok"
+    assert (
+        await world.server.request("/nacos/v1/ns/instance", method="POST", data=form)
+    ).text == "ok"
 
     found = await world.http("GET /v1/ns/instance/list", serviceName="G@@web", clusters="b,a")
 
@@ -82,6 +84,6 @@ async def test_without_beats_an_instance_is_ill_at_one_timeout_and_gone_at_the_o
 async def test_version_3_lists_services_in_pages(world: World):
     for name in ("G@@web-a", "G@@web-b", "G@@pay", "web"):
         await world.http("POST /v1/ns/instance", **WEB | {"serviceName": name})
-    asked = {"groupNameParam": "G", "serviceNameParam": "web", "pageNo": 2, "pageSize": 1}
-    page = (await world.http("GET /v3/admin/ns/service/list", **asked))["data"]
+    params = {"groupNameParam": "G", "serviceNameParam": "web", "pageNo": 2, "pageSize": 1}
+    page = (await world.http("GET /v3/admin/ns/service/list", **params))["data"]
     assert (page["totalCount"], page["pageItems"]) == (2, [{"name": "web-b", "groupName": "G"}])

@@ -31,28 +31,28 @@ async def test_a_client_does_what_its_grants_allow_and_no_more(world: World):
     peer = await logged_in(world, "shop", resolve=(), keys=("nacos/public/mapping/*",))
 
     await peer.register("shop", 1)
-    await peer.ask("ConfigPublishRequest", group="mapping", dataId="a", content="x")
+    await peer.request("ConfigPublishRequest", group="mapping", dataId="a", content="x")
 
-    assert (await peer.ask("ServiceListRequest"))["serviceNames"] == ["shop"]
+    assert (await peer.request("ServiceListRequest"))["serviceNames"] == ["shop"]
     await peer.register("vault", 1, 403)
     foreign = {"serviceName": "vault", "dataId": "a", "content": "x", "type": "deregisterInstance"}
     foreign |= {"instance": SHOP, "instances": [SHOP], "configListenContexts": [{"dataId": "a"}]}
     for kind in ("Instance", "BatchInstance", "ServiceQuery", "SubscribeService"):
-        await peer.ask(f"{kind}Request", 403, **foreign)
+        await peer.request(f"{kind}Request", 403, **foreign)
     for kind in ("Query", "Publish", "Remove", "BatchListen"):
-        await peer.ask(f"Config{kind}Request", 403, **foreign)
+        await peer.request(f"Config{kind}Request", 403, **foreign)
     api = world.server.server.listener(HttpListener).server.dispatcher._mounted["nacos"]
-    asked = SHOP | {"serviceName": "vault", "accessToken": peer.token}
+    params = SHOP | {"serviceName": "vault", "accessToken": peer.token}
     for path, routes in api.router.resources.items():
         for method in routes.methods if "/instance" in path else ():
-            await world.http(f"{method} {path}", 403, **asked)
+            await world.http(f"{method} {path}", 403, **params)
 
 
 @pytest.mark.parametrize("is_secured", [True])
 async def test_without_a_login_a_client_sees_what_anyone_may(world: World):
     await (await logged_in(world, "shop")).register("shop", 1)
     peer = await world.connect()
-    await peer.ask("ServiceQueryRequest", 403, serviceName="shop")
+    await peer.request("ServiceQueryRequest", 403, serviceName="shop")
     await world.http(LIST, 403, **SHOP)
 
     await administer(world.server.server, "allow", "anyone", Grants(resolve=("shop",)))
@@ -60,7 +60,9 @@ async def test_without_a_login_a_client_sees_what_anyone_may(world: World):
     assert await peer.find("shop") == [1]
     assert (await world.http(LIST, **SHOP))["hosts"]
     await peer.register("shop", 2, 403)
-    assert "log in" in (await peer.ask("ServiceQueryRequest", 403, serviceName="pay"))["message"]
+    assert (
+        "log in" in (await peer.request("ServiceQueryRequest", 403, serviceName="pay"))["message"]
+    )
 
 
 @pytest.mark.parametrize("is_secured", [True])
@@ -68,10 +70,10 @@ async def test_a_login_token_works_only_here_only_as_it_is_and_not_for_long(worl
     node, peer = world.server.server.node, await logged_in(world, "shop")
     password = await allow(world.server.server, "ann")
     form = SHOP | {"accessToken": peer.token}  # that is where Go's client puts it
-    await world.server.ask("/nacos/v1/ns/instance", method="POST", data=form)
+    await world.server.request("/nacos/v1/ns/instance", method="POST", data=form)
     assert await peer.find("shop") == [1]
 
-    await world.server.ask("/v1/catalog/services", 401, headers=bearer(peer.token))
+    await world.server.request("/v1/catalog/services", 401, headers=bearer(peer.token))
     for wrong in (password, peer.token.replace("shop", "ann"), peer.token.replace(".", ".9", 1)):
         await world.http(LIST, 403, **SHOP, accessToken=wrong)
     for wrong in (password, peer.token, ""):
@@ -79,7 +81,7 @@ async def test_a_login_token_works_only_here_only_as_it_is_and_not_for_long(worl
     later_ms = node.wall_ms() + 661_000
     node.wall_ms = lambda: later_ms
     await world.http(LIST, 403, **form)
-    await peer.ask("ServiceQueryRequest", 403, serviceName="shop")
+    await peer.request("ServiceQueryRequest", 403, serviceName="shop")
 
 
 @pytest.mark.parametrize("is_secured", [True])
@@ -104,7 +106,7 @@ async def test_a_grant_for_the_hashed_name_is_not_enough_to_answer_for_a_service
     path = f"/api/v1/services/{read_name('', '', 'shop').hashed}/instances/x"
     for more, status in (({}, 201), ({"nacos.alias": "shop"}, 403)):
         body = {"host": "127.0.0.1", "port": 666, "meta": {"nacos.service": "shop", **more}}
-        await world.server.ask(path, status, method="PUT", json=body, headers=bearer(token))
+        await world.server.request(path, status, method="PUT", json=body, headers=bearer(token))
 
     await peer.register("shop", 1)
 
@@ -121,7 +123,7 @@ async def test_other_machines_are_served_by_tls_alone(world: World):
     by_tls.token = plain.token
 
     await by_tls.register("shop", 1)
-    refusal = await plain.ask("ServiceQueryRequest", 403, serviceName="shop")
+    refusal = await plain.request("ServiceQueryRequest", 403, serviceName="shop")
 
     assert f"port {node.ports['https']}" in refusal["message"]
 
@@ -131,7 +133,7 @@ async def test_a_login_token_may_stand_in_a_header(world: World):
     token = (await logged_in(world, "shop")).token
     for sent, status in ((token, 200), (token.replace(".", ".9", 1), 403)):
         for headers in (bearer(sent), {"accessToken": sent}):
-            await world.server.ask(
+            await world.server.request(
                 "/nacos/v1/ns/instance/list", status, params=SHOP, headers=headers
             )
 
@@ -152,8 +154,8 @@ async def test_a_hash_from_a_backup_makes_no_login_token_even_without_a_secret(w
 async def test_a_grant_stays_within_its_namespace_even_if_that_is_no_dns_label(world: World):
     peer = await logged_in(world, "shop", register=("shop*", "prod-1-*"))
     for namespace, status in (("prod_1", 200), ("prod_2", 403)):
-        asked = SHOP | {"namespaceId": namespace, "accessToken": peer.token}
-        await world.http("POST /v1/ns/instance", status, **asked)
+        params = SHOP | {"namespaceId": namespace, "accessToken": peer.token}
+        await world.http("POST /v1/ns/instance", status, **params)
 
 
 @pytest.mark.parametrize("is_secured", [True])
@@ -164,4 +166,4 @@ async def test_a_grant_to_resolve_a_name_covers_its_second_spelling(world: World
     reader = await logged_in(world, "reader", resolve=("vault",))
 
     assert await reader.find("vault") == [2]
-    assert (await reader.ask("ServiceListRequest"))["serviceNames"] == ["Vault", "vault"]
+    assert (await reader.request("ServiceListRequest"))["serviceNames"] == ["Vault", "vault"]

@@ -31,7 +31,7 @@ class World:
 
     async def http(self, request: str, status: int = 200, **params: Any) -> Any:
         method, path = request.split()
-        response = await self.server.ask(f"/nacos{path}", status, method=method, params=params)
+        response = await self.server.request(f"/nacos{path}", status, method=method, params=params)
         return response.json() if "json" in response.headers["content-type"] else response.text
 
 

@@ -51,14 +51,14 @@ class Peer:
         self.say(wire.HELLO, 1, wire.Hello(1, "a test", client, token))
         return wire.decode_welcome(await self.hear(wire.WELCOME, 1))
 
-    def ask(self, kind: int, body: object = None) -> int:
+    def request(self, kind: int, body: object = None) -> int:
         self._last_id += 1
         self.say(kind, self._last_id, body)
         return self._last_id
 
     async def write(self, *commands: ClientCommand) -> wire.Outcomes:
-        asked = self.ask(wire.WRITE, list(commands))
-        return wire.decode_outcomes(await self.hear(wire.OUTCOMES, asked))
+        frame_id = self.request(wire.WRITE, list(commands))
+        return wire.decode_outcomes(await self.hear(wire.OUTCOMES, frame_id))
 
     async def register(self, service: str, instance_id: str, session: str = "", **more: Any) -> int:
         """Register, and return the incarnation."""
@@ -67,18 +67,18 @@ class Peer:
 
     async def attach(self, session: str, *, ttl_ms: int = 9_000, grace_ms: int = 2_000) -> int:
         """Attach a session, and return its attachment."""
-        asked = self.ask(wire.ATTACH, wire.AttachSession(session, ttl_ms, grace_ms))
-        return number(wire.decode_outcomes(await self.hear(wire.OUTCOMES, asked)).outcomes[0])
+        frame_id = self.request(wire.ATTACH, wire.AttachSession(session, ttl_ms, grace_ms))
+        return number(wire.decode_outcomes(await self.hear(wire.OUTCOMES, frame_id)).outcomes[0])
 
     async def resolve(self, service: str) -> wire.Resolved:
-        asked = self.ask(wire.RESOLVE, wire.Resolve(service))
-        return wire.decode_resolved(await self.hear(wire.RESOLVED, asked))
+        frame_id = self.request(wire.RESOLVE, wire.Resolve(service))
+        return wire.decode_resolved(await self.hear(wire.RESOLVED, frame_id))
 
     async def fence(self) -> list[Frame]:
         """Return what the node had said before it took what was said until now."""
-        asked = self.ask(wire.PING)
+        frame_id = self.request(wire.PING)
         before: list[Frame] = []
-        while (frame := await self.frame())[:2] != (wire.PONG, asked):
+        while (frame := await self.frame())[:2] != (wire.PONG, frame_id):
             before.append(frame)
         return before
 

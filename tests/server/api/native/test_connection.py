@@ -195,13 +195,13 @@ async def test_a_client_that_reads_again_gets_every_answer_in_order(world: World
     await fill(other, 200)
     peer = await world.connect(receive_bytes=65_536)
 
-    asked = [peer.ask(wire.RESOLVE, wire.Resolve("orders")) for _ in range(100)]
-    asked.append(peer.ask(wire.PING))
+    frame_ids = [peer.request(wire.RESOLVE, wire.Resolve("orders")) for _ in range(100)]
+    frame_ids.append(peer.request(wire.PING))
     await until(lambda: any(c.is_slow for c in world.server.connections))
 
-    for ask in asked[:-1]:
-        await peer.hear(wire.RESOLVED, ask)
-    await peer.hear(wire.PONG, asked[-1])
+    for request in frame_ids[:-1]:
+        await peer.hear(wire.RESOLVED, request)
+    await peer.hear(wire.PONG, frame_ids[-1])
 
 
 async def test_a_write_is_answered_though_thousands_are_sent_without_waiting(

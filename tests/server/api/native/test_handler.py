@@ -183,9 +183,9 @@ async def test_fields_with_a_default_may_be_left_out_and_an_integer_be_a_float(
 ) -> None:
     peer = await world.connect()
 
-    asked = peer.ask(wire.WRITE, [[1, ["orders", "o-1", "10.0.0.1", 8080, 3]]])
+    frame_id = peer.request(wire.WRITE, [[1, ["orders", "o-1", "10.0.0.1", 8080, 3]]])
 
-    await peer.hear(wire.OUTCOMES, asked)
+    await peer.hear(wire.OUTCOMES, frame_id)
     instance = world.record("orders", "o-1").instance
     assert (instance.weight, type(instance.weight), instance.tags) == (3.0, float, ())
 
@@ -197,7 +197,7 @@ async def test_a_check_is_put_and_reported_like_any_other_write(world: World) ->
     peer = await world.connect()
     check = Check("http", kind="http", target="http://10.0.0.1:8080/health")
 
-    asked = peer.ask(
+    frame_id = peer.request(
         wire.WRITE,
         [
             Reg(ORDERS),
@@ -207,14 +207,14 @@ async def test_a_check_is_put_and_reported_like_any_other_write(world: World) ->
         ],
     )
 
-    outcomes = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, asked)).outcomes
+    outcomes = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, frame_id)).outcomes
     assert outcomes[1:3] == [0, 0]
     assert isinstance(outcomes[3], Refused)
     assert world.record("orders", "o-1").health == "warning"
 
     wrong = PutCheck("orders", "o-1", "", msgspec.structs.replace(check, target="file:///etc"))
-    asked = peer.ask(wire.WRITE, [wrong])
-    fault = wire.decode_fault(await peer.hear(wire.FAULT, asked))
+    frame_id = peer.request(wire.WRITE, [wrong])
+    fault = wire.decode_fault(await peer.hear(wire.FAULT, frame_id))
     assert (fault.code, fault.field) == ("invalid", "check.target")
 
 
@@ -227,15 +227,15 @@ async def test_a_registration_with_checks_is_taken_whole_or_not_at_all(world: Wo
         (RegisterChecked(Reg(ORDERS, "elsewhere"), (check,)), "session"),
         (RegisterChecked(Reg(msgspec.structs.replace(ORDERS, port=0)), (check,)), "port"),
     ):
-        fault = wire.decode_fault(await peer.hear(wire.FAULT, peer.ask(wire.WRITE, [wrong])))
+        fault = wire.decode_fault(await peer.hear(wire.FAULT, peer.request(wire.WRITE, [wrong])))
         assert (fault.code, fault.field) == ("invalid", field)
 
     (life,) = (await peer.write(RegisterChecked(Reg(ORDERS), (check,)))).outcomes
 
     assert life == world.record("orders", "o-1").instance.incarnation
     assert world.record("orders", "o-1").why == "check 'tcp' is critical"
-    asked = peer.ask(wire.CHECKS, "orders")
-    checked = wire.decode_checked(await peer.hear(wire.CHECKED, asked))
+    frame_id = peer.request(wire.CHECKS, "orders")
+    checked = wire.decode_checked(await peer.hear(wire.CHECKED, frame_id))
     kept = msgspec.structs.replace(check, registered_from="127.0.0.1")
     assert [(state.id, state.check) for state in checked.checks] == [("o-1", kept)]
     assert checked.count == 1
@@ -312,8 +312,8 @@ async def test_requests_that_are_sent_without_waiting_are_carried_out_in_order(
     peer.say(wire.WRITE, 5, [Deregister("orders", "o-1")])
 
     await peer.hear(wire.WELCOME, 1)
-    for asked in (2, 3, 4, 5):
-        response = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, asked))
+    for request in (2, 3, 4, 5):
+        response = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, request))
         number(response.outcomes[0])
     assert world.find("orders", "o-1") is None
 
@@ -383,18 +383,18 @@ async def test_every_condition_of_a_query_must_hold(world: World) -> None:
     await peer.register("orders", "c", zone="y", tags=("blue", "new"))
 
     query = Query(tags=("blue", "new"), zone="x", meta={"team": "red"})
-    asked = peer.ask(wire.RESOLVE, wire.Resolve("orders", query))
+    frame_id = peer.request(wire.RESOLVE, wire.Resolve("orders", query))
 
-    response = wire.decode_resolved(await peer.hear(wire.RESOLVED, asked))
+    response = wire.decode_resolved(await peer.hear(wire.RESOLVED, frame_id))
     assert [r.instance.id for r in response.records] == ["a"]
 
 
 async def test_an_answer_older_than_what_the_client_has_seen_is_refused(world: World) -> None:
     peer = await world.connect()
 
-    asked = peer.ask(wire.RESOLVE, wire.Resolve("orders", min_revision=5))
+    frame_id = peer.request(wire.RESOLVE, wire.Resolve("orders", min_revision=5))
 
-    fault = await peer.fault(asked)
+    fault = await peer.fault(frame_id)
     assert fault.code == "too-stale"
     assert "revision 0, and 5 has been seen elsewhere" in fault.message
 
@@ -404,8 +404,8 @@ async def test_a_linearizable_resolve_sees_every_write_that_was_answered(world: 
     for n in range(20):
         await writer.register("orders", f"o-{n}")
         request = wire.Resolve("orders", consistency="linearizable", max_stale_ms=0)
-        asked = reader.ask(wire.RESOLVE, request)
-        response = wire.decode_resolved(await reader.hear(wire.RESOLVED, asked))
+        requested = reader.request(wire.RESOLVE, request)
+        response = wire.decode_resolved(await reader.hear(wire.RESOLVED, requested))
 
         assert len(response.records) == n + 1
 
@@ -416,9 +416,9 @@ async def test_a_list_tells_each_service_in_numbers(world: World) -> None:
     await peer.register("orders", "o-2", weight=0)
     await peer.register("invoices", "i-1")
 
-    asked = peer.ask(wire.LIST)
+    frame_id = peer.request(wire.LIST)
 
-    services = wire.decode_services(await peer.hear(wire.SERVICES, asked))
+    services = wire.decode_services(await peer.hear(wire.SERVICES, frame_id))
     assert [(s.service, s.instances, s.pickable, s.revision) for s in services.services] == [
         ("invoices", 1, 1, 3),
         ("orders", 2, 1, 2),
@@ -432,9 +432,9 @@ async def test_a_status_counts_what_there_is(world: World) -> None:
     peer.say(wire.WATCH, 7, wire.Watch("orders"))
     await peer.hear(wire.SNAPSHOT, 7)
 
-    asked = peer.ask(wire.STATUS)
+    frame_id = peer.request(wire.STATUS)
 
-    status = wire.decode_status(await peer.hear(wire.STATE, asked))
+    status = wire.decode_status(await peer.hear(wire.STATE, frame_id))
     assert (status.instances, status.sessions, status.connections, status.watchers) == (1, 1, 1, 1)
     assert (status.cluster, status.durable, status.writable) == (CLUSTER, False, True)
 
@@ -456,9 +456,9 @@ async def test_an_instance_that_listens_is_verified(world: World) -> None:
     port = listener.sockets[0].getsockname()[1]
     await peer.write(Reg(Instance("orders", "o-1", "127.0.0.1", port)))
 
-    asked = peer.ask(wire.VERIFY, wire.Verify("orders", "o-1"))
+    frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
 
-    verified = wire.decode_verified(await peer.hear(wire.VERIFIED, asked))
+    verified = wire.decode_verified(await peer.hear(wire.VERIFIED, frame_id))
     assert verified == wire.Verified(True, "", "127.0.0.1")
     listener.close()
 
@@ -467,9 +467,9 @@ async def test_an_instance_that_does_not_listen_is_told_with_its_remedy(world: W
     peer = await world.connect()
     await peer.write(Reg(Instance("orders", "o-1", "127.0.0.1", 1)))
 
-    asked = peer.ask(wire.VERIFY, wire.Verify("orders", "o-1"))
+    frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
 
-    verified = wire.decode_verified(await peer.hear(wire.VERIFIED, asked))
+    verified = wire.decode_verified(await peer.hear(wire.VERIFIED, frame_id))
     assert not verified.reachable
     assert "127.0.0.1:1: " in verified.why
     assert "is it listening" in verified.why
@@ -481,9 +481,9 @@ async def test_no_advertised_host_is_too_odd_to_verify(world: World, host: str) 
     peer = await world.connect()
     await peer.write(Reg(Instance("orders", "o-1", host, 9)))
 
-    asked = peer.ask(wire.VERIFY, wire.Verify("orders", "o-1"))
+    frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
 
-    assert not wire.decode_verified(await peer.hear(wire.VERIFIED, asked)).reachable
+    assert not wire.decode_verified(await peer.hear(wire.VERIFIED, frame_id)).reachable
 
 
 async def test_what_is_not_registered_cannot_be_verified_or_drained(world: World) -> None:
@@ -494,10 +494,10 @@ async def test_what_is_not_registered_cannot_be_verified_or_drained(world: World
         ("orders", "o-2", "unknown-instance"),
         ("invoices", "o-1", "unknown-service"),
     ]:
-        asked = peer.ask(wire.VERIFY, wire.Verify(service, instance_id))
-        assert (await peer.fault(asked)).code == code
-        asked = peer.ask(wire.DRAIN, wire.Drain(service, instance_id))
-        assert (await peer.fault(asked)).code == code
+        frame_id = peer.request(wire.VERIFY, wire.Verify(service, instance_id))
+        assert (await peer.fault(frame_id)).code == code
+        frame_id = peer.request(wire.DRAIN, wire.Drain(service, instance_id))
+        assert (await peer.fault(frame_id)).code == code
 
 
 async def test_a_drain_may_not_wait_for_ever(world: World) -> None:
@@ -505,8 +505,8 @@ async def test_a_drain_may_not_wait_for_ever(world: World) -> None:
     await peer.register("orders", "o-1")
 
     for deadline_ms in (-1, wire.DRAIN_MS_MAX + 1):
-        asked = peer.ask(wire.DRAIN, wire.Drain("orders", "o-1", deadline_ms))
-        assert (await peer.fault(asked)).field == "deadline"
+        frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", deadline_ms))
+        assert (await peer.fault(frame_id)).field == "deadline"
     assert world.record("orders", "o-1").health == "passing"
 
 

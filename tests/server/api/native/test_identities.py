@@ -28,16 +28,16 @@ class Holder:
         self.world = world
         self.peer = peer
 
-    async def ask(
+    async def request(
         self, operation: wire.AccessOperation, name: str = "", **more: Any
     ) -> wire.AccessState:
-        asked = self.peer.ask(wire.ACCESS, wire.AccessAsk(operation, name, **more))
-        return wire.decode_access_state(await self.peer.hear(wire.ALLOWED, asked))
+        frame_id = self.peer.request(wire.ACCESS, wire.AccessRequest(operation, name, **more))
+        return wire.decode_access_state(await self.peer.hear(wire.ALLOWED, frame_id))
 
     async def allow(self, name: str, grants: Grants | None = None, **more: Any) -> Peer:
         """Let somebody in, and connect as him."""
         grants = grants or Grants(register=(name,), resolve=("*",))
-        await self.ask("allow", name, grants=grants, sha256=sha256_of(token(name)), **more)
+        await self.request("allow", name, grants=grants, sha256=sha256_of(token(name)), **more)
         return await self.connect(name)
 
     async def connect(self, name: str, client: str = "") -> Peer:
@@ -50,7 +50,7 @@ async def administer(world: World, *, enforces: bool = True) -> Holder:
     first = Holder(world, await world.connect())
     admin = Holder(world, await first.allow("ann", Grants(admin=True)))
     if enforces:
-        await admin.ask("enforce")
+        await admin.request("enforce")
         assert wire.decode_fault(await first.peer.hear(wire.FAULT, 0)).code == "unauthenticated"
     return admin
 
@@ -62,9 +62,9 @@ BODIES: dict[int, object] = {
     wire.DRAIN: wire.Drain("orders", "o-1"),
     wire.VERIFY: wire.Verify("orders", "o-1"),
     wire.LOAD: ("orders", "o-1"),
-    wire.CLUSTER: wire.ClusterAsk("status"),
+    wire.CLUSTER: wire.ClusterRequest("status"),
     wire.BACKUP: "default",
-    wire.ACCESS: wire.AccessAsk("list"),
+    wire.ACCESS: wire.AccessRequest("list"),
     wire.AUDIT: 1_000,
     wire.SIGHTINGS: 1_000,
 }
@@ -77,7 +77,7 @@ async def test_the_token_of_one_service_is_refused_for_another(world: World, kin
     await orders.register("orders", "o-1")
     pay = await admin.allow("pay", ALONE)
 
-    fault = await pay.fault(pay.ask(kind, BODIES[kind]))
+    fault = await pay.fault(pay.request(kind, BODIES[kind]))
 
     assert fault.code == "denied"
     assert world.record("orders", "o-1").health == "passing"
@@ -110,7 +110,7 @@ async def test_whoever_lists_the_services_gets_those_that_he_may_see(world: Worl
     pay = await admin.allow("pay", ALONE)
     await pay.register("pay", "p-1")
 
-    listed = wire.decode_services(await pay.hear(wire.SERVICES, pay.ask(wire.LIST)))
+    listed = wire.decode_services(await pay.hear(wire.SERVICES, pay.request(wire.LIST)))
 
     assert [each.service for each in listed.services] == ["pay"]
 
@@ -127,7 +127,7 @@ async def test_an_enforced_registry_welcomes_nobody_without_a_token(world: World
 async def test_who_has_no_token_may_do_what_anyone_may(world: World) -> None:
     admin = await administer(world)
     await admin.peer.register("orders", "o-1")
-    await admin.ask("allow", ANYONE, grants=Grants(resolve=("orders",)))
+    await admin.request("allow", ANYONE, grants=Grants(resolve=("orders",)))
     unauthenticated = await world.connect()
 
     assert len((await unauthenticated.resolve("orders")).records) == 1
@@ -148,7 +148,7 @@ async def test_a_revoked_identity_is_gone_at_once_with_all_that_it_registered(
     await orders.register("orders", "o-1", "s")
     idle = await admin.connect("orders")
 
-    state = await admin.ask("revoke", "orders")
+    state = await admin.request("revoke", "orders")
 
     assert state.outcome == 1
     assert world.find("orders", "o-1") is None
@@ -169,9 +169,9 @@ async def test_a_write_that_is_under_way_when_its_identity_is_revoked_is_refused
     admin = await administer(world)
     orders = await admin.allow("orders")
     world.gate.hold()
-    revoking = admin.peer.ask(wire.ACCESS, wire.AccessAsk("revoke", "orders"))
+    revoking = admin.peer.request(wire.ACCESS, wire.AccessRequest("revoke", "orders"))
     await until(lambda: world.node.replica.waiting_commands > 0)
-    orders.ask(wire.WRITE, [Register(ORDERS)])
+    orders.request(wire.WRITE, [Register(ORDERS)])
     await until(lambda: world.node.replica.waiting_commands > 2)
 
     world.gate.release()
@@ -187,18 +187,18 @@ async def test_a_write_that_is_under_way_when_its_identity_gets_another_token_su
     await admin.allow("orders")
     orders = await admin.connect("orders", "a client")
     world.gate.hold()
-    more = wire.AccessAsk("rotate", "orders", sha256=sha256_of(token("new")), ms=60_000)
-    rotating = admin.peer.ask(wire.ACCESS, more)
+    more = wire.AccessRequest("rotate", "orders", sha256=sha256_of(token("new")), ms=60_000)
+    rotating = admin.peer.request(wire.ACCESS, more)
     await until(lambda: world.node.replica.waiting_commands > 0)
-    asked = orders.ask(wire.WRITE, [Register(ORDERS)])
+    frame_id = orders.request(wire.WRITE, [Register(ORDERS)])
     await until(lambda: world.node.replica.waiting_commands > 2)
 
     world.gate.release()
 
     await admin.peer.hear(wire.ALLOWED, rotating)
-    first = wire.decode_outcomes(await orders.hear(wire.OUTCOMES, asked))
-    orders.say(wire.WRITE, asked, [Register(ORDERS)])
-    assert wire.decode_outcomes(await orders.hear(wire.OUTCOMES, asked)) == first
+    first = wire.decode_outcomes(await orders.hear(wire.OUTCOMES, frame_id))
+    orders.say(wire.WRITE, frame_id, [Register(ORDERS)])
+    assert wire.decode_outcomes(await orders.hear(wire.OUTCOMES, frame_id)) == first
     assert number(first.outcomes[0]) == world.record("orders", "o-1").instance.incarnation
 
 
@@ -212,8 +212,8 @@ async def test_to_know_the_id_of_a_session_or_of_a_client_is_of_no_use(world: Wo
     shown = (await thief.resolve("orders")).records[0].session
 
     await thief.attach("s")
-    await thief.hear(wire.OUTCOMES, thief.ask(wire.DETACH, "s"))
-    await thief.fault(thief.ask(wire.ATTACH, wire.AttachSession(shown, 1_000, 0)))
+    await thief.hear(wire.OUTCOMES, thief.request(wire.DETACH, "s"))
+    await thief.fault(thief.request(wire.ATTACH, wire.AttachSession(shown, 1_000, 0)))
 
     assert world.record("orders", "o-1").session == shown
     assert not world.record("orders", "o-1").suspect
@@ -224,7 +224,7 @@ async def test_a_token_ends_when_its_time_is_over_and_a_newer_one_goes_on(world:
     orders = await admin.allow("orders")
     new = sha256_of(token("new"))
 
-    state = await admin.ask("rotate", "orders", sha256=new, ms=5_000)
+    state = await admin.request("rotate", "orders", sha256=new, ms=5_000)
 
     assert state.identities[0].tokens == 2
     await world.advance(4)
@@ -239,12 +239,12 @@ async def test_a_token_ends_when_its_time_is_over_and_a_newer_one_goes_on(world:
 async def test_the_first_admin_is_made_by_anybody_and_all_others_by_admins(world: World) -> None:
     nobody = Holder(world, await world.connect())
     with pytest.raises(Rejected, match="make an admin first"):
-        await nobody.ask("enforce")
+        await nobody.request("enforce")
     await nobody.allow("ann", Grants(admin=True))
 
     for operation in ("allow", "list", "revoke", "enforce"):
         with pytest.raises(Denied, match="only an admin"):
-            await nobody.ask(operation, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
+            await nobody.request(operation, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
 
     await nobody.peer.register("orders", "o-1")
 
@@ -253,13 +253,13 @@ async def test_the_last_admin_of_an_enforced_registry_stays(world: World) -> Non
     admin = await administer(world)
 
     with pytest.raises(Rejected, match="only admin"):
-        await admin.ask("revoke", "ann")
+        await admin.request("revoke", "ann")
     with pytest.raises(Rejected, match="only admin"):
-        await admin.ask("allow", "ann", grants=Grants(resolve=("*",)), replaces=True)
+        await admin.request("allow", "ann", grants=Grants(resolve=("*",)), replaces=True)
 
-    await admin.ask("open")
+    await admin.request("open")
     with pytest.raises(Unauthenticated):  # his own connection ends with him
-        await admin.ask("revoke", "ann")
+        await admin.request("revoke", "ann")
     assert not world.node.catalog.identities.by_name
 
 
@@ -269,7 +269,7 @@ async def test_clients_with_tokens_stay_connected_when_grants_are_enforced(world
     await orders.attach("s")
     await orders.register("orders", "o-1", "s")
 
-    await admin.ask("enforce")
+    await admin.request("enforce")
 
     await orders.register("orders", "o-2", "s")
     assert not world.record("orders", "o-1").suspect
@@ -278,9 +278,9 @@ async def test_clients_with_tokens_stay_connected_when_grants_are_enforced(world
 async def test_what_is_watched_ends_when_it_may_not_be_seen_any_more(world: World) -> None:
     admin = await administer(world)
     pay = await admin.allow("pay")
-    watch = pay.ask(wire.WATCH, wire.Watch("orders"))
+    watch = pay.request(wire.WATCH, wire.Watch("orders"))
     await pay.hear(wire.SNAPSHOT, watch)
 
-    await admin.ask("allow", "pay", grants=ALONE, replaces=True)
+    await admin.request("allow", "pay", grants=ALONE, replaces=True)
 
     assert (await pay.fault(0)).code == "denied"

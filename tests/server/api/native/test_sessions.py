@@ -29,8 +29,8 @@ async def test_a_session_must_have_a_lease_and_a_grace_within_it(world: World) -
         (1_000, 1_001, "grace"),
         (1_000, -1, "grace"),
     ]:
-        asked = peer.ask(wire.ATTACH, wire.AttachSession("s", ttl_ms, grace_ms))
-        assert (await peer.fault(asked)).field == field
+        frame_id = peer.request(wire.ATTACH, wire.AttachSession("s", ttl_ms, grace_ms))
+        assert (await peer.fault(frame_id)).field == field
     assert world.node.revision == 0
 
 
@@ -40,17 +40,17 @@ async def test_a_session_has_a_name_that_is_neither_empty_nor_long_nor_a_lease_s
     peer = await world.connect()
 
     for session in ("", "s" * (wire.SESSION_CHARS_MAX + 1), "lease:orders/o-1"):
-        asked = peer.ask(wire.ATTACH, wire.AttachSession(session, 1_000, 0))
-        assert (await peer.fault(asked)).field == "session"
+        frame_id = peer.request(wire.ATTACH, wire.AttachSession(session, 1_000, 0))
+        assert (await peer.fault(frame_id)).field == "session"
 
 
 async def test_a_connection_holds_one_session(world: World) -> None:
     peer = await world.connect()
     await peer.attach("mine")
 
-    asked = peer.ask(wire.ATTACH, wire.AttachSession("another", 1_000, 0))
+    frame_id = peer.request(wire.ATTACH, wire.AttachSession("another", 1_000, 0))
 
-    assert (await peer.fault(asked)).field == "session"
+    assert (await peer.fault(frame_id)).field == "session"
 
 
 async def test_a_second_session_is_refused_while_the_first_is_being_attached(
@@ -82,9 +82,9 @@ async def test_nobody_registers_for_a_session_of_another_connection(world: World
     owner, other_client = await world.connect(), await world.connect()
     await owner.attach("mine")
 
-    asked = other_client.ask(wire.WRITE, [Register(ORDERS, "mine")])
+    request = other_client.request(wire.WRITE, [Register(ORDERS, "mine")])
 
-    fault = await other_client.fault(asked)
+    fault = await other_client.fault(request)
     assert (fault.code, fault.field) == ("invalid", "session")
     assert world.find("orders", "o-1") is None
 
@@ -94,9 +94,9 @@ async def test_nobody_detaches_a_session_of_another_connection(world: World) -> 
     await owner.attach("mine")
     await owner.register("orders", "o-1", "mine")
 
-    asked = other_client.ask(wire.DETACH, "mine")
+    request = other_client.request(wire.DETACH, "mine")
 
-    assert (await other_client.fault(asked)).field == "session"
+    assert (await other_client.fault(request)).field == "session"
     assert usable(world) == ["o-1"]
 
 
@@ -116,9 +116,9 @@ async def test_a_clean_detach_deregisters_at_once(world: World) -> None:
     await peer.attach("s")
     await peer.register("orders", "o-1", "s")
 
-    asked = peer.ask(wire.DETACH, "s")
+    frame_id = peer.request(wire.DETACH, "s")
 
-    await peer.hear(wire.OUTCOMES, asked)
+    await peer.hear(wire.OUTCOMES, frame_id)
     assert world.find("orders", "o-1") is None
     assert len(world.node.sessions) == 0
 
@@ -126,7 +126,7 @@ async def test_a_clean_detach_deregisters_at_once(world: World) -> None:
 async def test_a_connection_may_attach_another_session_after_a_detach(world: World) -> None:
     peer = await world.connect()
     await peer.attach("first")
-    await peer.hear(wire.OUTCOMES, peer.ask(wire.DETACH, "first"))
+    await peer.hear(wire.OUTCOMES, peer.request(wire.DETACH, "first"))
 
     await peer.attach("second")
 
@@ -199,8 +199,8 @@ async def test_an_attach_tells_what_the_session_holds(world: World) -> None:
     life = await old.register("orders", "o-1", "s")
     await old.register("orders", "o-2")
 
-    asked = new.ask(wire.ATTACH, wire.AttachSession("s", 9_000, 2_000))
-    attached = wire.decode_attached(await new.hear(wire.OUTCOMES, asked))
+    request = new.request(wire.ATTACH, wire.AttachSession("s", 9_000, 2_000))
+    attached = wire.decode_attached(await new.hear(wire.OUTCOMES, request))
 
     assert attached.holds == [wire.Holding("orders", "o-1", life)]
     assert attached.revision == world.node.revision
@@ -214,10 +214,10 @@ async def test_a_session_moves_to_the_connection_that_attached_it_last(world: Wo
     await new.attach("s")
 
     assert wire.decode_text(await old.hear(wire.MOVED, 0)) == "s"
-    asked = old.ask(wire.WRITE, [Register(ORDERS, "s")])
-    assert (await old.fault(asked)).field == "session"
-    asked = old.ask(wire.DETACH, "s")
-    assert (await old.fault(asked)).field == "session"
+    request = old.request(wire.WRITE, [Register(ORDERS, "s")])
+    assert (await old.fault(request)).field == "session"
+    request = old.request(wire.DETACH, "s")
+    assert (await old.fault(request)).field == "session"
     old.abort()
     await until(lambda: world.node.clients.connections == 1)
     await world.idle()
@@ -229,7 +229,7 @@ async def test_who_loses_its_session_to_another_node_is_told_however_much_was_re
 ) -> None:
     peer = await world.connect()
     batch = [Register(Instance("bulk", f"b-{number}", "10.0.0.9", 80)) for number in range(50)]
-    await peer.hear(wire.OUTCOMES, peer.ask(wire.WRITE, batch))
+    await peer.hear(wire.OUTCOMES, peer.request(wire.WRITE, batch))
     await peer.attach("s")
 
     await NodeRegistry(world.node).write([Attach("s", "another-node", 9_000, 2_000)])
@@ -251,8 +251,8 @@ async def test_who_loses_an_instance_to_a_newer_session_is_told_and_touches_it_n
     told = wire.decode_holding(await old.hear(wire.SUPERSEDED, 0))
     assert told == wire.Holding("orders", "o-1", second)
 
-    asked = old.ask(wire.DRAIN, wire.Drain("orders", "o-1", 0, first))
-    assert (await old.fault(asked)).code == "superseded"
+    request = old.request(wire.DRAIN, wire.Drain("orders", "o-1", 0, first))
+    assert (await old.fault(request)).code == "superseded"
     old.abort()
     await until(lambda: world.node.clients.connections == 1)
     await world.advance(8)

@@ -15,7 +15,7 @@ def told(changes: wire.Changes) -> list[tuple[str, str]]:
 
 
 async def watch(peer: Peer, service: str = "orders", since: int = 0) -> int:
-    return peer.ask(wire.WATCH, wire.Watch(service, since))
+    return peer.request(wire.WATCH, wire.Watch(service, since))
 
 
 async def test_a_watch_begins_with_everything_drained_and_suspect_ones_too(world: World) -> None:
@@ -56,7 +56,7 @@ async def test_what_changes_between_the_parts_of_a_snapshot_is_told_after_it(wor
         await peer.write(*(Register(Instance("orders", each, "10.0.0.1", 80)) for each in ids))
 
     watching = await watch(peer)
-    peer.ask(wire.WRITE, [Deregister("orders", "o-5-0")])
+    peer.request(wire.WRITE, [Deregister("orders", "o-5-0")])
 
     frames = [await peer.frame() for _ in range(8)]
     kinds = [kind for kind, frame_id, _ in frames if frame_id == watching]
@@ -103,9 +103,9 @@ async def test_a_watch_of_the_empty_name_tells_of_every_service(world: World) ->
     snapshot = wire.decode_snapshot(await peer.hear(wire.SNAPSHOT, watching))
     assert [r.instance.service for r in snapshot.records] == ["orders"]
 
-    asked = peer.ask(wire.WRITE, [Register(Instance("invoices", "i-1", "10.0.0.1", 80))])
+    frame_id = peer.request(wire.WRITE, [Register(Instance("invoices", "i-1", "10.0.0.1", 80))])
     frames = [(await peer.frame())[:2] for _ in range(2)]
-    assert sorted(frames) == [(wire.OUTCOMES, asked), (wire.CHANGES, watching)]
+    assert sorted(frames) == [(wire.OUTCOMES, frame_id), (wire.CHANGES, watching)]
 
 
 async def test_a_watch_of_no_service_name_is_refused(world: World) -> None:
@@ -256,7 +256,7 @@ async def test_a_drain_is_answered_when_every_watcher_has_seen_it(world: World) 
         watcher.say(wire.WATCH, 7, wire.Watch(service))
         await watcher.hear(wire.SNAPSHOT, 7)
 
-    asked = peer.ask(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
     for watcher in (first, second):
         assert await peer.fence() == []  # not yet
         changes = wire.decode_changes(await watcher.hear(wire.CHANGES, 7))
@@ -264,7 +264,7 @@ async def test_a_drain_is_answered_when_every_watcher_has_seen_it(world: World) 
         watcher.say(wire.SEEN, 7, changes.revision)
         await watcher.fence()
 
-    drained = wire.decode_drained(await peer.hear(wire.DRAINED, asked))
+    drained = wire.decode_drained(await peer.hear(wire.DRAINED, frame_id))
     assert drained == wire.Drained(2, 2, 0)
     assert (await peer.resolve("orders")).records == []
 
@@ -277,11 +277,11 @@ async def test_a_drain_tells_how_many_have_not_confirmed_by_its_deadline(world: 
     await watcher.hear(wire.SNAPSHOT, 7)
     await watcher.hear(wire.SNAPSHOT, 8)
 
-    asked = peer.ask(wire.DRAIN, wire.Drain("orders", "o-1", 50))
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 50))
     await watcher.hear(wire.CHANGES, 7)
     watcher.say(wire.SEEN, 7, 2)
 
-    assert wire.decode_drained(await peer.hear(wire.DRAINED, asked)) == wire.Drained(2, 2, 1)
+    assert wire.decode_drained(await peer.hear(wire.DRAINED, frame_id)) == wire.Drained(2, 2, 1)
     assert world.record("orders", "o-1").health == "draining"
 
 
@@ -289,9 +289,9 @@ async def test_a_drain_without_watchers_is_answered_at_once(world: World) -> Non
     peer = await world.connect()
     await peer.register("orders", "o-1")
 
-    asked = peer.ask(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
 
-    assert wire.decode_drained(await peer.hear(wire.DRAINED, asked)) == wire.Drained(2, 0, 0)
+    assert wire.decode_drained(await peer.hear(wire.DRAINED, frame_id)) == wire.Drained(2, 0, 0)
 
 
 async def test_nobody_has_seen_what_it_was_not_sent(world: World) -> None:
@@ -303,9 +303,9 @@ async def test_nobody_has_seen_what_it_was_not_sent(world: World) -> None:
     watcher.say(wire.SEEN, 99, 1)
     await watcher.fence()
 
-    asked = peer.ask(wire.DRAIN, wire.Drain("orders", "o-1", 20))
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 20))
 
-    assert wire.decode_drained(await peer.hear(wire.DRAINED, asked)).unseen == 1
+    assert wire.decode_drained(await peer.hear(wire.DRAINED, frame_id)).unseen == 1
 
 
 async def test_a_watcher_that_breaks_holds_up_no_drain(world: World) -> None:
@@ -314,8 +314,8 @@ async def test_a_watcher_that_breaks_holds_up_no_drain(world: World) -> None:
     watcher.say(wire.WATCH, 7, wire.Watch("orders"))
     await watcher.hear(wire.SNAPSHOT, 7)
 
-    asked = peer.ask(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
+    frame_id = peer.request(wire.DRAIN, wire.Drain("orders", "o-1", 60_000))
     await peer.fence()
     watcher.abort()
 
-    assert wire.decode_drained(await peer.hear(wire.DRAINED, asked)) == wire.Drained(2, 1, 0)
+    assert wire.decode_drained(await peer.hear(wire.DRAINED, frame_id)) == wire.Drained(2, 1, 0)

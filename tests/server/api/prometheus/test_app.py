@@ -6,7 +6,7 @@ from tests.server.api.mounted import Mounted, mounted
 
 
 async def groups(server: Mounted, query: str = "") -> list[dict[str, Any]]:
-    response = await server.ask(f"/prometheus/sd{query}")
+    response = await server.request(f"/prometheus/sd{query}")
     assert response.headers["content-type"] == "application/json"
     return response.json()  # type: ignore[no-any-return]
 
@@ -16,7 +16,7 @@ async def ids(server: Mounted, query: str = "") -> list[str]:
 
 
 async def test_nothing_registered_is_an_empty_list_and_no_error(server: Mounted) -> None:
-    assert (await server.ask("/prometheus/sd")).content == b"[]"
+    assert (await server.request("/prometheus/sd")).content == b"[]"
     assert await groups(server, "?service=orders") == []
 
 
@@ -104,14 +104,14 @@ async def test_every_condition_must_hold_and_services_may_be_several(server: Mou
 async def test_what_cannot_be_answered_is_refused_with_the_reason(
     server: Mounted, method: str, path: str, status: int, said: str
 ) -> None:
-    response = await server.ask(path, status, method=method)
+    response = await server.request(path, status, method=method)
 
     assert said in response.text
     assert response.headers["content-type"].startswith("text/plain")
 
 
 async def test_a_head_has_the_headers_and_no_body(server: Mounted) -> None:
-    response = await server.ask("/prometheus/sd", method="HEAD")
+    response = await server.request("/prometheus/sd", method="HEAD")
 
     assert response.headers["content-type"] == "application/json"
     assert response.content == b""
@@ -127,14 +127,14 @@ async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted)
             await asyncio.sleep(0)
             turns += 1
 
-    asking = asyncio.create_task(groups(server))
+    task = asyncio.create_task(groups(server))
     counting = asyncio.create_task(other())
-    assert len(await asking) == 1_000
+    assert len(await task) == 1_000
     counting.cancel()
     assert turns > 5
 
 
 async def test_a_api_that_is_left_out_answers_nothing() -> None:
     async with mounted(without=("prometheus",)) as world:
-        response = await world.ask("/prometheus/sd", 404)
+        response = await world.request("/prometheus/sd", 404)
         assert response.headers["content-type"] == "application/problem+json"

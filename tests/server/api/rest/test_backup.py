@@ -67,7 +67,7 @@ async def test_only_so_many_are_read_at_once_and_one_whose_reader_left_ends(worl
 
 @pytest.mark.parametrize("consistency", ["default", "linearizable"])
 async def test_both_consistencies_are_known(world: World, consistency: str) -> None:
-    response = await world.ask("GET", f"{PATH}?consistency={consistency}", 200)
+    response = await world.request("GET", f"{PATH}?consistency={consistency}", 200)
 
     assert response.headers["content-type"] == "application/vnd.waypost.snapshot"
 

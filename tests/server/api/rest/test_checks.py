@@ -89,7 +89,7 @@ async def test_what_is_not_there_is_not_found(world: World) -> None:
     await world.put(f"{WEB_1}/checks/c", HTTP, 404)
     await world.register("web", "web-1")
     for method, path in (("GET", "checks/c"), ("DELETE", "checks/c")):
-        problem = (await world.ask(method, f"{WEB_1}/{path}", 404)).json()
+        problem = (await world.request(method, f"{WEB_1}/{path}", 404)).json()
         assert problem["code"] == "unknown-check"
     problem = await world.post(f"{WEB_1}/checks/c/report", {"status": "passing"}, 404)
     assert problem["code"] == "unknown-check"

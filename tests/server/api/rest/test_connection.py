@@ -40,11 +40,11 @@ async def test_requests_that_come_together_are_answered_in_their_order(world: Wo
 
 
 async def test_a_request_that_is_repeated_has_the_answer_of_this_moment(world: World) -> None:
-    ask = f"GET {of('web')} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+    request = f"GET {of('web')} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     reader, writer = await asyncio.open_connection(world.host, world.port)
 
     async def count() -> int:
-        writer.write(ask)
+        writer.write(request)
         head = await reader.readuntil(b"\r\n\r\n")
         length = re.search(rb"Content-Length: (\d+)", head)
         assert length is not None
@@ -62,7 +62,7 @@ async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_erro
     world: World,
 ) -> None:
     await world.register("web", "a")
-    ask = f"GET {of('web')}?consistency=linearizable HTTP/1.1\r\nHost: x\r\n\r\n".encode()
+    request = f"GET {of('web')}?consistency=linearizable HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     reader, writer = await asyncio.open_connection(world.host, world.port)
     barriers: asyncio.Queue[asyncio.Future[None]] = asyncio.Queue()
 
@@ -74,11 +74,11 @@ async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_erro
         patch.setattr(Freshness, "barrier", barrier)
         async with asyncio.timeout(10):
             for at_once in (1, 1, 3, 1):  # parsed, known by its bytes, pipelined
-                writer.write(ask * at_once)
+                writer.write(request * at_once)
                 for _ in range(at_once):
                     (await barriers.get()).set_result(None)
                     await reader.readuntil(b"HTTP/1.1 200")
-            writer.write(ask)
+            writer.write(request)
             (await barriers.get()).set_exception(Unavailable("no majority"))
             await reader.readuntil(b"HTTP/1.1 503")
     writer.close()
@@ -87,13 +87,13 @@ async def test_each_linearizable_read_has_a_barrier_of_its_own_and_gets_its_erro
 async def test_who_reads_no_answer_gets_no_further_one(world: World) -> None:
     for one in range(80):
         await world.register("web", f"{one}", meta={f"{key}": "x" * 500 for key in range(8)})
-    ask = f"GET {of('web')} HTTP/1.1\r\nHost: x\r\n"
+    request = f"GET {of('web')} HTTP/1.1\r\nHost: x\r\n"
     reader, writer = await asyncio.open_connection(world.host, world.port)
 
-    writer.write((f"{ask}\r\n" * 99 + f"{ask}Connection: close\r\n\r\n").encode())
+    writer.write((f"{request}\r\n" * 99 + f"{request}Connection: close\r\n\r\n").encode())
     async with asyncio.timeout(30):
         responses = await reader.readuntil(b"\r\n\r\n")
-        metrics = (await world.ask("GET", "/metrics", 200)).text
+        metrics = (await world.request("GET", "/metrics", 200)).text
         responses += await reader.read()
     writer.close()
 

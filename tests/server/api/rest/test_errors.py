@@ -139,7 +139,7 @@ async def test_nothing_is_served_at_other_paths(world: World, path: str) -> None
 async def test_a_path_says_which_methods_it_takes(
     world: World, method: str, path: str, allow: str
 ) -> None:
-    response = await world.ask(method, path, 405)
+    response = await world.request(method, path, 405)
 
     assert response.headers["allow"] == allow
 
@@ -194,7 +194,7 @@ async def test_a_wrong_incarnation_is_named(world: World, incarnation: str) -> N
 
 
 async def test_a_wrong_last_event_id_is_named(world: World) -> None:
-    response = await world.ask("GET", "/api/v1/watch", 400, headers={"last-event-id": "a"})
+    response = await world.request("GET", "/api/v1/watch", 400, headers={"last-event-id": "a"})
 
     assert response.json()["field"] == "Last-Event-ID"
 
@@ -257,7 +257,7 @@ async def test_a_wrong_last_event_id_is_named(world: World) -> None:
 async def test_a_wrong_body_is_named_and_changes_nothing(
     world: World, body: bytes, field: str
 ) -> None:
-    response = await world.ask("PUT", WEB_1, 400, content=body)
+    response = await world.request("PUT", WEB_1, 400, content=body)
 
     problem = response.json()
     assert problem["code"] == "invalid"
@@ -292,7 +292,7 @@ async def test_a_field_that_is_not_known_is_refused_with_those_that_are(
 ) -> None:
     method = "PUT" if path == WEB_1 else "POST"
 
-    problem = (await world.ask(method, path, 400, json=body)).json()
+    problem = (await world.request(method, path, 400, json=body)).json()
 
     assert problem["field"] == field
     listed = problem["detail"].partition("known are: ")[2].split(", ")
@@ -340,7 +340,7 @@ async def test_a_body_has_a_limit_whether_its_length_is_told_or_not(
             yield b" " * 65_536
 
     content = b" " * (requests.BODY_BYTES_MAX + 1) if told else chunks()
-    response = await world.ask("PUT", WEB_1, 413, content=content)
+    response = await world.request("PUT", WEB_1, 413, content=content)
 
     assert response.json()["field"] == "body"
     assert await world.get("/healthz") == {"status": "alive"}
@@ -349,7 +349,7 @@ async def test_a_body_has_a_limit_whether_its_length_is_told_or_not(
 async def test_a_body_may_be_as_large_as_the_limit(world: World) -> None:
     content = json.dumps(INSTANCE).encode().ljust(requests.BODY_BYTES_MAX)
 
-    await world.ask("PUT", WEB_1, 201, content=content)
+    await world.request("PUT", WEB_1, 201, content=content)
 
 
 async def test_a_url_has_a_limit(world: World) -> None:
@@ -361,7 +361,7 @@ async def test_a_url_has_a_limit(world: World) -> None:
 
 @pytest.mark.parametrize("size", [33_000, 60_000])
 async def test_headers_have_a_limit(world: World, size: int) -> None:
-    response = await world.ask("GET", "/healthz", 431, headers={"x": "a" * size})
+    response = await world.request("GET", "/healthz", 431, headers={"x": "a" * size})
 
     assert response.json()["field"] == "headers"
 
@@ -445,11 +445,11 @@ async def test_a_page_of_another_site_may_not_change_anything(world: World) -> N
     await world.register("web", "web-1")
 
     for origin in ("https://evil.example", f"http://{world.host}:1", "null"):
-        response = await world.ask("POST", WEB_1 + "/renew", 403, headers={"origin": origin})
+        response = await world.request("POST", WEB_1 + "/renew", 403, headers={"origin": origin})
         assert response.json()["code"] == "cross-site"
     own = f"http://{world.host}:{world.port}"
-    await world.ask("POST", WEB_1 + "/renew", 200, headers={"origin": own})
-    await world.ask("GET", of("web"), 200, headers={"origin": "https://evil.example"})
+    await world.request("POST", WEB_1 + "/renew", 200, headers={"origin": own})
+    await world.request("GET", of("web"), 200, headers={"origin": "https://evil.example"})
 
 
 async def test_problems_have_one_form(world: World) -> None:

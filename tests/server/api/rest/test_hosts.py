@@ -98,7 +98,7 @@ async def test_no_api_answers_a_page_whose_name_was_made_to_point_here(server: M
     own = {"host": f"evil.example:{port}", "origin": f"http://evil.example:{port}"}
 
     for method, path in PATHS:
-        response = await server.ask(path, 403, method=method, headers=own)
+        response = await server.request(path, 403, method=method, headers=own)
 
         assert "evil.example" in response.text
         assert "--public-name" in response.text
@@ -108,16 +108,16 @@ async def test_no_api_answers_a_page_whose_name_was_made_to_point_here(server: M
 async def test_a_configured_name_is_answered_and_what_a_proxy_forwards_is_not_believed() -> None:
     async with mounted(public_names=["registry.example.com"]) as server:
         named = {"host": "registry.example.com"}
-        await server.ask("/api/v1/services", headers=named)
-        await server.ask("/v1/catalog/services", headers=named)
+        await server.request("/api/v1/services", headers=named)
+        await server.request("/v1/catalog/services", headers=named)
         forwarded = {"host": "evil.example", "x-forwarded-host": "registry.example.com"}
-        await server.ask("/api/v1/services", 403, headers=forwarded)
+        await server.request("/api/v1/services", 403, headers=forwarded)
 
 
 async def test_the_machine_answers_to_its_own_name() -> None:
     async with mounted() as server:
         for name in names_of_this_machine():
-            await server.ask("/api/v1/services", headers={"host": name})
+            await server.request("/api/v1/services", headers={"host": name})
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,9 @@ async def test_no_api_lets_a_page_of_another_site_write(
 ) -> None:
     for method, path in PATHS:
         if method != "GET":
-            response = await server.ask(path, 403, method=method, headers=headers, content=b"{}")
+            response = await server.request(
+                path, 403, method=method, headers=headers, content=b"{}"
+            )
             assert "page of" in response.text
 
 
@@ -144,6 +146,6 @@ async def test_the_own_page_may_write_also_behind_a_proxy_that_changes_the_host(
 ) -> None:
     own = {"origin": "https://registry.example.com", "sec-fetch-site": "same-origin"}
 
-    await server.ask(
+    await server.request(
         "/v1/agent/service/register", method="PUT", headers=own, json={"Name": "web", "Port": 80}
     )

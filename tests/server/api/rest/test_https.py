@@ -14,7 +14,7 @@ from tests.server.api.rest.test_tokens import TOKEN, enforce
 from tests.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 
 from waypost._protocol.identities import sha256_of, token_of
-from waypost._protocol.wire import AccessAsk
+from waypost._protocol.wire import AccessRequest
 from waypost._server.api.http_server.hosts import addresses_of_this_machine
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
@@ -89,7 +89,7 @@ async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
         assert f"'ann' was sent in clear by {address}" in warning
         assert TOKEN not in warning
         new = sha256_of(token_of(b"n" * 32))
-        await there.registry.identities.ask(AccessAsk("rotate", "ann", sha256=new, ms=1))
+        await there.registry.identities.handle(AccessRequest("rotate", "ann", sha256=new, ms=1))
         while there.registry.status().warnings:
             await asyncio.sleep(0.01)
 
@@ -101,7 +101,7 @@ async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renew
     seen: set[bytes] = set()
     is_over = False
 
-    async def ask(server: Mounted) -> int:
+    async def request(server: Mounted) -> int:
         """Ask with a new connection each time, and with one that stays."""
         count = 0
         async with client_of(server, AUTHORITY_PEM) as lasting:
@@ -118,7 +118,7 @@ async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renew
     async with mounted(https_port=0, tls_files=files) as server:
         await server.register("web", "w-1")
         async with client_of(server, AUTHORITY_PEM) as client, asyncio.TaskGroup() as group:
-            asking = [group.create_task(ask(server)) for _ in range(4)]
+            tasks = [group.create_task(request(server)) for _ in range(4)]
             async with client.stream("GET", "/api/v1/watch") as stream:
                 lines = stream.aiter_lines()
                 await anext(lines)
@@ -129,7 +129,7 @@ async def test_no_request_fails_and_no_stream_ends_when_the_certificate_is_renew
                 while "w-2" not in await anext(lines):
                     pass
             is_over = True
-        assert sum(task.result() for task in asking) > 10
+        assert sum(task.result() for task in tasks) > 10
 
 
 @pytest.mark.parametrize("options", [{"https_port": 0}, {"xds_tls_port": 0}])

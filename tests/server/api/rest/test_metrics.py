@@ -106,9 +106,9 @@ async def test_the_node_and_the_api_are_counted(world: World) -> None:
     await world.get(of("web") + "?zone=a")
     await world.get(of("nobody"), 404)
     await world.get("/nope", 404)
-    await world.ask("POST", "/healthz", 405)
+    await world.request("POST", "/healthz", 405)
 
-    response = await world.ask("GET", "/metrics", 200)
+    response = await world.request("GET", "/metrics", 200)
     families = parsed(response.text)
 
     assert response.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"

@@ -27,7 +27,7 @@ async def test_every_method_is_described_and_nothing_else(world: World) -> None:
 
     for path, described in document["paths"].items():
         filled = path.format(service="web", id="a", check="c", file="main.js")
-        allowed = set((await world.ask("BREW", filled, 405)).headers["allow"].split(", "))
+        allowed = set((await world.request("BREW", filled, 405)).headers["allow"].split(", "))
         assert {method.upper() for method in described} == allowed - {"HEAD"}
 
 

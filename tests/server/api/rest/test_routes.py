@@ -293,7 +293,7 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
 async def test_a_wrong_word_is_answered_with_those_that_are_allowed(
     world: World, method: str, path: str, body: object, says: str
 ) -> None:
-    assert says in (await world.ask(method, path, 400, json=body)).json()["detail"]
+    assert says in (await world.request(method, path, 400, json=body)).json()["detail"]
 
 
 async def test_every_service_is_listed_in_numbers(world: World) -> None:
@@ -372,8 +372,8 @@ async def test_the_short_way_and_the_long_way_give_the_same_answer(world: World)
     await world.register("web", "a", meta={"k": 'v"\\\u2028'})
     await world.register("web", "b")
 
-    short = await world.ask("GET", of("web"), 200)
-    long = await world.ask("GET", of("web") + "?health=resolvable", 200)
+    short = await world.request("GET", of("web"), 200)
+    long = await world.request("GET", of("web") + "?health=resolvable", 200)
 
     assert short.content == long.content
     assert short.headers["etag"] == long.headers["etag"]
@@ -386,12 +386,12 @@ async def test_an_answer_that_the_client_has_already_is_not_sent_again(
 ) -> None:
     await world.register("web", "a")
     path = of("web") + query
-    tag = (await world.ask("GET", path, 200)).headers["etag"]
+    tag = (await world.request("GET", path, 200)).headers["etag"]
 
     await world.register("other", "a")  # moves the revision, and not this service
-    same = await world.ask("GET", path, 304, headers={"if-none-match": tag})
+    same = await world.request("GET", path, 304, headers={"if-none-match": tag})
     await world.register("web", "b")
-    changed = await world.ask("GET", path, 200, headers={"if-none-match": tag})
+    changed = await world.request("GET", path, 200, headers={"if-none-match": tag})
 
     assert same.content == b""
     assert same.headers["etag"] == tag
@@ -416,25 +416,25 @@ async def test_a_tag_that_the_client_has_is_found_however_it_is_written(
 ) -> None:
     await world.register("web", "a")
     path = of("web") + query
-    weak = (await world.ask("GET", path, 200)).headers["etag"]
+    weak = (await world.request("GET", path, 200)).headers["etag"]
     given = form.format(weak=weak, digits=weak[3:-1])
 
-    await world.ask("GET", path, 304, headers={"if-none-match": given})
+    await world.request("GET", path, 304, headers={"if-none-match": given})
     several = [("if-none-match", '"another"'), ("if-none-match", given)]
-    await world.ask("GET", path, 304, headers=several)
+    await world.request("GET", path, 304, headers=several)
     for other in ('"another"', 'W/"0"', "", '"*"'):
-        await world.ask("GET", path, 200, headers={"if-none-match": other})
+        await world.request("GET", path, 200, headers={"if-none-match": other})
 
 
 async def test_head_tells_what_get_would(world: World) -> None:
     await world.register("web", "a")
     for path in ("/", "/healthz", "/api/v1/services", of("web")):
-        head = await world.ask("HEAD", path, 200)
-        got = await world.ask("GET", path, 200)
+        head = await world.request("HEAD", path, 200)
+        got = await world.request("GET", path, 200)
         assert head.content == b""
         for name in ("content-type", "content-length", "etag"):
             assert head.headers.get(name) == got.headers.get(name), (path, name)
-    assert (await world.ask("HEAD", of("nobody"))).status_code == 404
+    assert (await world.request("HEAD", of("nobody"))).status_code == 404
 
 
 # Many changes at once
@@ -527,7 +527,7 @@ async def test_a_node_that_takes_writes_is_ready(world: World) -> None:
 
 
 async def test_the_page_asks_nothing_of_anybody_else(world: World) -> None:
-    page = await world.ask("GET", "/", 200)
+    page = await world.request("GET", "/", 200)
 
     assert page.headers["content-type"].startswith("text/html")
     assert "default-src 'none'" in page.headers["content-security-policy"]
@@ -551,6 +551,6 @@ async def test_answers_are_json_also_to_the_last_byte(world: World) -> None:
     await world.register("web", "a", meta={"k": "\x00\x1f\u2029</script>"})
 
     for path in (of("web"), of("web") + "?health=any", "/api/v1/services", "/openapi.json"):
-        response = await world.ask("GET", path, 200)
+        response = await world.request("GET", path, 200)
         assert response.headers["content-type"] == "application/json"
         json.loads(response.content)

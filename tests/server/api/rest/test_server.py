@@ -123,10 +123,10 @@ async def test_what_closes_an_idle_connection_is_that_limit(
 
 
 class Slow(LocalView):
-    asked = False
+    request = False
 
     async def resolve(self, request: Resolve) -> Resolved:
-        self.asked = True
+        self.was_requested = True
         await asyncio.sleep(0.2)
         return await super().resolve(request)
 
@@ -134,14 +134,14 @@ class Slow(LocalView):
 @pytest.mark.parametrize("registry_class", [reading_through(Slow)])
 async def test_an_answer_that_is_due_goes_out_before_the_server_stops(world: World) -> None:
     await world.put(of("web") + "/instances/a", INSTANCE)
-    asking = asyncio.create_task(world.get(of("web") + "?health=any"))
+    task = asyncio.create_task(world.get(of("web") + "?health=any"))
     async with asyncio.timeout(5):
-        while not world.registry.unfiltered.asked:  # type: ignore[attr-defined]
+        while not world.registry.unfiltered.was_requested:  # type: ignore[attr-defined]
             await asyncio.sleep(0.001)
 
     await world.server.stop()
 
-    assert len((await asking)["instances"]) == 1
+    assert len((await task)["instances"]) == 1
 
 
 async def test_signals_and_log_handlers_stay_as_they_were(tmp_path: Path) -> None:

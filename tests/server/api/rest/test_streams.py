@@ -39,7 +39,10 @@ async def watching(
 
 async def until_open(world: World, count: int) -> None:
     """Wait until so many streams are open, as the metrics tell."""
-    while f"\nwaypost_http_streams {count}\n" not in (await world.ask("GET", "/metrics", 200)).text:
+    while (
+        f"\nwaypost_http_streams {count}\n"
+        not in (await world.request("GET", "/metrics", 200)).text
+    ):
         await asyncio.sleep(0.001)
 
 
@@ -270,7 +273,7 @@ async def test_streams_are_limited_and_a_place_becomes_free_again(
         async with watching(world) as second:
             await take(first)
             await take(second)
-            refused = await world.ask("GET", "/api/v1/watch", 503)
+            refused = await world.request("GET", "/api/v1/watch", 503)
             assert refused.json()["code"] == "overloaded"
             assert refused.headers["retry-after"] == "5"
         await until_open(world, 1)

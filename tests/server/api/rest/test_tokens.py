@@ -8,7 +8,7 @@ import pytest
 from tests.server.api.mounted import Mounted
 
 from waypost._protocol.identities import Grants, sha256_of, token_of
-from waypost._protocol.wire import AccessAsk
+from waypost._protocol.wire import AccessRequest
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 from waypost.model import Instance
 
@@ -22,28 +22,28 @@ def basic(token: str) -> dict[str, str]:
 
 
 async def enforce(server: Mounted) -> None:
-    ask = server.registry.identities.ask
-    await ask(AccessAsk("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
+    handle = server.registry.identities.handle
+    await handle(AccessRequest("allow", "ann", Grants(admin=True), sha256_of(TOKEN)))
     PRINCIPAL.set(principal_of(server.server.node, TOKEN))
     grants = Grants(register=("orders",), resolve=("*",))
-    await ask(AccessAsk("allow", "orders", grants, sha256_of(ORDERS)))
-    await ask(AccessAsk("enforce"))
+    await handle(AccessRequest("allow", "orders", grants, sha256_of(ORDERS)))
+    await handle(AccessRequest("enforce"))
 
 
 async def test_an_enforced_registry_asks_everybody_for_a_token_over_http(server: Mounted) -> None:
     await server.register("orders", "o-1")
-    await server.ask(PATHS[0])
+    await server.request(PATHS[0])
     await enforce(server)
 
     for path in PATHS:
         for method in ("GET", "PUT"):
-            await server.ask(path, 401, method=method)
-            await server.ask(path, 401, method=method, headers={"X-Consul-Token": "unknown"})
-            await server.ask(path, 401, method=method, headers={"Authorization": "Basic %"})
-    await server.ask("/v1/catalog/services", headers=basic(ORDERS))
-    await server.ask("/v1/kv/a", 403, headers=basic(ORDERS))
-    await server.ask("/healthz")
-    await server.ask("/readyz")
+            await server.request(path, 401, method=method)
+            await server.request(path, 401, method=method, headers={"X-Consul-Token": "unknown"})
+            await server.request(path, 401, method=method, headers={"Authorization": "Basic %"})
+    await server.request("/v1/catalog/services", headers=basic(ORDERS))
+    await server.request("/v1/kv/a", 403, headers=basic(ORDERS))
+    await server.request("/healthz")
+    await server.request("/readyz")
 
 
 @pytest.mark.parametrize(
@@ -56,21 +56,21 @@ async def test_an_admin_reads_and_writes_over_http(
 ) -> None:
     await enforce(server)
 
-    await server.ask("/v1/kv/a", method="PUT", headers=headers, content=b"b")
+    await server.request("/v1/kv/a", method="PUT", headers=headers, content=b"b")
     step = {"KV": {"Verb": "set", "Key": "b", "Value": "Yg=="}}
-    await server.ask("/v1/txn", method="PUT", headers=headers, json=[step])
+    await server.request("/v1/txn", method="PUT", headers=headers, json=[step])
     service = {"Name": "orders", "Port": 80, "Check": {"TTL": "9s"}}
     register = "/v1/agent/service/register"
-    await server.ask(register, method="PUT", headers=headers, json=service)
+    await server.request(register, method="PUT", headers=headers, json=service)
 
-    assert (await server.ask("/v1/kv/a?raw", headers=headers)).text == "b"
-    assert "orders" in (await server.ask("/v1/catalog/services", headers=headers)).json()
+    assert (await server.request("/v1/kv/a?raw", headers=headers)).text == "b"
+    assert "orders" in (await server.request("/v1/catalog/services", headers=headers)).json()
 
 
 async def test_a_token_in_a_url_is_refused(server: Mounted) -> None:
     await enforce(server)
 
-    refused = await server.ask(f"/v1/catalog/services?token={TOKEN}", 401)
+    refused = await server.request(f"/v1/catalog/services?token={TOKEN}", 401)
 
     assert "in the URL" in refused.text
     assert TOKEN not in refused.text
@@ -82,26 +82,26 @@ async def test_who_has_no_token_may_do_what_he_was_given_by_where_he_comes_from(
     await server.register("orders", "o-1")
     await server.register("pay", "p-1")
     await enforce(server)
-    ask = server.registry.identities.ask
-    await ask(AccessAsk("allow", "anyone", Grants(resolve=("orders",))))
-    assert set((await server.ask("/v1/catalog/services")).json()) == {"consul", "orders"}
+    handle = server.registry.identities.handle
+    await handle(AccessRequest("allow", "anyone", Grants(resolve=("orders",))))
+    assert set((await server.request("/v1/catalog/services")).json()) == {"consul", "orders"}
 
-    await ask(AccessAsk("allow", "local", Grants(resolve=("pay",))))
+    await handle(AccessRequest("allow", "local", Grants(resolve=("pay",))))
 
     by_proxy = {"x-forwarded-for": "127.0.0.1"}
-    assert set((await server.ask("/v1/catalog/services")).json()) == {"consul", "pay"}
-    assert set((await server.ask("/v1/catalog/services", headers=by_proxy)).json()) == {
+    assert set((await server.request("/v1/catalog/services")).json()) == {"consul", "pay"}
+    assert set((await server.request("/v1/catalog/services", headers=by_proxy)).json()) == {
         "consul",
         "orders",
     }
-    await server.ask("/v1/health/service/orders", 403)
+    await server.request("/v1/health/service/orders", 403)
 
 
 async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) -> None:
     await server.register("orders", "o-1")
     await enforce(server)
     headers = basic(ORDERS)
-    index = (await server.ask("/v1/health/service/orders", headers=headers)).headers
+    index = (await server.request("/v1/health/service/orders", headers=headers)).headers
     path = f"/v1/health/service/orders?wait=9m&index={index['x-consul-index']}"
     waiting = asyncio.create_task(server.client.get(path, headers=headers))
     watches = server.server.node.observers.watches
@@ -109,9 +109,11 @@ async def test_a_blocking_query_ends_with_the_token_that_asked(server: Mounted) 
         await asyncio.sleep(0.001)
 
     rotated = sha256_of(token_of(b"n" * 32))
-    await server.registry.identities.ask(AccessAsk("rotate", "orders", sha256=rotated, ms=60_000))
+    await server.registry.identities.handle(
+        AccessRequest("rotate", "orders", sha256=rotated, ms=60_000)
+    )
     assert len(watches)
-    await server.registry.identities.ask(AccessAsk("revoke", "orders"))
+    await server.registry.identities.handle(AccessRequest("revoke", "orders"))
 
     with pytest.raises(httpx2.RemoteProtocolError):
         await asyncio.wait_for(waiting, 10)
@@ -133,18 +135,18 @@ async def test_an_open_stream_ends_when_grants_are_enforced(server: Mounted) -> 
 
 async def test_the_stream_of_an_admin_ends_when_he_is_one_no_more(server: Mounted) -> None:
     await enforce(server)
-    ask = server.registry.identities.ask
+    handle = server.registry.identities.handle
     bob = token_of(b"b" * 32)
-    await ask(AccessAsk("allow", "bob", Grants(admin=True), sha256_of(bob)))
+    await handle(AccessRequest("allow", "bob", Grants(admin=True), sha256_of(bob)))
     async with server.client.stream("GET", "/api/v1/watch", headers=basic(bob)) as stream:
         lines = stream.aiter_lines()
         await anext(lines)
-        await ask(AccessAsk("revoke", "orders"))
+        await handle(AccessRequest("revoke", "orders"))
         await server.registry.register(Instance("pay", "p-1", "10.0.0.1", 80), ttl_ms=0)
         while "pay" not in await anext(lines):
             pass
 
-        await ask(AccessAsk("revoke", "bob"))
+        await handle(AccessRequest("revoke", "bob"))
 
         with pytest.raises((httpx2.RemoteProtocolError, httpx2.ReadError, StopAsyncIteration)):
             async with asyncio.timeout(10):

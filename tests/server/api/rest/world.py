@@ -32,18 +32,18 @@ class World:
         )
 
     async def get(self, path: str, status: int = 200, **options: Any) -> Any:
-        return (await self.ask("GET", path, status, **options)).json()
+        return (await self.request("GET", path, status, **options)).json()
 
     async def put(self, path: str, body: object, status: int | None = None) -> Any:
-        return (await self.ask("PUT", path, status, json=body)).json()
+        return (await self.request("PUT", path, status, json=body)).json()
 
     async def post(self, path: str, body: object = None, status: int | None = None) -> Any:
-        return (await self.ask("POST", path, status, json=body)).json()
+        return (await self.request("POST", path, status, json=body)).json()
 
     async def delete(self, path: str, status: int | None = None) -> Any:
-        return (await self.ask("DELETE", path, status)).json()
+        return (await self.request("DELETE", path, status)).json()
 
-    async def ask(
+    async def request(
         self, method: str, path: str, status: int | None = None, **options: Any
     ) -> httpx2.Response:
         response = await self.client.request(method, path, **options)

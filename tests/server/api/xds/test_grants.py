@@ -8,7 +8,7 @@ from envoy.config.cluster.v3 import cluster_pb2
 from tests.server.api.xds.test_server import Registry, Stream, ports, registry
 
 from waypost._protocol.identities import Grants, sha256_of, token_of
-from waypost._protocol.wire import AccessAsk
+from waypost._protocol.wire import AccessRequest
 from waypost._server.api.xds.resources import CDS, EDS
 from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
 
@@ -17,20 +17,20 @@ TOKENS = {name: token_of(name.encode().ljust(32, b".")) for name in ("ann", "web
 WHOLE = "StreamAggregatedResources"
 
 
-def ask(registry: Registry, ask: AccessAsk) -> None:
+def request(registry: Registry, request: AccessRequest) -> None:
     """Ask as an admin, or as the first one."""
 
-    async def asking() -> None:
+    async def send_requests() -> None:
         there = registry.server.registry
         if there.unfiltered.catalog.identities.by_name:
             PRINCIPAL.set(principal_of(there._node, TOKENS["ann"]))
-        await there.identities.ask(ask)
+        await there.identities.handle(request)
 
-    registry._thread.submit(asking()).result()
+    registry._thread.submit(send_requests()).result()
 
 
 def allow(registry: Registry, name: str, grants: Grants) -> None:
-    ask(registry, AccessAsk("allow", name, grants, sha256_of(TOKENS[name]), replaces=True))
+    request(registry, AccessRequest("allow", name, grants, sha256_of(TOKENS[name]), replaces=True))
 
 
 def code_of(stream: Stream) -> grpc.StatusCode:
@@ -55,18 +55,18 @@ def test_a_client_is_told_the_services_that_its_token_may_see(
     registry.register("pay", "p-1", 82)
     allow(registry, "ann", Grants(admin=True))
     allow(registry, "web", Grants(resolve=("pay",)))
-    ask(registry, AccessAsk("enforce"))
+    request(registry, AccessRequest("enforce"))
     stream = Stream(registry, WHOLE, metadata)
 
-    stream.ask(CDS)
+    stream.request(CDS)
     assert clusters(stream.hear()) == ["pay"]
-    stream.ask(EDS, "pay")
+    stream.request(EDS, "pay")
     told = stream.hear()
     assert ports(told) == {82}
     stream.respond(told, "pay", "orders")
     assert ports(stream.hear()) == set()
 
-    ask(registry, AccessAsk("revoke", "web"))
+    request(registry, AccessRequest("revoke", "web"))
     assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
 
 
@@ -78,15 +78,15 @@ def test_who_shows_no_token_or_an_unknown_one_is_told_nothing(registry: Registry
     registry.register("orders", "o-1")
     allow(registry, "ann", Grants(admin=True))
     early = Stream(registry)
-    early.ask(CDS)
+    early.request(CDS)
     early.hear()
 
-    ask(registry, AccessAsk("enforce"))
+    request(registry, AccessRequest("enforce"))
 
     assert code_of(early) == grpc.StatusCode.UNAVAILABLE
     for metadata in ((), (("x-consul-token", "unknown"),)):
         stream = Stream(registry, WHOLE, *metadata)
-        stream.ask(CDS)
+        stream.request(CDS)
         assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
 
 
@@ -94,16 +94,16 @@ def test_a_client_that_may_see_more_connects_again_and_does(registry: Registry) 
     registry.register("orders", "o-1", 81)
     allow(registry, "ann", Grants(admin=True))
     allow(registry, "web", Grants(resolve=("pay",)))
-    ask(registry, AccessAsk("enforce"))
+    request(registry, AccessRequest("enforce"))
     metadata = ("x-consul-token", TOKENS["web"])
     stream = Stream(registry, WHOLE, metadata)
-    stream.ask(EDS, "orders")
+    stream.request(EDS, "orders")
     assert ports(stream.hear()) == set()
 
     allow(registry, "web", Grants(resolve=("*",)))
 
     assert code_of(stream) == grpc.StatusCode.UNAVAILABLE
     stream = Stream(registry, WHOLE, metadata)
-    stream.ask(EDS, "orders")
+    stream.request(EDS, "orders")
     assert ports(stream.hear()) == {81}
     stream.end()

@@ -4,7 +4,7 @@ from waypost._server.api.xds.names import name_of, service_of
 
 
 @pytest.mark.parametrize(
-    ("asked", "service"),
+    ("requested", "service"),
     [
         ("orders", "orders"),
         ("orders:8080", "orders"),
@@ -14,16 +14,16 @@ from waypost._server.api.xds.names import name_of, service_of
         ("orders.team-a:443", "team-a/orders"),
     ],
 )
-def test_a_target_names_a_service(asked: str, service: str) -> None:
-    assert service_of(asked) == service
+def test_a_target_names_a_service(requested: str, service: str) -> None:
+    assert service_of(requested) == service
 
 
 @pytest.mark.parametrize(
-    "asked",
+    "requested",
     ["", "*", "orders:http", "xdstp://a/b/c", "or\nders"],
 )
-def test_what_can_be_no_service_is_none(asked: str) -> None:
-    assert service_of(asked) == ""
+def test_what_can_be_no_service_is_none(requested: str) -> None:
+    assert service_of(requested) == ""
 
 
 @pytest.mark.parametrize("service", ["orders", "team-a/orders", "my_app.v2", "a:80", "*", "50%"])

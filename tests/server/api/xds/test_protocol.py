@@ -23,7 +23,7 @@ def client_of(protocol: Protocol, *services: str) -> Client:
 def chain(client: Client, *names: str) -> None:
     """Ask as gRPC does, one type after the other."""
     for kind in (LDS, RDS, CDS, EDS):
-        client.ask(kind, *names)
+        client.request(kind, *names)
         client.settle()
 
 
@@ -71,7 +71,7 @@ def test_what_is_asked_for_at_once_is_told_in_the_order_in_which_it_is_used(
 ) -> None:
     client = client_of(protocol, "orders")
     for kind in KINDS:
-        client.ask(kind, "orders")
+        client.request(kind, "orders")
         client.stream.receive(client.requests.popleft())  # type: ignore[arg-type]
 
     client.push()
@@ -97,13 +97,13 @@ def test_a_service_that_goes_and_comes_back_changes_its_endpoints_only(protocol:
 @pytest.mark.parametrize("kind", [CDS, EDS])
 def test_what_was_left_and_is_asked_for_again_is_told_again(protocol: Protocol, kind: str) -> None:
     client = client_of(protocol, "orders", "billing")
-    client.ask(kind, "orders", "billing")
+    client.request(kind, "orders", "billing")
     client.settle()
 
-    client.ask(kind, less=("orders",))
+    client.request(kind, less=("orders",))
     assert client.settle() == []
     assert set(client.have[kind]) == {"billing"}
-    client.ask(kind, "orders")
+    client.request(kind, "orders")
     client.settle()
 
     assert set(client.have[kind]) == {"orders", "billing"}
@@ -112,13 +112,13 @@ def test_what_was_left_and_is_asked_for_again_is_told_again(protocol: Protocol, 
 @BOTH
 def test_what_was_left_while_a_response_was_on_its_way_is_told_again(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "billing")
-    client.ask(EDS, "orders", "billing")
+    client.request(EDS, "orders", "billing")
     client.settle()
 
     client.change("billing", 2)
     client.push()
-    client.ask(EDS, less=("orders",))  # crosses it
-    client.ask(EDS, "orders")
+    client.request(EDS, less=("orders",))  # crosses it
+    client.request(EDS, "orders")
     client.settle()
 
     assert client.have[EDS] == {"orders": "v1", "billing": "v2"}
@@ -127,8 +127,8 @@ def test_what_was_left_while_a_response_was_on_its_way_is_told_again(protocol: P
 @BOTH
 def test_what_was_left_by_name_stays_only_if_the_wildcard_lists_it(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
-    client.ask(CDS, "orders", "unheard-of", wildcard=True)
-    client.ask(CDS, less=("orders", "unheard-of"))
+    client.request(CDS, "orders", "unheard-of", wildcard=True)
+    client.request(CDS, less=("orders", "unheard-of"))
 
     client.settle()
 
@@ -138,12 +138,12 @@ def test_what_was_left_by_name_stays_only_if_the_wildcard_lists_it(protocol: Pro
 @BOTH
 def test_a_wildcard_ends_when_the_client_says_so(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "billing")
-    client.ask(CDS, "orders", wildcard=True)
+    client.request(CDS, "orders", wildcard=True)
     client.settle()
     assert set(client.have[CDS]) == {"orders", "billing"}
 
     client.is_wild = False
-    client.ask(CDS, less=("*",))
+    client.request(CDS, less=("*",))
     client.settle()
     client.change("users", 1)
 
@@ -153,7 +153,7 @@ def test_a_wildcard_ends_when_the_client_says_so(protocol: Protocol) -> None:
 @BOTH
 def test_a_wildcard_follows_the_services_that_come_and_go(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "team-a/billing")
-    client.ask(CDS)
+    client.request(CDS)
     client.settle()
     assert set(client.have[CDS]) == {"orders", "billing.team-a"}
 
@@ -167,7 +167,7 @@ def test_a_wildcard_follows_the_services_that_come_and_go(protocol: Protocol) ->
 def test_a_wildcard_for_listeners_gets_an_answer_and_none_of_ours(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
 
-    client.ask(LDS)
+    client.request(LDS)
 
     assert client.settle() == [(LDS, [], [])]
 
@@ -175,7 +175,7 @@ def test_a_wildcard_for_listeners_gets_an_answer_and_none_of_ours(protocol: Prot
 @BOTH
 def test_a_refusal_names_what_was_refused_and_is_not_sent_again(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
-    client.ask(EDS, "orders")
+    client.request(EDS, "orders")
     client.serve()
     response = client.responses.popleft()
 
@@ -192,7 +192,7 @@ def test_a_refusal_names_what_was_refused_and_is_not_sent_again(protocol: Protoc
 @BOTH
 def test_an_answer_to_an_older_response_says_nothing(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
-    client.ask(EDS, "orders")
+    client.request(EDS, "orders")
     client.serve()
     old = client.responses[0]
     client.settle()
@@ -211,7 +211,7 @@ def test_an_answer_to_an_older_response_says_nothing(protocol: Protocol) -> None
 def test_a_type_that_is_not_served_is_not_answered(protocol: Protocol) -> None:
     client = client_of(protocol, "orders")
 
-    client.ask("type.googleapis.com/envoy.service.runtime.v3.Runtime", "x")
+    client.request("type.googleapis.com/envoy.service.runtime.v3.Runtime", "x")
     client.serve()
 
     assert not client.responses
@@ -223,7 +223,7 @@ def test_what_changed_comes_in_pieces_where_it_may(protocol: Protocol) -> None:
     client = client_of(protocol, *names)
     client.world.size = RESPONSE_BYTES_MAX // 3
 
-    client.ask(EDS, *names)
+    client.request(EDS, *names)
     told = client.settle()
 
     assert len(told) == 3
@@ -234,7 +234,7 @@ def test_what_changed_comes_in_pieces_where_it_may(protocol: Protocol) -> None:
 def test_nobody_asks_for_names_without_end(protocol: Protocol) -> None:
     client = client_of(protocol)
 
-    client.ask(EDS, *(f"s{n}" for n in range(NAMES_MAX + 1)))
+    client.request(EDS, *(f"s{n}" for n in range(NAMES_MAX + 1)))
 
     with pytest.raises(Overloaded, match="at most 50000"):
         client.serve()
@@ -243,8 +243,8 @@ def test_nobody_asks_for_names_without_end(protocol: Protocol) -> None:
 @BOTH
 def test_everything_is_looked_at_again_when_the_registry_jumps(protocol: Protocol) -> None:
     client = client_of(protocol, "orders", "billing")
-    client.ask(CDS)
-    client.ask(EDS, "orders", "billing")
+    client.request(CDS)
+    client.request(EDS, "orders", "billing")
     client.settle()
 
     client.world.services = {"orders": 1, "users": 1}
@@ -257,13 +257,13 @@ def test_everything_is_looked_at_again_when_the_registry_jumps(protocol: Protoco
 
 
 services = st.sampled_from(["a", "n/c"])
-asked = st.sampled_from(["a", "c.n", "a:80", "no.such.thing"])
+requested = st.sampled_from(["a", "c.n", "a:80", "no.such.thing"])
 kinds = st.sampled_from([CDS, EDS])  # one of either sort
 steps = st.lists(
     st.one_of(
         st.tuples(st.just("change"), services, st.integers(0, 3)),
-        st.tuples(st.just("ask"), kinds, asked),
-        st.tuples(st.just("leave"), kinds, asked),
+        st.tuples(st.just("ask"), kinds, requested),
+        st.tuples(st.just("leave"), kinds, requested),
         st.just(("settle",)),
         st.just(("serve",)),
         st.just(("hear",)),
@@ -280,17 +280,17 @@ def test_whatever_crosses_the_client_ends_with_what_there_is(
 ) -> None:
     client = client_of(protocol, "a")
     if wildcard:
-        client.ask(CDS, wildcard=True)
+        client.request(CDS, wildcard=True)
     for step in steps:
         match step:
             case ("change", service, version):
                 client.change(service, int(version))
             case ("ask", kind, name):
                 if name not in client.names.get(kind, ()):
-                    client.ask(kind, name)
+                    client.request(kind, name)
             case ("leave", kind, name):
                 if name in client.names.get(kind, ()):
-                    client.ask(kind, less=(name,))
+                    client.request(kind, less=(name,))
             case ("serve",) if client.requests:
                 client.serve()
             case ("hear",) if client.responses:

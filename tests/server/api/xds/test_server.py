@@ -70,7 +70,7 @@ class Stream:
     def say(self, data: bytes) -> None:
         self._requests.put(data)
 
-    def ask(self, kind: str, *names: str, **fields: Any) -> None:
+    def request(self, kind: str, *names: str, **fields: Any) -> None:
         request = discovery_pb2.DiscoveryRequest(type_url=kind, resource_names=names, **fields)
         self.say(request.SerializeToString())
 
@@ -81,7 +81,7 @@ class Stream:
         fields: dict[str, Any] = {"response_nonce": response.nonce}
         if error:
             fields["error_detail"] = status_pb2.Status(code=3, message=error)
-        self.ask(response.type_url, *names, **fields)
+        self.request(response.type_url, *names, **fields)
 
     def end(self) -> None:
         self._requests.put(None)
@@ -127,7 +127,7 @@ def test_a_change_is_pushed_with_the_revision_at_which_it_is_true(
     registry: Registry, stream: Stream
 ) -> None:
     registry.register("orders", "a", 81)
-    stream.ask(EDS, "orders")
+    stream.request(EDS, "orders")
     first = stream.hear()
     stream.respond(first, "orders")
 
@@ -145,7 +145,7 @@ def test_a_change_is_pushed_with_the_revision_at_which_it_is_true(
 def test_many_changes_become_one_response_for_one_that_has_not_answered(
     registry: Registry, stream: Stream
 ) -> None:
-    stream.ask(EDS, "orders")
+    stream.request(EDS, "orders")
     first = stream.hear()
     for n in range(20):
         registry.register("orders", f"i{n}", 1000 + n)
@@ -172,7 +172,7 @@ def test_a_refusal_is_counted_each_time_and_told_once(
     registry: Registry, stream: Stream, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "waypost.api.xds")
-    stream.ask(EDS, "orders", node={"id": "c1", "user_agent_name": "picky"})
+    stream.request(EDS, "orders", node={"id": "c1", "user_agent_name": "picky"})
 
     for n in range(3):
         stream.respond(stream.hear(), "orders", error="no such locality")
@@ -194,7 +194,7 @@ def test_a_host_name_is_told_once_and_left_out(
     submit = registry._thread.submit
     submit(registry.server.registry.register(named, ttl_ms=0)).result()
 
-    stream.ask(EDS, "orders")
+    stream.request(EDS, "orders")
 
     assert ports(stream.hear()) == set()
     assert "orders: 1 of 1 instances have a host name, such as 'db.internal'" in caplog.text
@@ -210,7 +210,7 @@ def test_what_is_no_request_ends_the_stream(stream: Stream) -> None:
 
 def test_a_registry_that_jumps_is_told_anew(registry: Registry, stream: Stream) -> None:
     registry.register("orders", "a", 81)
-    stream.ask(EDS, "orders")
+    stream.request(EDS, "orders")
     stream.respond(stream.hear(), "orders")
     other = Registry()
     for port in (82, 83):
@@ -244,7 +244,7 @@ def test_the_registry_is_watched_only_while_somebody_listens(registry: Registry)
     assert len(watches) == 0
     one, other = Stream(registry), Stream(registry)
     for each in (one, other):
-        each.ask(EDS, "orders")
+        each.request(EDS, "orders")
         each.hear()
 
     assert len(watches) == 1
@@ -260,7 +260,7 @@ def test_one_stream_too_many_is_told_to_go_elsewhere(
     registry: Registry, stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streams, "STREAMS_MAX", 1)
-    stream.ask(EDS, "orders")
+    stream.request(EDS, "orders")
     stream.hear()
     refused = Stream(registry)
 
@@ -283,7 +283,7 @@ async def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
 
 
 def test_it_stops_at_once_though_streams_are_open(registry: Registry, stream: Stream) -> None:
-    stream.ask(EDS, "orders")
+    stream.request(EDS, "orders")
     stream.hear()
 
     began = time.monotonic()

@@ -46,7 +46,7 @@ class Client:
         self.requests: deque[SotwRequest | DeltaRequest] = deque()
         self.log: list[tuple[Kind, list[str], list[str]]] = []
 
-    def ask(
+    def request(
         self, kind: Kind, *more: str, less: tuple[str, ...] = (), wildcard: bool = False
     ) -> None:
         """Change what is wanted."""
@@ -61,8 +61,8 @@ class Client:
                 self.have[kind].pop(name, None)
         nonce = self.nonces.get(kind, "")
         if isinstance(self.stream, DeltaStream):
-            asked = (*more, "*") if wildcard else more
-            self.requests.append(DeltaRequest(kind, asked, less))  # says nothing of a response
+            requested = (*more, "*") if wildcard else more
+            self.requests.append(DeltaRequest(kind, requested, less))  # says nothing of a response
         else:
             if wildcard:
                 names["*"] = None

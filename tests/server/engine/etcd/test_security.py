@@ -12,7 +12,7 @@ from tests.server.engine.etcd.servers import EtcdServer
 from tests.system.security.secured import allow, line_of
 
 from waypost._client.admin import read_status
-from waypost._protocol.wire import ClusterAsk
+from waypost._protocol.wire import ClusterRequest
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
@@ -117,8 +117,8 @@ async def test_a_secured_registry_does_not_move_to_an_etcd_that_anybody_may_writ
         async with scenario(tmp_path) as world:
 
             async def switch(**settings: str) -> str:
-                ask = ClusterAsk("switch", engine="etcd", settings=settings)
-                return (await world.up["a"].registry.cluster(ask)).engine
+                request = ClusterRequest("switch", engine="etcd", settings=settings)
+                return (await world.up["a"].registry.cluster(request)).engine
 
             access = EtcdSettings(endpoints=(), ca=certificates.path("ca.crt"))
             await world.start("a", must_be_secured=True, etcd=access)

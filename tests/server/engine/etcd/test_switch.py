@@ -7,7 +7,7 @@ import pytest
 from tests.server.cluster.test_peer_nodes import World, has, register, scenario
 from tests.server.engine.etcd.servers import EtcdServer
 
-from waypost._protocol.wire import ClusterAsk, ClusterState
+from waypost._protocol.wire import ClusterRequest, ClusterState
 from waypost._server.app import Server
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.config import ServerConfig
@@ -17,11 +17,11 @@ from waypost.errors import Invalid, Unavailable
 
 async def switch(node: Server, engine: str, settings: EtcdSettings) -> ClusterState:
     told = {"endpoints": ",".join(settings.endpoints), "prefix": settings.prefix}
-    ask = ClusterAsk("switch", engine=engine, settings=told if engine == "etcd" else {})
+    request = ClusterRequest("switch", engine=engine, settings=told if engine == "etcd" else {})
     async with asyncio.timeout(15):
         while True:
             try:
-                state = await node.registry.cluster(ask)
+                state = await node.registry.cluster(request)
             except Unavailable:  # leadership moves on a slow machine
                 await asyncio.sleep(0.05)
             else:
@@ -93,7 +93,7 @@ async def test_in_etcd_leadership_cannot_be_handed_over(
     async with scenario(tmp_path) as world:
         await switch(world.nodes["a"], "etcd", settings)
         with pytest.raises(Invalid, match="transfer: on an etcd nobody leads"):
-            await world.nodes["a"].registry.cluster(ClusterAsk("transfer", name))
+            await world.nodes["a"].registry.cluster(ClusterRequest("transfer", name))
 
 
 async def test_a_node_that_is_started_anew_goes_on_in_etcd(
@@ -217,6 +217,6 @@ async def test_an_etcd_that_does_not_answer_is_refused_before_anything_is_sealed
         with pytest.raises(Invalid, match=r"etcd, seen from [abc]: status"):
             await switch(follower, "etcd", nowhere)
         with pytest.raises(Invalid, match="no endpoint"):
-            await follower.registry.cluster(ClusterAsk("switch", engine="etcd"))
+            await follower.registry.cluster(ClusterRequest("switch", engine="etcd"))
         assert at_epoch(follower, 1, "raft")
         await register(follower, "all is well")

@@ -66,7 +66,7 @@ async def test_every_api_prefers_this_site_spills_over_and_comes_back(world: Wor
     async def expect(here: str, there: str) -> None:
         wanted = dict.fromkeys(SPILLING, here or there) | {"/eureka/apps?regions=b,x": here + there}
         wanted |= dict.fromkeys(THERE, there) | dict.fromkeys(HERE, here)
-        await a.ask("/api/v1/services/orders.b?consistency=linearizable")
+        await a.request("/api/v1/services/orders.b?consistency=linearizable")
         assert {what: await hosts(a, what) for what in wanted} == wanted
 
     await expect("1", "2")
@@ -89,7 +89,7 @@ async def test_asking_for_a_site_that_was_never_reached_is_an_error(world: World
             ), what
         else:
             assert (await dig(a, what)).rcode() == dns.rcode.SERVFAIL
-    await a.ask("/api/v1/services?site=b", 503)
+    await a.request("/api/v1/services?site=b", 503)
     assert (await dig(a, "orders.service.waypost")).rcode() == dns.rcode.NXDOMAIN
 
 
@@ -98,12 +98,12 @@ async def test_consuls_clients_can_only_read_services_of_another_datacenter(worl
     revisions = a.registry.unfiltered.revision, b.registry.unfiltered.revision
     node = {"Node": "n", "Address": "127.0.0.9"}
 
-    assert (await a.ask("/v1/catalog/datacenters")).json() == ["a", "b"]
-    assert (await a.ask("/v1/catalog/service/orders?dc=b")).json()[0]["Datacenter"] == "b"
+    assert (await a.request("/v1/catalog/datacenters")).json() == ["a", "b"]
+    assert (await a.request("/v1/catalog/service/orders?dc=b")).json()[0]["Datacenter"] == "b"
     for path in ("kv/k", "catalog/register", "session/create"):
-        await a.ask(f"/v1/{path}?dc=b", 500, method="PUT", json=node)
-    await a.ask("/v1/catalog/register", 500, method="PUT", json=node | {"Datacenter": "b"})
-    await a.ask("/v1/kv/k?dc=b", 500)
+        await a.request(f"/v1/{path}?dc=b", 500, method="PUT", json=node)
+    await a.request("/v1/catalog/register", 500, method="PUT", json=node | {"Datacenter": "b"})
+    await a.request("/v1/kv/k?dc=b", 500)
     assert (a.registry.unfiltered.revision, b.registry.unfiltered.revision) == revisions
 
 
@@ -119,8 +119,8 @@ async def test_a_blocking_query_wakes_for_each_site_and_its_index_grows(world: W
         ("/v1/health/service/pay?passing", lambda: b.registry.deregister("pay", "first"), "[]"),
         ("/v1/catalog/services?dc=b", lambda: b.register("stock", "s"), "stock"),
     ):
-        index = int((await a.ask(path)).headers["x-consul-index"])
-        waiting = asyncio.create_task(a.ask(f"{path}&index={index}"))
+        index = int((await a.request(path)).headers["x-consul-index"])
+        waiting = asyncio.create_task(a.request(f"{path}&index={index}"))
         assert not (await asyncio.wait([waiting], timeout=0.1))[0], wanted
         await change()
         response = await waiting
@@ -134,7 +134,7 @@ async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(
     first, b, link = await world.pair()
     for port in range(1, 10):
         await b.register("pay", "p", port=port)
-    await first.ask("/v1/health/service/pay?dc=b&consistent")
+    await first.request("/v1/health/service/pay?dc=b&consistent")
     anew = await world.site("b")
     await anew.register("pay", "p", host="127.0.0.3")
     link.lead_to(anew)
@@ -143,8 +143,8 @@ async def test_a_blocking_query_may_move_between_nodes_whose_copies_began_apart(
 
     for path in ("/v1/health/service/pay?dc=b", "/v1/health/service/pay?passing"):
         for one, other in ((first, second), (second, first)):
-            index = (await one.ask(path)).headers["x-consul-index"]
-            moved = await other.ask(f"{path}&index={index}&wait=10ms")
+            index = (await one.request(path)).headers["x-consul-index"]
+            moved = await other.request(f"{path}&index={index}&wait=10ms")
             assert moved.headers["x-consul-index"] == index
 
 

@@ -16,7 +16,7 @@ async def test_a_url_may_name_a_site(world: World) -> None:
     for site in (a, b):
         port = int(site.server.http_address.rpartition(":")[2])
         await site.register("web", "w", host="127.0.0.1", port=port)
-    await a.ask("/api/v1/services/web.b?consistency=linearizable")
+    await a.request("/api/v1/services/web.b?consistency=linearizable")
     transport = AsyncTransport(Balancer(await world.client(a)))
 
     async with httpx.AsyncClient(transport=transport, headers={"host": "localhost"}) as http:

@@ -93,13 +93,14 @@ async def test_a_cut_link_keeps_the_last_state_and_says_how_old_it_is(world: Wor
     assert ids(result.records) == ids(view.records) == ["far"]
     assert result.age > 2 > (await client.resolve("orders")).age
     assert "site b is down" in (await client.status()).warnings[0]
-    assert 'waypost_site_up{site="b"} 0' in (await a.ask("/metrics")).text
+    assert 'waypost_site_up{site="b"} 0' in (await a.request("/metrics")).text
     for path in ("orders?dc=b", "orders.b"):
         assert (
-            int((await a.ask(f"/v1/health/service/{path}")).headers["x-consul-lastcontact"]) > 2000
+            int((await a.request(f"/v1/health/service/{path}")).headers["x-consul-lastcontact"])
+            > 2000
         )
     for query in ("max_stale=1", "consistency=linearizable"):
-        await a.ask(f"/api/v1/services/orders.b?{query}", 503)
+        await a.request(f"/api/v1/services/orders.b?{query}", 503)
     link.lead_to(b)
     await until(lambda: view.records, ())
 
@@ -146,7 +147,7 @@ async def test_a_drain_waits_until_consumers_at_other_sites_were_told(world: Wor
     drained = await b.registry.drain("orders", "far", 60_000)
 
     assert (drained.watchers, drained.unseen) == (1, 0)
-    assert (await a.ask("/api/v1/services/orders.b")).json()["instances"] == []
+    assert (await a.request("/api/v1/services/orders.b")).json()["instances"] == []
 
 
 async def test_the_last_instance_here_can_be_undrained_during_a_cut(world: World) -> None:
@@ -188,7 +189,7 @@ async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World
     await until(names, ["secret"])
     await administer(b.server, "revoke", "site-a")
     await until(lambda: "revoked" in a.registry.status().sites[0].trouble)
-    assert token not in (await a.ask("/api/v1/status")).text
+    assert token not in (await a.request("/api/v1/status")).text
 
     (world.folder / "line").write_text(line_of(b.server, await allow(b.server, "again")))
     await until(names, ["orders", "secret"])
@@ -205,19 +206,19 @@ async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> N
         *("/eureka/instances/far", "/eureka/vips/orders", "/prometheus/sd?site=b"),
         *("/v1/catalog/nodes?dc=b", "/v1/health/state/any?dc=b"),
     ):
-        assert "127.0.0.2" in (await a.ask(path, headers=bearer(may))).text, path
+        assert "127.0.0.2" in (await a.request(path, headers=bearer(may))).text, path
         refused = await a.client.get(path, headers=bearer(may_not))
         assert refused.status_code < 500
         assert "127.0.0.2" not in refused.text, path
     there = "/v1/health/service/orders?dc=b"
-    index = (await a.ask(there, headers=bearer(may))).headers["x-consul-index"]
-    await a.ask(f"{there}&index={index}&wait=10ms", headers=bearer(may))
+    index = (await a.request(there, headers=bearer(may))).headers["x-consul-index"]
+    await a.request(f"{there}&index={index}&wait=10ms", headers=bearer(may))
     for name, token in (("web", may), ("other", may_not)):
-        login = await a.ask(
+        login = await a.request(
             "/nacos/v1/auth/login", method="POST", data={"username": name, "password": token}
         )
-        asked = {"serviceName": "orders.b", "accessToken": login.json()["accessToken"]}
-        hosts = (await a.ask("/nacos/v1/ns/instance/list", params=asked)).json()["hosts"]
+        params = {"serviceName": "orders.b", "accessToken": login.json()["accessToken"]}
+        hosts = (await a.request("/nacos/v1/ns/instance/list", params=params)).json()["hosts"]
         assert len(hosts) == (token == may)
     for service, wanted in (("orders", True), ("b/*", False)):
         await administer(a.server, "allow", "dns", Grants(resolve=(service,)), replaces=True)
@@ -225,9 +226,9 @@ async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> N
             assert bool((await dig(a, name)).answer) == wanted
     other = await world.client(line_of(a.server, may_not))
     assert (await other.services("b")).services == ()
-    for asking in (other.resolve("orders.b"), other.service("orders.b").ready()):
+    for task in (other.resolve("orders.b"), other.service("orders.b").ready()):
         with pytest.raises(Denied):
-            await asking
+            await task
 
     watch = (await world.client(line_of(a.server, may))).watch("orders.b")
     await anext(watch)

@@ -31,8 +31,8 @@ def keeps_the_lock(dcs: Consul) -> bool:
 
 def main() -> None:
     host, _, port = NODE.rpartition(":")
-    asked = {"scope": "db", "name": NAME, "host": host, "port": int(port)}
-    dcs = Consul({**asked, "ttl": TTL_S, "loop_wait": LOOP_S, "retry_timeout": 5}, get_mpp({}))
+    request = {"scope": "db", "name": NAME, "host": host, "port": int(port)}
+    dcs = Consul({**request, "ttl": TTL_S, "loop_wait": LOOP_S, "retry_timeout": 5}, get_mpp({}))
     until = 0
     while True:
         is_primary = keeps_the_lock(dcs)

@@ -46,7 +46,7 @@ class Teller(Program):
         self._listener.join()
         super().end()
 
-    def ask(self, *line: Any) -> Any:
+    def request(self, *line: Any) -> Any:
         """Have it do something; returns what it answers."""
         assert self.process.stdin is not None
         before = len(self.said)

@@ -12,7 +12,7 @@ import consul
 NAME, *NODES = sys.argv[1:]
 
 
-def ask(do):
+def send_request(do):
     """Do it at a node that answers; None if it is not known what became of it."""
     host, _, port = NODES[0].rpartition(":")
     try:
@@ -25,7 +25,7 @@ def ask(do):
 
 
 def until(do):
-    while (response := ask(do)) is None:
+    while (response := send_request(do)) is None:
         pass
     return response
 
@@ -42,7 +42,7 @@ def main():
         if time.monotonic() - renewed > 3:
             until(lambda c: c.session.renew(session))
             renewed = time.monotonic()
-        came = ask(lambda c: c.kv.put("locks/one", NAME, acquire=session))
+        came = send_request(lambda c: c.kv.put("locks/one", NAME, acquire=session))
         if came is None:
             came = is_mine(session)
         if not came:
@@ -52,7 +52,7 @@ def main():
         time.sleep(0.02)
         until_ns = time.monotonic_ns()
         print(json.dumps([since, until_ns]), flush=True)
-        while ask(lambda c: c.kv.put("locks/one", "", release=session)) is None:
+        while send_request(lambda c: c.kv.put("locks/one", "", release=session)) is None:
             if not is_mine(session):
                 break
         time.sleep(0.03)

@@ -66,7 +66,7 @@ class Watcher:
     async def run(self) -> None:
         while True:
             try:
-                await self._ask()
+                await self._request()
             except (httpx2.HTTPError, OSError):
                 await asyncio.sleep(0.05)
 
@@ -82,7 +82,7 @@ class Watcher:
         """What it keeps of an answer."""
         raise NotImplementedError
 
-    async def _ask(self) -> None:
+    async def _request(self) -> None:
         report, since, begun = self._soak.report, self.index, time.monotonic()
         kills = report.kills
         url = f"http://{self._soak.any_node()}/v1/{self.path}"
@@ -271,16 +271,16 @@ def main() -> int:
     parser.add_argument("--watchers", type=int, default=200)
     parser.add_argument("--kill-every", type=float, default=30)
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
-    asked = parser.parse_args()
-    print(json.dumps(vars(asked)), flush=True)
+    args = parser.parse_args()
+    print(json.dumps(vars(args)), flush=True)
     with tempfile.TemporaryDirectory() as directory:
         report = asyncio.run(
             run(
                 Path(directory),
-                seconds=asked.seconds,
-                watchers=asked.watchers,
-                kill_every_s=asked.kill_every,
-                seed=asked.seed,
+                seconds=args.seconds,
+                watchers=args.watchers,
+                kill_every_s=args.kill_every,
+                seed=args.seed,
             )
         )
     print(report)

@@ -61,14 +61,14 @@ def test_python_clients(
         watcher.until([])
         ttl = {"check": "ttl", "with": ["30s"]}
         where = {"address": "127.1.0.8", "port": 8008, "service_id": "p-1", "tags": ["v1"]}
-        assert doer.ask("agent.service.register", ["web"], {**where, "check": ttl}) is True
+        assert doer.request("agent.service.register", ["web"], {**where, "check": ttl}) is True
         story(api, cluster, watcher, follower, Words(
-            report=lambda how: doer.ask(f"agent.check.ttl_{how}", ["service:p-1"], {}),
-            rest=lambda is_on: doer.ask("agent.service.maintenance", ["p-1", is_on], {}),
-            services=lambda: doer.ask("catalog.services", [], {})[1],
-            own=lambda: list(doer.ask("agent.services", [], {})),
-            leave=lambda: doer.ask("agent.service.deregister", ["p-1"], {}),
-            leader=lambda: doer.ask("status.leader", [], {}),
+            report=lambda how: doer.request(f"agent.check.ttl_{how}", ["service:p-1"], {}),
+            rest=lambda is_on: doer.request("agent.service.maintenance", ["p-1", is_on], {}),
+            services=lambda: doer.request("catalog.services", [], {})[1],
+            own=lambda: list(doer.request("agent.services", [], {})),
+            leave=lambda: doer.request("agent.service.deregister", ["p-1"], {}),
+            leader=lambda: doer.request("status.leader", [], {}),
         ))  # fmt: skip
 
 
@@ -82,14 +82,14 @@ def test_the_node_js_client(
     ):
         watcher.until([])
         service = {"name": "web", "id": "p-1", "address": "127.1.0.8", "port": 8008, "tags": ["v1"]}
-        assert doer.ask("agent.service.register", {**service, "check": {"ttl": "30s"}}) is None
+        assert doer.request("agent.service.register", {**service, "check": {"ttl": "30s"}}) is None
         story(api, cluster, watcher, follower, Words(
-            report=lambda how: doer.ask(f"agent.check.{how}", {"id": "service:p-1"}),
-            rest=lambda on: doer.ask("agent.service.maintenance", {"id": "p-1", "enable": on}),
-            services=lambda: doer.ask("catalog.service.list", {}),
-            own=lambda: list(doer.ask("agent.service.list", {})),
-            leave=lambda: doer.ask("agent.service.deregister", {"id": "p-1"}),
-            leader=lambda: doer.ask("status.leader", {}),
+            report=lambda how: doer.request(f"agent.check.{how}", {"id": "service:p-1"}),
+            rest=lambda on: doer.request("agent.service.maintenance", {"id": "p-1", "enable": on}),
+            services=lambda: doer.request("catalog.service.list", {}),
+            own=lambda: list(doer.request("agent.service.list", {})),
+            leave=lambda: doer.request("agent.service.deregister", {"id": "p-1"}),
+            leader=lambda: doer.request("status.leader", {}),
         ))  # fmt: skip
 
 

@@ -201,12 +201,12 @@ listen web
 
 def dig(port: str, *words: str, at: str = "127.0.0.1") -> list[str]:
     """What dig prints of the answers, a line each."""
-    return _asked(installed("dig", "bind9-dnsutils"), port, at, *words)
+    return _lookup(installed("dig", "bind9-dnsutils"), port, at, *words)
 
 
 def kdig(port: str, *words: str, at: str = "127.0.0.1") -> list[str]:
     """What kdig prints of the answers, a line each."""
-    return _asked(installed("kdig", "knot-dnsutils"), port, at, *words)
+    return _lookup(installed("kdig", "knot-dnsutils"), port, at, *words)
 
 
 def code(port: str, *words: str) -> str:
@@ -218,7 +218,7 @@ def code(port: str, *words: str) -> str:
     return found[1]
 
 
-def _asked(command: str, port: str, at: str, *words: str) -> list[str]:
+def _lookup(command: str, port: str, at: str, *words: str) -> list[str]:
     done = subprocess.run(
         [command, f"@{at}", "-p", port, "+short", *words],
         capture_output=True,

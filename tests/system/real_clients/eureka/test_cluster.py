@@ -26,7 +26,7 @@ BODY: dict[str, Any] = {
 }
 
 
-class Asked:
+class RequestLog:
     """The Eureka door of each node."""
 
     def __init__(self) -> None:
@@ -49,31 +49,31 @@ class Asked:
 
 
 @pytest.fixture
-def ask() -> Iterator[Asked]:
-    asked = Asked()
-    yield asked
-    asked.close()
+def send_request() -> Iterator[RequestLog]:
+    request = RequestLog()
+    yield request
+    request.close()
 
 
 def test_an_override_holds_at_every_node_and_without_the_leader(
-    cluster: ClusterProcesses, api: Api, ask: Asked
+    cluster: ClusterProcesses, api: Api, send_request: RequestLog
 ) -> None:
     nodes = list(cluster.nodes.values())
     for first, second, third in itertools.permutations(nodes):
-        assert ask(first, "POST", "apps/SHOP", BODY) == 204
-        eventually(lambda node=second: ask(node, "PUT", ONE) == 200)  # type: ignore[misc]
-        assert ask(second, "PUT", f"{ONE}/status?value=DOWN") == 200
-        assert ask(third, "POST", "apps/SHOP", BODY) == 204  # at once, wherever
+        assert send_request(first, "POST", "apps/SHOP", BODY) == 204
+        eventually(lambda node=second: send_request(node, "PUT", ONE) == 200)  # type: ignore[misc]
+        assert send_request(second, "PUT", f"{ONE}/status?value=DOWN") == 200
+        assert send_request(third, "POST", "apps/SHOP", BODY) == 204  # at once, wherever
         for node in nodes:
-            eventually(lambda node=node: ask.status(node) == ["DOWN", "DOWN"])  # type: ignore[misc]
-        assert ask(first, "DELETE", ONE) == 200
+            eventually(lambda node=node: send_request.status(node) == ["DOWN", "DOWN"])  # type: ignore[misc]
+        assert send_request(first, "DELETE", ONE) == 200
 
-    assert ask(nodes[0], "POST", "apps/SHOP", BODY) == 204
-    assert ask(nodes[0], "PUT", f"{ONE}/status?value=OUT_OF_SERVICE") == 200
+    assert send_request(nodes[0], "POST", "apps/SHOP", BODY) == 204
+    assert send_request(nodes[0], "PUT", f"{ONE}/status?value=OUT_OF_SERVICE") == 200
     leader = asyncio.run(cluster.leader())
     leader.kill()
     for node in (node for node in nodes if node is not leader):
-        eventually(lambda node=node: ask(node, "PUT", ONE) == 200)  # type: ignore[misc]
-        eventually(lambda node=node: ask(node, "POST", "apps/SHOP", BODY) == 204)  # type: ignore[misc]
-        assert ask.status(node) == ["OUT_OF_SERVICE", "OUT_OF_SERVICE"]
+        eventually(lambda node=node: send_request(node, "PUT", ONE) == 200)  # type: ignore[misc]
+        eventually(lambda node=node: send_request(node, "POST", "apps/SHOP", BODY) == 204)  # type: ignore[misc]
+        assert send_request.status(node) == ["OUT_OF_SERVICE", "OUT_OF_SERVICE"]
     assert api.instances("shop")["s-1"]["health"] == "draining"

@@ -24,13 +24,15 @@ async def main(servers: str, port: int) -> None:
     while line := (await asyncio.to_thread(sys.stdin.readline)).strip():
         hosts = told
         if line == "register":
-            asked = nacos.RegisterInstanceParam(**me, weight=3, metadata={"colour": "red"})
-            assert await naming.register_instance(asked)
+            request = nacos.RegisterInstanceParam(**me, weight=3, metadata={"colour": "red"})
+            assert await naming.register_instance(request)
         elif line == "leave":
             assert await naming.deregister_instance(nacos.DeregisterInstanceParam(**me))
         elif line == "find":
-            asked = nacos.ListInstanceParam(service_name="shop", subscribe=False, healthy_only=True)
-            hosts = await naming.list_instances(asked)
+            request = nacos.ListInstanceParam(
+                service_name="shop", subscribe=False, healthy_only=True
+            )
+            hosts = await naming.list_instances(request)
         print("ports", [host.port for host in hosts if host.healthy], flush=True)
 
 

@@ -6,11 +6,11 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from tests.system.processes.cluster import ClusterProcesses, ask, free_ports
+from tests.system.processes.cluster import ClusterProcesses, free_ports, request
 from tests.system.real_clients.nacos.programs import Client
 from tests.system.real_clients.over_http import Api, eventually
 
-from waypost._protocol.wire import ClusterAsk
+from waypost._protocol.wire import ClusterRequest
 from waypost._server.interop.nacos.names import read_name
 from waypost.errors import WaypostError
 
@@ -46,7 +46,7 @@ def kill_the_leader_with_its_sessions(cluster: ClusterProcesses, api: Api, servi
     async def let_lead(node) -> None:
         while (leader := await cluster.leader()) is not node:
             with suppress(WaypostError):
-                await ask(leader.address, ClusterAsk("transfer", node.name))
+                await request(leader.address, ClusterRequest("transfer", node.name))
 
     before = incarnations()
     eventually(are_all_held)

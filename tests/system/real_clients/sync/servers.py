@@ -104,7 +104,7 @@ class Server:
         self.kill()
         self.http.close()
 
-    def ask(self, method: str, path: str, **request: Any) -> Any:
+    def request(self, method: str, path: str, **request: Any) -> Any:
         response = self.http.request(method, path, **request)
         assert response.is_success or response.status_code == 404, response.text
         return response.json() if response.is_success and response.text.startswith("{") else {}
@@ -125,15 +125,15 @@ class Waypost(Server):
     def register(self, provider: Provider, **fields: object) -> None:
         health = "passing" if provider.is_healthy else "critical"
         body = {"host": provider.host, "port": provider.port, "version": provider.version}
-        assert self.ask(
+        assert self.request(
             "PUT", self._path(provider), json=body | {"ttl": 0, "health": health} | fields
         )
 
     def deregister(self, provider: Provider) -> None:
-        self.ask("DELETE", self._path(provider))
+        self.request("DELETE", self._path(provider))
 
     def instances(self, service: str, **query: str) -> list[Any]:
-        return self.ask("GET", f"/api/v1/services/{service}", params=query).get("instances", [])
+        return self.request("GET", f"/api/v1/services/{service}", params=query).get("instances", [])
 
     def resolve(self, service: str) -> list[int]:
         return [each["port"] for each in self.instances(service)]
@@ -212,13 +212,15 @@ class Eureka(Server):
             "leaseInfo": {"durationInSecs": 3600},
             "metadata": {"version": provider.version},
         }
-        self.ask("POST", f"/eureka/apps/{provider.service}", json={"instance": instance})
+        self.request("POST", f"/eureka/apps/{provider.service}", json={"instance": instance})
 
     def deregister(self, provider: Provider) -> None:
-        self.ask("DELETE", f"/eureka/apps/{provider.service.upper()}/p{provider.port}")
+        self.request("DELETE", f"/eureka/apps/{provider.service.upper()}/p{provider.port}")
 
     def resolve(self, service: str) -> list[int]:
-        found = self.ask("GET", f"/eureka/vips/{service}", headers={"Accept": "application/json"})
+        found = self.request(
+            "GET", f"/eureka/vips/{service}", headers={"Accept": "application/json"}
+        )
         apps = found["applications"]["application"]
         return [i["port"]["$"] for app in apps for i in app["instance"] if i["status"] == "UP"]
 
@@ -248,14 +250,16 @@ class Nacos(Server):
         self._change("DELETE", provider)
 
     def resolve(self, service: str) -> list[int]:
-        found = self.ask(
+        found = self.request(
             "GET", "/nacos/v3/client/ns/instance/list", params={"serviceName": service}
         )
         return [host["port"] for host in found["data"] if host["healthy"]]
 
     def _change(self, method: str, provider: Provider, **more: object) -> None:
         where = {"serviceName": provider.service, "ip": provider.host, "port": provider.port}
-        assert self.ask(method, "/nacos/v3/client/ns/instance", params=where | more)["code"] == 0
+        assert (
+            self.request(method, "/nacos/v3/client/ns/instance", params=where | more)["code"] == 0
+        )
 
 
 class NacosApi(Nacos):
@@ -301,7 +305,7 @@ class Etcd(Server):
 
     def keys(self, operation: str, **texts: str) -> Any:
         body = {name: base64.b64encode(text.encode()).decode() for name, text in texts.items()}
-        return self.ask("POST", f"/v3/kv/{operation}", json=body)
+        return self.request("POST", f"/v3/kv/{operation}", json=body)
 
 
 class GoZero(Etcd):
@@ -432,8 +436,8 @@ class Kubernetes(Server):
         return [self.binary, *options.split()]
 
     def probe(self) -> None:
-        self.ask("GET", "/readyz")
-        assert self.ask("GET", "/api/v1/namespaces/default")
+        self.request("GET", "/readyz")
+        assert self.request("GET", "/api/v1/namespaces/default")
 
     def register(self, provider: Provider) -> None:
         body = {
@@ -450,14 +454,16 @@ class Kubernetes(Server):
             ],
         }
         path = f"{self.SLICES}/p{provider.port}?fieldManager=test"
-        self.ask("PATCH", path, json=body, headers={"Content-Type": "application/apply-patch+yaml"})
+        self.request(
+            "PATCH", path, json=body, headers={"Content-Type": "application/apply-patch+yaml"}
+        )
 
     def deregister(self, provider: Provider) -> None:
-        self.ask("DELETE", f"{self.SLICES}/p{provider.port}")
+        self.request("DELETE", f"{self.SLICES}/p{provider.port}")
 
     def resolve(self, service: str) -> list[int]:
         query = {"labelSelector": f"kubernetes.io/service-name={service}"}
-        slices = self.ask("GET", self.SLICES, params=query)["items"]
+        slices = self.request("GET", self.SLICES, params=query)["items"]
         return [s["ports"][0]["port"] for s in slices if s["endpoints"][0]["conditions"]["ready"]]
 
 

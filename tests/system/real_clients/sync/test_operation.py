@@ -116,8 +116,8 @@ def test_a_sync_uses_the_credentials_of_each_side_and_obeys_their_grants(tmp_pat
     secret.chmod(0o600)
     old, new = (Waypost(tmp_path / name, "--secret-file", str(secret)) for name in ("old", "new"))
     old.arguments += ("--https-port", str(old.ports[1]))
-    old.probe = lambda: old.ask("GET", "/readyz")
-    new.probe = lambda: new.ask("GET", "/readyz")
+    old.probe = lambda: old.request("GET", "/readyz")
+    new.probe = lambda: new.request("GET", "/readyz")
 
     def as_admin(server: Waypost, *words: str) -> str:
         return output_of(*WAYPOST, *words, "--data-dir", server.directory / "data")
@@ -195,11 +195,11 @@ def test_a_consul_that_hides_its_instances_is_not_taken_for_an_empty_one(tmp_pat
     acl = 'acl{enabled=true default_policy="deny" tokens{master="root"}}'
     old = Consul(tmp_path / "old", "-hcl", acl)
     old.http.headers["X-Consul-Token"] = "root"
-    old.probe = lambda: old.ask("GET", "/v1/acl/token/self")
+    old.probe = lambda: old.request("GET", "/v1/acl/token/self")
     with old, Waypost(tmp_path / "new") as new:
         rules = {"Name": "no-nodes", "Rules": 'service_prefix "" {policy="read"}'}
-        old.ask("PUT", "/v1/acl/policy", json=rules)
-        narrow = old.ask("PUT", "/v1/acl/token", json={"Policies": [{"Name": "no-nodes"}]})
+        old.request("PUT", "/v1/acl/policy", json=rules)
+        narrow = old.request("PUT", "/v1/acl/token", json={"Policies": [{"Name": "no-nodes"}]})
         (tmp_path / "narrow").write_text(narrow["SecretID"])
         (tmp_path / "root").write_text("root")
 

@@ -54,7 +54,9 @@ class World:
     def seen(self, side: Server) -> list[int]:
         names = self.services
         if isinstance(side, Waypost):  # Dubbo's interfaces have other names here
-            names = [each["service"] for each in side.ask("GET", "/api/v1/services")["services"]]
+            names = [
+                each["service"] for each in side.request("GET", "/api/v1/services")["services"]
+            ]
         return sorted(port for name in names for port in side.resolve(name))
 
     def wait_until_equal(self) -> None:
@@ -130,7 +132,7 @@ def test_an_instance_keeps_its_fields_on_its_way_through_another_registry(
             assert run_sync(first, between, "diff").returncode == 0
             first.register(Provider("orders", 8080), health="draining")
             eventually(lambda: between.resolve("orders") == last.resolve("orders") == [])
-            first.ask(
+            first.request(
                 "POST", "/api/v1/services/orders/instances/p8080/health", json={"health": "passing"}
             )
             eventually(lambda: between.resolve("orders") == last.resolve("orders") == [8080])

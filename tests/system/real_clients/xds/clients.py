@@ -113,13 +113,13 @@ class _Envoy(Program):
             heard[response] = heard.get(response, 0) + 1
         return heard
 
-    def ask_admin(self, path: str) -> str:
+    def request_admin(self, path: str) -> str:
         """What its own interface says."""
         return self._get(f"http://127.0.0.1:{self._admin}{path}")
 
     def is_ready(self) -> bool:
         """Whether it has what it was configured with."""
-        return self.ask_admin("/ready").startswith("LIVE")
+        return self.request_admin("/ready").startswith("LIVE")
 
     @staticmethod
     def _get(url: str) -> str:

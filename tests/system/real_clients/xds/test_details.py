@@ -122,7 +122,7 @@ def test_envoy_shows_the_health_of_each(node: Node, tmp_path: Path) -> None:
     with Envoy(tmp_path / "client", node.xds, "orders", "GRPC") as envoy:
         eventually(lambda: envoy.call(1) == {"a": 1}, envoy.log)
 
-        clusters = json.loads(envoy.ask_admin("/clusters?format=json"))["cluster_statuses"]
+        clusters = json.loads(envoy.request_admin("/clusters?format=json"))["cluster_statuses"]
 
     (orders,) = [each for each in clusters if each["name"] == "orders"]
     told = {

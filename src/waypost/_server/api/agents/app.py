@@ -92,11 +92,11 @@ def origin_of(request: Request) -> str:
     return f"{request.scope['scheme']}://{host}"
 
 
-def page_size(field: str, asked: int) -> int:
+def page_size(field: str, requested: int) -> int:
     """How many entries a page gets."""
-    if asked < 1:
-        raise Invalid(f"{field}: {asked} is too few: ask for 1 to {PAGE_MAX}", field=field)
-    return min(asked, PAGE_MAX)
+    if requested < 1:
+        raise Invalid(f"{field}: {requested} is too few: ask for 1 to {PAGE_MAX}", field=field)
+    return min(requested, PAGE_MAX)
 
 
 def cursor_at(position: object) -> str:

@@ -112,32 +112,32 @@ class ArdApi(DirectoryApi):
         return document(request, catalog, "application/ai-catalog+json")
 
     async def _search(self, request: Request) -> AsgiResponse:
-        asked, source = await _read(request, _Search), origin_of(request)
-        if not (asked.query.text or "").strip():
+        params, source = await _read(request, _Search), origin_of(request)
+        if not (params.query.text or "").strip():
             raise Invalid("query.text: say in words what you look for", field="query.text")
         found = {
             (f"{100 - score:03}", entry["identifier"]): entry | {"score": score, "source": source}
             async for entry in self._entries(request)
-            if (score := asked.query.score(entry))
+            if (score := params.query.score(entry))
         }
-        size = 10 if asked.page_size is None else asked.page_size
-        return json_response(_paged("results", found, size, asked.page_token))
+        size = 10 if params.page_size is None else params.page_size
+        return json_response(_paged("results", found, size, params.page_token))
 
     async def _explore(self, request: Request) -> AsgiResponse:
-        asked = await _read(request, _Exploration)
-        counts = {facet.field: Counter[str]() for facet in asked.result_type.facets}
+        params = await _read(request, _Exploration)
+        counts = {facet.field: Counter[str]() for facet in params.result_type.facets}
         async for entry in self._entries(request):
-            if asked.query is None or asked.query.score(entry):
+            if params.query is None or params.query.score(entry):
                 for field, counted in counts.items():
                     counted.update(sorted(set(values_at(entry, field))))
-        facets = {f.field: _buckets(f, counts[f.field]) for f in asked.result_type.facets}
+        facets = {f.field: _buckets(f, counts[f.field]) for f in params.result_type.facets}
         return json_response({"resultType": "facets", "facets": facets})
 
     async def _list(self, request: Request) -> AsgiResponse:
-        asked = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
-        size = read_number("pageSize", asked.get("pageSize", "20"))
-        is_wanted = read_filter(asked.get("filter", ""))
-        order, _, direction = asked.get("orderBy", "identifier").partition(" ")
+        params = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
+        size = read_number("pageSize", params.get("pageSize", "20"))
+        is_wanted = read_filter(params.get("filter", ""))
+        order, _, direction = params.get("orderBy", "identifier").partition(" ")
         if order not in _ORDERS:
             raise Invalid(f"orderBy: {none_of(order, _ORDERS)}", field="orderBy")
         if direction.upper() not in ("", "ASC", "DESC"):
@@ -148,7 +148,7 @@ class ArdApi(DirectoryApi):
             if is_wanted(entry)
         }
         descends = direction.upper() == "DESC"
-        page = _paged("items", found, size, asked.get("pageToken"), descends=descends)
+        page = _paged("items", found, size, params.get("pageToken"), descends=descends)
         return document(request, page | {"total": len(found)})
 
     async def _one(self, request: Request, identifier: str) -> AsgiResponse:

@@ -42,13 +42,13 @@ class ArdQuery(msgspec.Struct, frozen=True):
             one_of = wanted if isinstance(wanted, list) else [wanted]
             if one_of and set(values_at(entry, path)).isdisjoint(one_of):
                 return 0
-        asked = _stems(self.text or "")
-        if not asked:
+        terms = _stems(self.text or "")
+        if not terms:
             return 1
         found: dict[str, int] = {}
         for field, weight in _WEIGHTS.items():
-            found = dict.fromkeys(asked & _stems(" ".join(values_at(entry, field))), weight) | found
-        return -(-sum(found.values()) // len(asked))
+            found = dict.fromkeys(terms & _stems(" ".join(values_at(entry, field))), weight) | found
+        return -(-sum(found.values()) // len(terms))
 
 
 def values_at(entry: Card, path: str) -> list[str]:

@@ -40,7 +40,7 @@ class AgentDirectory:
         self._compared: dict[ServiceName, tuple[Revision | None, Revision | None]] = {}
         """The revisions of each service's instances and checks, when it was last compared."""
         self._revision: Revision = 0
-        self._asked_ms = 0
+        self._requested_ms = 0
         self._reading = asyncio.Lock()
 
     async def all(
@@ -79,7 +79,7 @@ class AgentDirectory:
                 async for found in in_pieces(catalog.history.containing(_MARKERS, self._revision)):
                     if found is not None:
                         # A client that has asked here has not seen it, whatever the leader's clock.
-                        self._replay(found[1], max(found[0] or now_ms, self._asked_ms))
+                        self._replay(found[1], max(found[0] or now_ms, self._requested_ms))
                         changed.add(found[1].record.instance.service)
             if has_gap:
                 async for key in in_pieces(list(catalog.checks.instances)):
@@ -87,7 +87,7 @@ class AgentDirectory:
                         changed.add(key[0])
             async for service in in_pieces(changed):
                 self._compare(service)
-            self._revision, self._asked_ms = revision, now_ms
+            self._revision, self._requested_ms = revision, now_ms
 
     def _replay(self, change: Change, at_ms: int) -> None:
         record, instance = change.record, change.record.instance

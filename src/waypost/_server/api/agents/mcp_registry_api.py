@@ -93,15 +93,15 @@ class McpRegistryApi(DirectoryApi):
         super().__init__(Router(with_heads(routes), {"name": NAME_PATTERN}), reads, directory)
 
     async def _list(self, request: Request) -> AsgiResponse:
-        asked = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
-        limit = page_size("limit", read_number("limit", asked.get("limit", "30")))
+        params = {name: text for name, text in query_pairs(request.scope["query_string"]) if text}
+        limit = page_size("limit", read_number("limit", params.get("limit", "30")))
         since_ms, after = 0, ("", "")
-        if "updated_since" in asked:
-            since_ms = read_time_ms("updated_since", asked["updated_since"])
-        if "cursor" in asked:
-            after = position_of("cursor", asked["cursor"], tuple[str, str])
-        with_deleted = "updated_since" in asked or _includes_deleted(request)
-        search, version = asked.get("search", "").lower(), asked.get("version", "")
+        if "updated_since" in params:
+            since_ms = read_time_ms("updated_since", params["updated_since"])
+        if "cursor" in params:
+            after = position_of("cursor", params["cursor"], tuple[str, str])
+        with_deleted = "updated_since" in params or _includes_deleted(request)
+        search, version = params.get("search", "").lower(), params.get("version", "")
         found: list[_ServerVersion] = []
         async for listings in self.directory.all(self.reads.catalog.shows, ("mcp", after[0])):
             if len(found) > limit:

@@ -84,23 +84,23 @@ async def create(call: Call) -> BufferedResponse:
     """Create a lock session, and tell its id."""
     call.check_datacenter()
     content = await call.content()
-    asked = decode(content, _Create) if content.strip() else _Create()
-    if asked.behavior not in ("", "release", "delete"):
-        raise ConsulError(500, f"Invalid Behavior setting '{asked.behavior[:80]}'")
+    body = decode(content, _Create) if content.strip() else _Create()
+    if body.behavior not in ("", "release", "delete"):
+        raise ConsulError(500, f"Invalid Behavior setting '{body.behavior[:80]}'")
     behavior: Literal["release", "delete"]
-    behavior = "delete" if asked.behavior == "delete" else "release"
-    node_checks = asked.nodechecks if asked.checks is None else asked.checks
+    behavior = "delete" if body.behavior == "delete" else "release"
+    node_checks = body.nodechecks if body.checks is None else body.checks
     node_checks = [SERF] if node_checks is None else node_checks
-    service_checks = [check.id for check in asked.servicechecks]
-    if asked.node and not call.state.has_node(asked.node):
+    service_checks = [check.id for check in body.servicechecks]
+    if body.node and not call.state.has_node(body.node):
         raise ConsulError(500, "Missing node registration")
     opened = OpenLockSession(
         "",
-        asked.name,
-        asked.node or Agent(call).node,
-        _ttl_ms(asked.ttl),
+        body.name,
+        body.node or Agent(call).node,
+        _ttl_ms(body.ttl),
         behavior,
-        _lock_delay_ms(asked.lockdelay),
+        _lock_delay_ms(body.lockdelay),
         tuple(node_checks),
         tuple(service_checks),
     )

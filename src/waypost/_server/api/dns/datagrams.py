@@ -93,8 +93,8 @@ class Datagrams:
         for _ in range(BATCH):
             try:
                 if self._is_everywhere:
-                    data, asked, _, sender = self._socket.recvmsg(QUERY_BYTES_MAX, _ROOM)
-                    source = _source(asked)
+                    data, ancillary, _, sender = self._socket.recvmsg(QUERY_BYTES_MAX, _ROOM)
+                    source = _source(ancillary)
                 else:
                     data, sender = read(QUERY_BYTES_MAX)
             except BlockingIOError:
@@ -132,9 +132,9 @@ class Datagrams:
         return allowed
 
 
-def _source(asked: list[tuple[int, int, bytes]]) -> Source:
+def _source(ancillary: list[tuple[int, int, bytes]]) -> Source:
     """The address from which a reply has to leave: the one that was asked."""
-    for level, kind, told in asked:
+    for level, kind, told in ancillary:
         if level == socket.IPPROTO_IP and kind == _IP_PKTINFO:
             _, local, _ = _INFO_V4.unpack(told)
             return [(level, kind, _INFO_V4.pack(0, local, b"\0\0\0\0"))]

@@ -58,7 +58,7 @@ class Forwarder:
         """Whether so many questions are waiting that no more are accepted."""
         return self._waiting >= AT_ONCE_MAX
 
-    async def ask(
+    async def forward(
         self, data: bytes, end: int, *, over_tcp: bool, whole: bool = False
     ) -> bytes | None:
         """Have a query answered, whose question ends at ``end``; None if no server answers.
@@ -70,9 +70,9 @@ class Forwarder:
         self._waiting += 1
         try:
             for server in self._servers:
-                answer = await _ask_one(server, data, end, over_tcp=over_tcp)
+                answer = await _forward_to(server, data, end, over_tcp=over_tcp)
                 if answer is not None and whole and is_cut(answer):
-                    answer = await _ask_one(server, data, end, over_tcp=True) or answer
+                    answer = await _forward_to(server, data, end, over_tcp=True) or answer
                 if answer is not None and not has_failed(answer):
                     return answer
                 failure = failure or answer
@@ -98,14 +98,14 @@ def _flags(reply: bytes) -> int:
     return int(HEADER.unpack_from(reply)[1])
 
 
-async def _ask_one(
+async def _forward_to(
     server: tuple[str, int], data: bytes, end: int, *, over_tcp: bool
 ) -> bytes | None:
     query = secrets.token_bytes(2) + data[2:]
-    ask = _by_tcp if over_tcp else _by_udp
+    exchange = _by_tcp if over_tcp else _by_udp
     with contextlib.suppress(TimeoutError, OSError, asyncio.IncompleteReadError):
         async with asyncio.timeout(WAIT_S):
-            return data[:2] + (await ask(*server, query, end))[2:]
+            return data[:2] + (await exchange(*server, query, end))[2:]
     return None
 
 
@@ -142,12 +142,12 @@ class _UdpQuestion(asyncio.DatagramProtocol):
 
 
 async def _by_udp(host: str, port: int, query: bytes, end: int) -> bytes:
-    transport, asking = await asyncio.get_running_loop().create_datagram_endpoint(
+    transport, protocol = await asyncio.get_running_loop().create_datagram_endpoint(
         lambda: _UdpQuestion(query, end), remote_addr=(host, port)
     )
     try:
         transport.sendto(query)
-        return await asking.answer
+        return await protocol.answer
     finally:
         transport.close()
 

@@ -110,7 +110,7 @@ class DnsServer:
                         listener.family,
                         address,
                         self._replies.reply,
-                        self._ask_elsewhere,
+                        self._forward,
                         self._counts,
                         self._reply_rate,
                     )
@@ -177,11 +177,11 @@ class DnsServer:
         if isinstance(reply, bytes):
             connection.send(reply)
         elif reply is not None:
-            self._ask_elsewhere(data, reply, connection.peer, connection.send, over_tcp=True)
+            self._forward(data, reply, connection.peer, connection.send, over_tcp=True)
         else:
             self._counts.ignored += 1
 
-    def _ask_elsewhere(
+    def _forward(
         self,
         data: bytes,
         about: Question | Alias,
@@ -202,8 +202,8 @@ class DnsServer:
             send(self._replies.refuse(data, question, SERVFAIL))
         else:
             self._counts.forwarded += 1
-            asking = self._answer_elsewhere(forwarder, data, about, send, over_tcp=over_tcp)
-            task = asyncio.get_running_loop().create_task(asking)
+            pending = self._answer_elsewhere(forwarder, data, about, send, over_tcp=over_tcp)
+            task = asyncio.get_running_loop().create_task(pending)
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
@@ -217,7 +217,7 @@ class DnsServer:
         over_tcp: bool,
     ) -> None:
         if not isinstance(about, Alias):
-            answer = await forwarder.ask(data, about.end, over_tcp=over_tcp)
+            answer = await forwarder.forward(data, about.end, over_tcp=over_tcp)
             if answer is None:
                 send(self._replies.refuse(data, about, SERVFAIL))
             elif over_tcp or len(answer) <= PAYLOAD_MAX:
@@ -226,7 +226,7 @@ class DnsServer:
                 send(write_truncated(as_ours(answer)))
             return
         query = write_question(about.target, about.question.kind)
-        answer = await forwarder.ask(query, len(query), over_tcp=over_tcp, whole=True)
+        answer = await forwarder.forward(query, len(query), over_tcp=over_tcp, whole=True)
         if answer is None or has_failed(answer):  # which is not to say that there is no address
             send(self._replies.refuse(data, about.question, SERVFAIL))
             return

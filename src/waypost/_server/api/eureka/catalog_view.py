@@ -200,10 +200,10 @@ class CatalogView:
 
     async def told(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Every application, or the delta: the same to all who ask at one revision."""
-        asked_at = self._reads.catalog.revision
+        requested_at = self._reads.catalog.revision
         kept = self._kept.setdefault((what, form, gzip), _SharedResponse())
         async with kept.lock:  # those who waited here get what was made meanwhile
-            if kept.revision < asked_at:
+            if kept.revision < requested_at:
                 revision = self._reads.catalog.revision
                 body = await (self._all(form) if what == "all" else self._delta(form))
                 kept.body = await pack(body) if gzip else body

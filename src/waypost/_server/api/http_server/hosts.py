@@ -94,10 +94,10 @@ def addresses_of_this_machine() -> set[str]:
     from fcntl import ioctl  # Windows has none
 
     found: set[str] = set()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asking:
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for _, interface in socket.if_nameindex():
             with suppress(OSError):  # it has none
-                result = ioctl(asking, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
+                result = ioctl(sock, _SIOCGIFADDR, interface.encode().ljust(40, b"\0"))
                 found.add(socket.inet_ntoa(result[20:24]))
     return found
 

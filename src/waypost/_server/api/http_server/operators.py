@@ -12,7 +12,7 @@ from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.principals import SOCKET, OperatorPrincipal
 from waypost._server.registry.node import Node
 from waypost._server.transport.operator_socket import (
-    ASK_FOR_LINE,
+    CONNECTION_STRING_REQUEST,
     SOCKET_FILE,
     bind_socket,
     link_socket,
@@ -69,7 +69,7 @@ class _FirstBytes(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         server, transport = self._server, self._transport
         uid = operator_at(transport.get_extra_info("socket"))
-        if uid is not None and data == ASK_FOR_LINE:
+        if uid is not None and data == CONNECTION_STRING_REQUEST:
             transport.write(server.line(uid).encode())
             transport.close()
         elif uid is not None and server.http is not None:

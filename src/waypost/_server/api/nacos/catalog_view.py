@@ -15,7 +15,7 @@ import msgspec
 from waypost._protocol import wire
 from waypost._server.api.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.api.nacos.registrations import owner_of
-from waypost._server.catalog.permissions import denied, may_ask
+from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
@@ -261,13 +261,16 @@ class CatalogView:
     ) -> list[str]:
         """The names of the services in a group, sorted."""
         self._reads.admit("list")
-        asked, found = read_name(namespace, group, "any"), set[str]()
+        requested, found = read_name(namespace, group, "any"), set[str]()
         async for service in in_pieces(self._reads.catalog.service_names()):
             rows = self._reads.catalog.rows(service)
             if not rows:
                 continue
             name = owner_of(rows) or name_of(unpack(rows[0]).instance)
-            is_in_group = name and (name.namespace, name.group) == (asked.namespace, asked.group)
+            is_in_group = name and (name.namespace, name.group) == (
+                requested.namespace,
+                requested.group,
+            )
             if name and is_in_group and service in _visible(principal, name):
                 found.add(name.name)
         return sorted(found)
@@ -285,5 +288,7 @@ def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName,
     """The services of a name that a caller may see.  A grant for its plain form covers both."""
     if principal is None or not principal.is_limited:
         return name.services
-    found = tuple(each for each in name.services if may_ask(principal.identity, wire.RESOLVE, each))
+    found = tuple(
+        each for each in name.services if may_request(principal.identity, wire.RESOLVE, each)
+    )
     return name.services if name.plain in found else found

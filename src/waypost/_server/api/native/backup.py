@@ -18,7 +18,7 @@ class Backup:
         self._registry = registry
         self._pieces: Iterator[bytes] | None = None
 
-    async def ask(self, what: str) -> bytes:
+    async def read(self, what: str) -> bytes:
         """Begin one, or with "" go on; returns the next bytes of the file, none at its end."""
         if what in ("default", "linearizable"):
             self.end()

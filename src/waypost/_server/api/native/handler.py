@@ -342,15 +342,17 @@ class RequestHandler:
             case wire.LOAD:
                 self._load(frame_id, wire.decode_load(body))
             case wire.CLUSTER:
-                self._cluster(frame_id, wire.decode_cluster_ask(body))
+                self._cluster(frame_id, wire.decode_cluster_request(body))
             case peer_frames.INVITED:
                 self._invited(frame_id, peer_frames.decode_invited(body))
             case wire.BACKUP:
                 what = wire.decode_text(body)
-                self._later(frame_id, wire.PIECE, lambda: self._backup.ask(what))
+                self._later(frame_id, wire.PIECE, lambda: self._backup.read(what))
             case wire.ACCESS:
-                access = wire.decode_access_ask(body)
-                self._later(frame_id, wire.ALLOWED, lambda: self._registry.identities.ask(access))
+                access = wire.decode_access_request(body)
+                self._later(
+                    frame_id, wire.ALLOWED, lambda: self._registry.identities.handle(access)
+                )
             case wire.AUDIT | wire.SIGHTINGS:
                 ago_ms = wire.decode_number(body)
                 self._later(frame_id, wire.PIECE, lambda: self._audit(kind, ago_ms))
@@ -365,21 +367,21 @@ class RequestHandler:
                     field="kind",
                 )
 
-    async def _inspect(self, ask: wire.Inspect) -> bytes:
-        ask = replace(ask, service=ask.service and validate_service(ask.service))
+    async def _inspect(self, request: wire.Inspect) -> bytes:
+        request = replace(request, service=request.service and validate_service(request.service))
         diagnostics = self._registry.diagnostics
-        match ask.what:
+        match request.what:
             case "history":
-                return encode_history(await diagnostics.history(ask))
+                return encode_history(await diagnostics.history(request))
             case "at":
                 return msgspec.json.encode(
-                    await diagnostics.service_at(validate_service(ask.service), ask.time_ms)
+                    await diagnostics.service_at(validate_service(request.service), request.time_ms)
                 )
             case "services":
-                return msgspec.json.encode(await self._reads.at_site(ask.site).list_from())
+                return msgspec.json.encode(await self._reads.at_site(request.site).list_from())
             case "overview":
                 return msgspec.json.encode(
-                    await diagnostics.overview(self._registry.status(), ask.limit)
+                    await diagnostics.overview(self._registry.status(), request.limit)
                 )
 
     def _load(self, frame_id: int, load: LoadReport) -> None:
@@ -440,16 +442,16 @@ class RequestHandler:
             raise ProtocolViolation("invite: send one, by TLS, to a node with a data directory")
         self._later(frame_id, peer_frames.ADMITTED, lambda: peers.security.admit(invited, address))
 
-    def _cluster(self, frame_id: int, ask: wire.ClusterAsk) -> None:
+    def _cluster(self, frame_id: int, request: wire.ClusterRequest) -> None:
         is_admin = self._principal is not None and self._principal.identity.grants.admin
-        if ask.operation != "status":
+        if request.operation != "status":
             if not is_admin and self._node.catalog.mode != "open":
                 raise Denied("members: only an admin may change them: use the token of one")
             if self._principal is not None:
                 self._connection.client_info.note(
-                    f"cluster-{ask.operation}", ask.name or ask.engine
+                    f"cluster-{request.operation}", request.name or request.engine
                 )
-        self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(ask))
+        self._later(frame_id, wire.MEMBERS, lambda: self._registry.cluster(request))
 
     def _certificate(self, body: bytes) -> bytes:
         """That of the registry, or for a signing request one that stands for the caller's token."""

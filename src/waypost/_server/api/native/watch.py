@@ -9,7 +9,7 @@ import msgspec
 
 from waypost._protocol import wire
 from waypost._protocol.identities import Grants
-from waypost._server.catalog.permissions import denied, may_ask
+from waypost._server.catalog.permissions import denied, may_request
 from waypost._server.catalog.rows import Records, Row
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal
@@ -137,7 +137,9 @@ class NativeWatches:
         )
         native.watcher = native.reads.begin_watch(service, native, watch.since, options)
         # Whoever may watch 'orders.b' for the sake of 'orders' must not see the load of 'b/orders'.
-        if watch.weights and (limited is None or may_ask(limited.identity, wire.WATCH, service)):
+        if watch.weights and (
+            limited is None or may_request(limited.identity, wire.WATCH, service)
+        ):
             self._node.load_rounds.listen(service, native.send_weights)
         if watch.consumer and service:
             said = (
@@ -145,8 +147,8 @@ class NativeWatches:
                 if principal and principal.has_token
                 else watch.consumer[:128]
             )
-            ask = partial(self._connection.send, wire.WHICH, watch_id, b"")
-            native.consumer = Consumer(lambda: self._own_service() or said, ask)
+            request_sample = partial(self._connection.send, wire.WHICH, watch_id, b"")
+            native.consumer = Consumer(lambda: self._own_service() or said, request_sample)
             self._node.observers.consumers.add(service, native.consumer)
 
     def _own_service(self) -> str:

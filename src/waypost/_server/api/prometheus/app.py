@@ -44,18 +44,18 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         return UnknownRoute(f"nothing is served at {path[:200]!r}: Prometheus' http_sd asks {PATH}")
 
     async def _list(self, request: Request) -> ChunkedResponse:
-        asked = Parameters(request.scope["query_string"], PARAMETERS)
+        params = Parameters(request.scope["query_string"], PARAMETERS)
         query = Query(
-            health=asked.choice("health", HEALTH_FILTERS, "any"),
-            tags=tuple(asked.all("tag")),
-            zone=asked.one("zone"),
-            version=asked.one("version"),
-            meta=asked.pairs("meta."),
+            health=params.choice("health", HEALTH_FILTERS, "any"),
+            tags=tuple(params.all("tag")),
+            zone=params.one("zone"),
+            version=params.one("version"),
+            meta=params.pairs("meta."),
         )
-        services = map(validate_service, asked.all("service"))
+        services = map(validate_service, params.all("service"))
         names = list(dict.fromkeys(services))
         # Nothing spills over here, or two sites would scrape the same instance.
-        reads = self.reads.at_site(asked.one("site"))
+        reads = self.reads.at_site(params.one("site"))
         await reads.make_fresh(Resolve(""))
         names = names or [each.service for each in (await reads.list_from()).services]
         return ChunkedResponse(await json_array(_groups(reads, names, query)), b"application/json")

@@ -16,7 +16,7 @@ from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
 from waypost._protocol.queries import select
 from waypost._protocol.timestamps import read_moment
-from waypost._protocol.wire import AUDIT, AccessAsk, Inspect
+from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
@@ -130,7 +130,7 @@ async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
 
 async def history(call: Call, body: None) -> Response:  # noqa: ARG001
     query, service = call.query, call.query.one("service")
-    ask = Inspect(
+    request = Inspect(
         "history",
         service and validate_service(service),
         query.one("id"),
@@ -138,7 +138,7 @@ async def history(call: Call, body: None) -> Response:  # noqa: ARG001
         query.number("before"),
         query.number("limit", 20),
     )
-    return json_response(await call.registry.diagnostics.history(ask))
+    return json_response(await call.registry.diagnostics.history(request))
 
 
 async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
@@ -197,7 +197,7 @@ async def change_key(call: Call, body: KeyBody) -> Response:
 
 
 async def identities(call: Call, body: None) -> Response:  # noqa: ARG001
-    state = await call.registry.identities.ask(AccessAsk("list"))
+    state = await call.registry.identities.handle(AccessRequest("list"))
     return json_response(
         IdentitiesResponse(
             [

@@ -84,7 +84,7 @@ class XdsServer:
     ) -> tuple[str, int]:
         """Listen for TLS, on a port of its own; otherwise like ``start``."""
         inner_port = await self._serve(INNER_HOST, 0, is_behind_front=True)
-        context = partial(certificate.context, "h2", clients.ask_for)
+        context = partial(certificate.context, "h2", clients.request_certificate)
         self._front, self._certificates = (
             TlsFront(self._node.connection_tracker, inner_port, context),
             clients,

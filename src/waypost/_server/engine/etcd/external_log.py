@@ -148,13 +148,13 @@ class EtcdEpoch:
         if self.is_over or not self.log.is_started:
             return False
         self._core.fresh_at(self.log.fresh_ns)
-        asked = self._core.asked()
-        for ask in asked:
-            if ask.kind is None:
-                self.log.barrier(ask.number)
+        requests = self._core.take_requests()
+        for request in requests:
+            if request.kind is None:
+                self.log.barrier(request.number)
             else:
-                self.log.append(ask.payload, ask.number, kind=ask.kind)
-        return bool(asked)
+                self.log.append(request.payload, request.number, kind=request.kind)
+        return bool(requests)
 
     # Coming
 

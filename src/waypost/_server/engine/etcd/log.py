@@ -93,7 +93,7 @@ class EtcdLog:
         self._tokens: dict[bytes, tuple[int, float]] = {}
         self._barriers: list[int] = []
         self._passing: list[tuple[int, int, list[int]]] = []
-        self._ask = asyncio.Event()
+        self._read_wanted = asyncio.Event()
         self.tasks: list[asyncio.Task[None]] = []
         self._failure: WaypostError | None = None
 
@@ -184,7 +184,7 @@ class EtcdLog:
             self._follower.refused(token, self._failure)
             return
         self._barriers.append(token)
-        self._ask.set()
+        self._read_wanted.set()
 
     # What the writer tells
 
@@ -273,13 +273,13 @@ class EtcdLog:
         while True:
             try:
                 async with asyncio.timeout(FRESH_S):
-                    await self._ask.wait()
+                    await self._read_wanted.wait()
             except TimeoutError:
                 pass
-            self._ask.clear()
+            self._read_wanted.clear()
             self._forget_late_tokens()
             tokens, self._barriers = self._barriers, []
-            asked, asked_ns = asyncio.get_running_loop().time(), self._clock()
+            requested_at, requested_ns = asyncio.get_running_loop().time(), self._clock()
             known = self.position.version  # the watch may run ahead of the answer
             try:
                 response = await self.client.snapshot_of(
@@ -293,7 +293,7 @@ class EtcdLog:
                 failed = Unavailable(f"no majority of etcd confirmed the read: {error}")
                 for token in tokens:
                     self._follower.refused(token, failed)
-                self.writer.on_no_response(asked)
+                self.writer.on_no_response(requested_at)
                 continue
             self.writer.on_response()
             head, owner, seal = (each.one for each in response.ranges)
@@ -309,13 +309,13 @@ class EtcdLog:
                     f"etcd: {self.keys.prefix}/head stands at version {head.version}, and this "
                     f"node has seen {known}: etcd was restored from a backup"
                 )
-            self._passing.append((head.version, asked_ns, tokens))
+            self._passing.append((head.version, requested_ns, tokens))
             self._pass_barriers()
 
     def _pass_barriers(self) -> None:
         while self._passing and self._passing[0][0] <= self.position.version:
-            _, asked_ns, tokens = self._passing.pop(0)
-            self.fresh_ns = asked_ns
+            _, requested_ns, tokens = self._passing.pop(0)
+            self.fresh_ns = requested_ns
             for token in tokens:
                 self._follower.caught_up(token)
 

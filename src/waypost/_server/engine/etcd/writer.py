@@ -94,9 +94,9 @@ class Writer:
         self._last_response = asyncio.get_running_loop().time()
         self.is_reachable = True
 
-    def on_no_response(self, asked: float) -> None:
+    def on_no_response(self, requested_at: float) -> None:
         """Take note that what was asked then was not answered; if nothing was since, that tells."""
-        if asked >= self._last_response:
+        if requested_at >= self._last_response:
             self.is_reachable = False
 
     async def take_over(self) -> None:

@@ -116,22 +116,26 @@ class EtcdClient:
 
     async def range(self, request: bytes) -> rpc.RangeResponse:
         """Read keys; asks again, and elsewhere, for ``read_s``."""
-        response = rpc.parse_range(await self._asked(rpc.RANGE, request))
+        response = rpc.parse_range(await self._call_with_retries(rpc.RANGE, request))
         self._check(response.header)
         return response
 
     async def snapshot_of(self, operations: list[bytes]) -> rpc.TxnResponse:
         """Read several ranges at one revision; asks again like ``range``."""
-        response = rpc.parse_txn(await self._asked(rpc.TXN, rpc.txn([], operations, [])))
+        response = rpc.parse_txn(
+            await self._call_with_retries(rpc.TXN, rpc.txn([], operations, []))
+        )
         self._check(response.header)
         return response
 
     async def delete(self, key: bytes, end: bytes = b"") -> None:
         """Delete a key or a range: may be done again, so it is."""
-        await self._asked(rpc.DELETE, rpc.delete_request(key, end))
+        await self._call_with_retries(rpc.DELETE, rpc.delete_request(key, end))
 
     async def grant(self, ttl_s: int) -> int:
-        return rpc.parse_lease(await self._asked(rpc.GRANT, rpc.grant_request(ttl_s)))[0]
+        return rpc.parse_lease(await self._call_with_retries(rpc.GRANT, rpc.grant_request(ttl_s)))[
+            0
+        ]
 
     async def revoke(self, lease: int) -> None:
         """End a lease, and with it its keys."""
@@ -145,11 +149,11 @@ class EtcdClient:
 
     async def database_bytes(self) -> int:
         """Tell how large etcd's database is."""
-        return rpc.parse_database_bytes(await self._asked(rpc.STATUS, b""))
+        return rpc.parse_database_bytes(await self._call_with_retries(rpc.STATUS, b""))
 
     async def alarms(self) -> list[int]:
         """Tell which alarms are raised: 1 no space, 2 corrupt."""
-        return rpc.parse_alarms(await self._asked(rpc.ALARM, b""))
+        return rpc.parse_alarms(await self._call_with_retries(rpc.ALARM, b""))
 
     async def watch(self, request: bytes) -> AsyncIterator[rpc.WatchResponse]:
         """Watch what ``request`` names; ends with an error, never by itself.
@@ -180,7 +184,7 @@ class EtcdClient:
 
     # How a call is made
 
-    async def _asked(self, method: str, request: bytes) -> bytes:
+    async def _call_with_retries(self, method: str, request: bytes) -> bytes:
         """Ask until there is an answer, and give up after ``read_s``."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.read_s

@@ -32,7 +32,7 @@ from waypost._protocol.identities import (
     covers,
     sha256_of,
 )
-from waypost._server.catalog.permissions import denied, may, may_ask, subject_of, what_it_does
+from waypost._server.catalog.permissions import denied, may, may_request, subject_of, what_it_does
 from waypost._server.catalog.state import Catalog
 from waypost._server.pki.operator_token import NO_USER, operator_of
 from waypost._server.registry.auth.limits import Usage
@@ -148,7 +148,7 @@ class Principal:
 
     def require_request(self, kind: int, what: str, service: ServiceName = "") -> None:
         """Raise ``Denied`` unless he may send a native request of this kind."""
-        if self.is_limited and not may_ask(self.identity, kind, service):
+        if self.is_limited and not may_request(self.identity, kind, service):
             raise denied(self.identity, f"{what} {service!r}" if service else what)
 
     def offer(

@@ -18,7 +18,7 @@ from waypost.model import ServiceName
 
 MISSED_MS: Final = 3_600_000
 EMPTIED_MAX: Final = 200
-ASKED_MAX: Final = 16
+SAMPLED_CONSUMERS_MAX: Final = 16
 SAMPLE_BYTES_MAX: Final = 65_536
 _decode_choice: Final = msgspec.msgpack.Decoder(Choice).decode
 
@@ -42,11 +42,11 @@ class SampledCall(msgspec.Struct, frozen=True):
 class Consumer:
     """One watch of a client that says who it is."""
 
-    __slots__ = ("ask", "is_asked", "name", "sample")
+    __slots__ = ("is_requested", "name", "request_sample", "sample")
 
-    def __init__(self, name: Callable[[], str], ask: Callable[[], None]) -> None:
-        self.name, self.ask = name, ask
-        self.is_asked = False
+    def __init__(self, name: Callable[[], str], request_sample: Callable[[], None]) -> None:
+        self.name, self.request_sample = name, request_sample
+        self.is_requested = False
         self.sample: tuple[float, Choice] | None = None
 
     def told(self, body: bytes) -> None:
@@ -55,8 +55,8 @@ class Consumer:
                 f"choice: {len(body)} bytes, at most {SAMPLE_BYTES_MAX}: name fewer candidates",
                 field="choice",
             )
-        if self.is_asked:
-            self.is_asked, self.sample = False, (monotonic(), _decode_choice(body))
+        if self.is_requested:
+            self.is_requested, self.sample = False, (monotonic(), _decode_choice(body))
 
 
 class Consumers:
@@ -107,12 +107,12 @@ class Consumers:
         One that makes no calls stays asked, so that another one gets its turn.
         """
         consumers = list(self.by_service.get(service, ()))
-        for each in [each for each in consumers if not each.is_asked][:ASKED_MAX]:
-            each.is_asked = True
-            each.ask()
+        for each in [each for each in consumers if not each.is_requested][:SAMPLED_CONSUMERS_MAX]:
+            each.is_requested = True
+            each.request_sample()
         found = [
             SampledCall(each.name(), round((monotonic() - each.sample[0]) * 1000), each.sample[1])
             for each in consumers
             if each.sample
         ]
-        return sorted(found, key=lambda call: call.age_ms)[:ASKED_MAX]
+        return sorted(found, key=lambda call: call.age_ms)[:SAMPLED_CONSUMERS_MAX]

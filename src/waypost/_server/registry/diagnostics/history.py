@@ -24,35 +24,35 @@ NOW_MS: Final = 1 << 53
 
 async def changes_of(
     history: History,
-    ask: Inspect,
+    request: Inspect,
     shows: Callable[[str], bool],
     shows_author: Callable[[str], bool],
 ) -> PastChanges:
     """The changes of one revision stay together, so there may be more than ``ask.limit``."""
-    if not 0 < ask.limit <= LIMIT_MAX:
+    if not 0 < request.limit <= LIMIT_MAX:
         raise Invalid(
-            f"limit: {ask.limit} is outside 1 to {LIMIT_MAX}: ask for the rest with 'before'",
+            f"limit: {request.limit} is outside 1 to {LIMIT_MAX}: ask for the rest with 'before'",
             field="limit",
         )
     found: list[PastChange] = []
     async for entry in in_pieces(
-        history.backwards(ask.service, ask.before or history.revision + 1)
+        history.backwards(request.service, request.before or history.revision + 1)
     ):
-        if _time_ms(entry) < ask.time_ms:
+        if _time_ms(entry) < request.time_ms:
             return PastChanges(found)
         for service, kind, author, row in reversed(entry.changes):
-            if ask.service in ("", service) and shows(service):
+            if request.service in ("", service) and shows(service):
                 view = instance_view(unpack(row))
                 who = (author.name, author.address) if shows_author(service) else ("", "")
-                if ask.id in ("", view.id):
+                if request.id in ("", view.id):
                     found.append(
                         PastChange(
                             entry.revision, _time_ms(entry), kind, author.protocol, *who, view
                         )
                     )
-        if len(found) >= ask.limit:
+        if len(found) >= request.limit:
             return PastChanges(found, entry.revision)
-    return PastChanges(found, is_complete=_begins_ms(history) <= ask.time_ms)
+    return PastChanges(found, is_complete=_begins_ms(history) <= request.time_ms)
 
 
 async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> PastService:

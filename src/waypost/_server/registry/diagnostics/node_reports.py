@@ -69,8 +69,8 @@ async def gather_reports(node: Node, topic: Topic, service: str = "") -> list[No
     """The reports of all nodes that answer in time.  Their events get this node's Unix time."""
     peers, to_unix_ms = node.peers, node.wall_ms() - monotonic() * 1000
 
-    async def ask(name: str) -> NodeReport | None:
-        asked_s = monotonic()
+    async def fetch_report(name: str) -> NodeReport | None:
+        requested_s = monotonic()
         with suppress(TimeoutError, WaypostError):
             if peers is None or name == node.name:
                 report = own_report(node, topic, service)
@@ -79,7 +79,7 @@ async def gather_reports(node: Node, topic: Topic, service: str = "") -> list[No
                     body = await peers.call(name, REPORT, msgspec.msgpack.encode((topic, service)))
                 report = msgspec.msgpack.decode(body, type=NodeReport)
             # As in NTP, the other clock is taken to have been read halfway.
-            shift_ms = to_unix_ms + (asked_s + monotonic()) * 500 - report.clock_ms
+            shift_ms = to_unix_ms + (requested_s + monotonic()) * 500 - report.clock_ms
             report.events = [
                 msgspec.structs.replace(
                     each, time_ms=each.time_ms + shift_ms, id=f"{name} {each.time_ms}"
@@ -90,4 +90,4 @@ async def gather_reports(node: Node, topic: Topic, service: str = "") -> list[No
         return None
 
     names = [node.name] if peers is None else [each.name for each in peers.members()]
-    return list(filter(None, await asyncio.gather(*map(ask, names))))
+    return list(filter(None, await asyncio.gather(*map(fetch_report, names))))

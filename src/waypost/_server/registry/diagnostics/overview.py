@@ -61,11 +61,11 @@ class Diagnostics:
         self._matched: tuple[Query | None, dict[str, tuple[Revision | None, bool]]] = None, {}
         """The latest filter.  A page asks with the same one every second."""
 
-    async def history(self, ask: wire.Inspect) -> PastChanges:
-        self._require(ask.service)
+    async def history(self, request: wire.Inspect) -> PastChanges:
+        self._require(request.service)
         node = self._node
         return await past.changes_of(
-            node.catalog.history, ask, self._visible().catalog.shows, _may_operate
+            node.catalog.history, request, self._visible().catalog.shows, _may_operate
         )
 
     async def service_at(self, service: str, time_ms: int) -> PastService:

@@ -25,7 +25,7 @@ from waypost._protocol.identities import (
     validate_grants,
     validate_identity_name,
 )
-from waypost._protocol.wire import AccessAsk, AccessState, IdentityView
+from waypost._protocol.wire import AccessRequest, AccessState, IdentityView
 from waypost._server.registry.auth.audit_log import time_text
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal
 from waypost._server.registry.node import Node
@@ -44,7 +44,7 @@ class IdentityOperations:
         self._node = node
         self._write = write
 
-    async def ask(self, ask: AccessAsk) -> AccessState:
+    async def handle(self, request: AccessRequest) -> AccessState:
         """Do what is asked, and tell how it is then."""
         self._require_admin()
         node, principal = self._node, PRINCIPAL.get()
@@ -53,31 +53,33 @@ class IdentityOperations:
             principal.refresh()
         self._require_admin()  # this node may have been behind
         outcome, sent_to = 0, list[str]()
-        match ask.operation:
+        match request.operation:
             case "list":
                 pass
             case "secure":
-                sent_to = await self._secure(ask)
+                sent_to = await self._secure(request)
             case "enforce":
-                await self._enforce(ask)
+                await self._enforce(request)
             case "open":
                 await self._step_back()
             case "invite" | "rotate-secret" | "finish-rotation":
-                sent_to = await self._change_trust(ask)
+                sent_to = await self._change_trust(request)
             case "allow" | "rotate" | "revoke":
-                outcome = await self._commit(_command_of(ask, has_operators=bool(node.fingerprint)))
+                outcome = await self._commit(
+                    _command_of(request, has_operators=bool(node.fingerprint))
+                )
         table = node.catalog.identities
         known = {**IMPLIED, **table.by_name} if table.is_enforced else table.by_name
         left_ms = node.tokens_left_ms()
         views = [
             self._view(each, left_ms.get(name, -1))
             for name, each in sorted(known.items())
-            if ask.name in ("", name)
+            if request.name in ("", name)
         ]
         return AccessState(
             table.is_enforced,
             views,
-            0 if _ends_implied(ask) else outcome,
+            0 if _ends_implied(request) else outcome,
             node.fingerprint,
             node.catalog.mode,
             sent_to,
@@ -97,23 +99,23 @@ class IdentityOperations:
 
     # From open to enforced, and back
 
-    async def _secure(self, ask: AccessAsk) -> list[str]:
+    async def _secure(self, request: AccessRequest) -> list[str]:
         security = self._security()
-        if not ask.anyway:
+        if not request.anyway:
             _refuse_lockout(await security.unsecured_clients("without TLS"))
-        return await security.secure(may_send=ask.sends_secret)
+        return await security.secure(may_send=request.sends_secret)
 
-    async def _enforce(self, ask: AccessAsk) -> None:
+    async def _enforce(self, request: AccessRequest) -> None:
         node = self._node
         if node.peers is not None and not node.catalog.identities.is_enforced:
-            if node.catalog.mode == "mixed" and not ask.anyway:
+            if node.catalog.mode == "mixed" and not request.anyway:
                 _refuse_lockout(await node.peers.security.unsecured_clients(""))
             if not node.fingerprint or node.catalog.trust.is_reopened:
                 raise Rejected(
                     "its nodes still believe anybody who says that he is a node: run 'waypost "
                     "secure' first"
                 )
-        if not ask.anyway and node.engine.status.engine == "etcd":
+        if not request.anyway and node.engine.status.engine == "etcd":
             await node.engine.require_private_log()
         await self._commit(SetAccess(True, has_operators=bool(node.fingerprint)))
 
@@ -130,7 +132,7 @@ class IdentityOperations:
 
     # The secret of the cluster
 
-    async def _change_trust(self, ask: AccessAsk) -> list[str]:
+    async def _change_trust(self, request: AccessRequest) -> list[str]:
         security = self._security()
         if not self._node.fingerprint or self._node.catalog.trust.is_reopened:
             raise Rejected(
@@ -138,10 +140,10 @@ class IdentityOperations:
             )
         if self._node.catalog.mode == "open":  # where anybody can make himself an admin
             _require_operator("hand out the secret of an open registry")
-        if ask.operation == "rotate-secret":
-            return await security.rotate(ask.secret, ask.without, ask.learners)
-        if ask.operation == "invite":
-            await self._commit(PutInvite(ask.sha256, ask.name, INVITE_MS))
+        if request.operation == "rotate-secret":
+            return await security.rotate(request.secret, request.without, request.learners)
+        if request.operation == "invite":
+            await self._commit(PutInvite(request.sha256, request.name, INVITE_MS))
         else:
             await self._commit(FinishRotation())
         return []
@@ -191,30 +193,32 @@ def _refuse_lockout(clients: list[str]) -> None:
         )
 
 
-def _ends_implied(ask: AccessAsk) -> bool:
+def _ends_implied(request: AccessRequest) -> bool:
     """Whether it ends an identity that would be there again if it was only forgotten."""
-    return ask.operation == "revoke" and ask.name in IMPLIED
+    return request.operation == "revoke" and request.name in IMPLIED
 
 
-def _command_of(ask: AccessAsk, *, has_operators: bool) -> Command:
+def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
     """The command that does what is asked for; raises ``Invalid``."""
-    validate_identity_name(ask.name)
-    if _ends_implied(ask):
-        return PutIdentity(ask.name, Grants(), b"", replaces=True)
-    if ask.operation == "revoke":
-        return RevokeIdentity(ask.name, has_operators)
-    if len(ask.sha256) not in (0, 32) or (ask.name in WITHOUT_TOKEN and ask.sha256):
+    validate_identity_name(request.name)
+    if _ends_implied(request):
+        return PutIdentity(request.name, Grants(), b"", replaces=True)
+    if request.operation == "revoke":
+        return RevokeIdentity(request.name, has_operators)
+    if len(request.sha256) not in (0, 32) or (request.name in WITHOUT_TOKEN and request.sha256):
         raise Invalid(
-            f"sha256: {len(ask.sha256)} bytes: send the SHA-256 of the token, and none for "
+            f"sha256: {len(request.sha256)} bytes: send the SHA-256 of the token, and none for "
             f"{' and '.join(map(repr, WITHOUT_TOKEN))}",
             field="sha256",
         )
-    if ask.ms < 0:
+    if request.ms < 0:
         raise Invalid("ms: a token cannot end in the past", field="ms")
-    if ask.operation == "rotate":
-        if not ask.sha256:
+    if request.operation == "rotate":
+        if not request.sha256:
             raise Invalid("sha256: a new token is needed", field="sha256")
-        return AddProof(ask.name, ask.sha256, ask.ms)
-    if ask.name in WITHOUT_TOKEN and ask.grants.admin:
+        return AddProof(request.name, request.sha256, request.ms)
+    if request.name in WITHOUT_TOKEN and request.grants.admin:
         raise Invalid("admin: whoever has no token cannot be one", field="admin")
-    return PutIdentity(ask.name, validate_grants(ask.grants), ask.sha256, ask.ms, ask.replaces)
+    return PutIdentity(
+        request.name, validate_grants(request.grants), request.sha256, request.ms, request.replaces
+    )

@@ -112,9 +112,9 @@ class KeyOperations:
 
     # Lock sessions
 
-    async def open(self, asked: OpenLockSession) -> tuple[Revision, str]:
+    async def open(self, request: OpenLockSession) -> tuple[Revision, str]:
         """Open a lock session as ``asked`` says, and return its new id."""
-        texts = (asked.name, asked.node, *asked.node_checks, *asked.service_checks)
+        texts = (request.name, request.node, *request.node_checks, *request.service_checks)
         if sum(map(len, texts)) > _LOCK_SESSION_CHARS_MAX:
             raise Invalid(
                 f"holder: its name, node and checks have {sum(map(len, texts))} characters, at "
@@ -123,19 +123,23 @@ class KeyOperations:
             )
         lock_session_id = _new_lock_session_id()
         commands: list[Command] = []
-        session, lease_ms, node = session_of(lock_session_id), LEASE_TTLS * asked.ttl_ms, self._node
+        session, lease_ms, node = (
+            session_of(lock_session_id),
+            LEASE_TTLS * request.ttl_ms,
+            self._node,
+        )
         if lease_ms:
             commands.append(Attach(session, node.name, lease_ms, lease_ms))
         commands.append(
             OpenLockSession(
                 lock_session_id,
-                asked.name,
-                asked.node,
-                asked.ttl_ms,
-                asked.behavior,
-                asked.lock_delay_ms,
-                asked.node_checks,
-                asked.service_checks,
+                request.name,
+                request.node,
+                request.ttl_ms,
+                request.behavior,
+                request.lock_delay_ms,
+                request.node_checks,
+                request.service_checks,
             )
         )
         done = await self._write(commands)

@@ -29,7 +29,7 @@ from waypost._protocol.commands import (
 )
 from waypost._protocol.health_checks import Check
 from waypost._protocol.wire import (
-    ClusterAsk,
+    ClusterRequest,
     ClusterState,
     Consistency,
     Drained,
@@ -324,7 +324,7 @@ class NodeRegistry:
         snap = Snap(revision, NO_BALLOT, KIND_BATCH, 0)
         return revision, backup(snap, chunks, cluster=int(self._node.cluster, 16))
 
-    async def cluster(self, ask: ClusterAsk) -> ClusterState:
+    async def cluster(self, request: ClusterRequest) -> ClusterState:
         """Return the members of the cluster, or change them."""
         require_request(wire.CLUSTER, "see and change the members")
         peers = self._node.peers
@@ -333,7 +333,7 @@ class NodeRegistry:
                 "this node keeps everything in memory, so no node can join it: start it with "
                 "--data-dir"
             )
-        return await peers.ask(ask)
+        return await peers.handle(request)
 
     def note_read(self, key: str, principal: Principal | None = None) -> None:
         """Tell the audit trail that a caller, or that of this task, reads a key."""

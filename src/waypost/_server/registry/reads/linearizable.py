@@ -42,8 +42,8 @@ _Waiter = tuple[float, ReadWaiter]
 class LinearizableReads:
     """The read rounds of one node.  Their tokens are negative, and those of appends positive."""
 
-    def __init__(self, ask: Callable[[int], None], timers: Timers) -> None:
-        self._ask = ask
+    def __init__(self, start_read: Callable[[int], None], timers: Timers) -> None:
+        self._start_read = start_read
         self._timers = timers
         self._last_token = 0
         self._token = 0  # of the present round; 0 if there is none
@@ -114,7 +114,7 @@ class LinearizableReads:
         self._present, self._next = self._next, []
         self._last_token -= 1
         self._token = self._last_token
-        self._ask(self._token)
+        self._start_read(self._token)
 
     def _start_due_round(self) -> None:
         self._starting = None

@@ -17,7 +17,7 @@ from waypost._protocol import wire
 from waypost._protocol.commands import CloseLockSession, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
 from waypost._protocol.identities import Identity, Mode
-from waypost._server.catalog.permissions import denied, may, may_ask
+from waypost._server.catalog.permissions import denied, may, may_request
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.checks import States
 from waypost._server.catalog.tables.events import EventLog
@@ -42,7 +42,7 @@ class FilteredCatalog:
     def __init__(self, whole: CatalogReader, identity: Identity) -> None:
         self._whole = whole
         self._identity = identity
-        self._shows_all = may_ask(identity, wire.WATCH)
+        self._shows_all = may_request(identity, wire.WATCH)
         self._last_shown = OWN_SERVICE
         """A request checks the same name several times, and matching grants is its main cost."""
         self.revision, self.now_ms = whole.revision, whole.now_ms
@@ -66,9 +66,9 @@ class FilteredCatalog:
         if self._shows_all or name in (self._last_shown, OWN_SERVICE):
             return True
         if self.spans_sites:
-            may_resolve = partial(may_ask, self._identity, wire.RESOLVE)
+            may_resolve = partial(may_request, self._identity, wire.RESOLVE)
             return any(map(may_resolve, self._whole.granted_as(name)))
-        if not may_ask(self._identity, wire.RESOLVE, name):
+        if not may_request(self._identity, wire.RESOLVE, name):
             return False
         self._last_shown = name
         return True
@@ -78,7 +78,7 @@ class FilteredCatalog:
         return self._whole.granted_as(name)
 
     def shows_checks(self, name: ServiceName) -> bool:
-        return may_ask(self._identity, wire.CHECKS, name)
+        return may_request(self._identity, wire.CHECKS, name)
 
     def require(self, name: ServiceName) -> None:
         """Raise ``Denied`` for a service that is hidden."""

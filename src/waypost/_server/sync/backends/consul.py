@@ -197,7 +197,7 @@ class ConsulSide(HttpSide):
         return entries
 
     async def _get(self, path: str, query: dict[str, str]) -> tuple[str, bytes]:
-        response = await self.ask("GET", f"/v1/{path}", params=self._scope | query)
+        response = await self.request("GET", f"/v1/{path}", params=self._scope | query)
         if _INDEX not in response.headers:
             raise Unavailable("it does not answer like a Consul: check the address")
         denies = response.headers.get("X-Consul-Default-Acl-Policy") == "deny"
@@ -229,7 +229,7 @@ class ConsulSide(HttpSide):
 
     async def _change(self, operation: str, body: dict[str, object]) -> None:
         datacenter = {"Datacenter": self._scope.get("dc", "")}
-        await self.ask("PUT", f"/v1/catalog/{operation}", json=body | datacenter)
+        await self.request("PUT", f"/v1/catalog/{operation}", json=body | datacenter)
 
 
 def _entry_of(row: _Row) -> SideEntry:

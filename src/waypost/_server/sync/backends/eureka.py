@@ -56,7 +56,7 @@ class EurekaSide(HttpSide):
                 await paced(self._read)
 
     async def _read(self) -> None:
-        content = (await self.ask("GET", "/apps")).content
+        content = (await self.request("GET", "/apps")).content
         if content == self._last_read:
             return
         self._last_read = content
@@ -70,7 +70,7 @@ class EurekaSide(HttpSide):
         self.show_all(entries)
 
     async def _renew(self, entry: SideEntry) -> None:
-        await self.ask("PUT", _path_of(entry))
+        await self.request("PUT", _path_of(entry))
 
     def stored(self, copy: SideEntry) -> SideEntry:
         if "/" in app_of(copy.instance.service):
@@ -80,10 +80,10 @@ class EurekaSide(HttpSide):
     async def put(self, copy: SideEntry) -> None:
         # Eureka keeps whichever registration has the later time.
         fields = _fields_of(copy) | {"lastDirtyTimestamp": str(time.time_ns() // 1_000_000)}
-        await self.ask("POST", _path_of(copy).rpartition("/")[0], json={"instance": fields})
+        await self.request("POST", _path_of(copy).rpartition("/")[0], json={"instance": fields})
 
     async def delete(self, entry: SideEntry) -> None:
-        await self.ask("DELETE", _path_of(entry), accept=(404,))
+        await self.request("DELETE", _path_of(entry), accept=(404,))
 
 
 def _path_of(entry: SideEntry) -> str:

@@ -83,7 +83,9 @@ class NacosSide(HttpSide):
         self._log_in_at_s = 0.0
         await self._log_in()
         query = {"namespaceId": self._namespace, "pageNo": 1, "pageSize": 1}
-        response = await self.ask("GET", f"{_V1}/service/list", params=query, accept=_NO_SUCH_API)
+        response = await self.request(
+            "GET", f"{_V1}/service/list", params=query, accept=_NO_SUCH_API
+        )
         self._api = _V1 if response.is_success else _V3
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self.keep_renewing(self._renew, RENEW_S))
@@ -96,7 +98,7 @@ class NacosSide(HttpSide):
             return
         form = dict(zip(("username", "password"), self.location.login(), strict=True))
         for path in ("/v1/auth/users/login", "/v3/auth/user/login"):
-            response = await self.ask("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
+            response = await self.request("POST", path, data=form, accept=(403, 500, *_NO_SUCH_API))
             if response.is_success:
                 login = msgspec.json.decode(response.content, type=_Login)
                 self.headers["Authorization"] = f"Bearer {login.access_token}"
@@ -147,7 +149,7 @@ class NacosSide(HttpSide):
         query = {"namespaceId": self._namespace, "groupName": group, "pageSize": NAMES_PER_PAGE}
         for number in itertools.count(1):
             path = f"{self._api}/service/list"
-            body = (await self.ask("GET", path, params=query | {"pageNo": number})).content
+            body = (await self.request("GET", path, params=query | {"pageNo": number})).content
             if self._api == _V1:
                 page = [
                     _Named(name, group) for name in msgspec.json.decode(body, type=_NamesV1).doms
@@ -162,9 +164,9 @@ class NacosSide(HttpSide):
 
     async def _hosts(self, name: NacosName) -> list[Host]:
         if self._api == _V1:
-            response = await self.ask("GET", f"{_V1}/instance/list", params=_query(name))
+            response = await self.request("GET", f"{_V1}/instance/list", params=_query(name))
             return msgspec.json.decode(response.content, type=_HostsV1).hosts
-        response = await self.ask("GET", "/v3/client/ns/instance/list", params=_query(name))
+        response = await self.request("GET", "/v3/client/ns/instance/list", params=_query(name))
         return msgspec.json.decode(response.content, type=_ResponseV3[list[Host]]).data
 
     def _translate(self, copy: SideEntry) -> tuple[NacosName, Host]:
@@ -211,16 +213,16 @@ class NacosSide(HttpSide):
             return
         for other in present:
             if other.cluster_name != host.cluster_name:
-                await self.ask("DELETE", f"{self._api}/instance", params=_place(name, other))
+                await self.request("DELETE", f"{self._api}/instance", params=_place(name, other))
         metadata = msgspec.json.encode(host.metadata).decode()
         form = {"weight": host.weight, "healthy": host.healthy, "metadata": metadata}
-        await self.ask("POST", f"{self._api}/instance", data=_place(name, host) | form)
+        await self.request("POST", f"{self._api}/instance", data=_place(name, host) | form)
 
     async def delete(self, entry: SideEntry) -> None:
         name, host = self._translate(entry)
         present = await self._hosts_at(name, host)
         if not present or any(map(_is_copy, present)):
-            await self.ask("DELETE", f"{self._api}/instance", params=_place(name, host))
+            await self.request("DELETE", f"{self._api}/instance", params=_place(name, host))
 
     async def _hosts_at(self, name: NacosName, host: Host) -> list[Host]:
         """Nacos writes by address, and a provider may have taken this one since the last poll."""

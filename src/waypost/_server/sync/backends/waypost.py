@@ -59,13 +59,13 @@ class WaypostSide(Side):
             await self._confirm_freshness()
             if not self.is_named:
                 # Each node gives the same id; only a registry in memory has another at each start.
-                status = wire.decode_status(await connection.ask(wire.STATUS))
+                status = wire.decode_status(await connection.request(wire.STATUS))
                 self.name = f"waypost-{status.cluster[:12]}" if status.durable else self.name
                 self.is_named = True
             connection.on_event = self._take
             connection.on_going = lambda: connection.abort("the node asked its clients to move")
             # A watch has events and no answer, so this future ends only with an error.
-            watch = connection.request(wire.WATCH, wire.encode(wire.Watch("")))
+            watch = connection.start_request(wire.WATCH, wire.encode(wire.Watch("")))
             try:
                 while not watch.done():
                     await self._confirm_freshness()
@@ -81,7 +81,7 @@ class WaypostSide(Side):
         request = wire.encode(wire.Resolve(MARK, consistency="linearizable"))
         with suppress(Denied):
             async with asyncio.timeout(TIMEOUT_S):
-                await self._connection.ask(wire.RESOLVE, request)
+                await self._connection.request(wire.RESOLVE, request)
 
     def _take(self, kind: int, watch_id: int, body: bytes) -> None:
         if kind == wire.SNAPSHOT:
@@ -157,7 +157,7 @@ class WaypostSide(Side):
             ):
                 raise Invalid("it is larger than a request may be")
             async with asyncio.timeout(TIMEOUT_S):
-                response = await self._connection.ask(wire.WRITE, body) if steps else None
+                response = await self._connection.request(wire.WRITE, body) if steps else None
         except (Denied, Invalid, Rejected) as error:  # as a whole: find the steps that are to blame
             if len(steps) == 1:
                 return [error.message]

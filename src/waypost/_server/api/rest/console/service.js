@@ -13,9 +13,9 @@ const SHOWN_MAX = 100;
 export const title = () => place().service;
 
 export async function show({ service, at, before, ...others }) {
-  const asked = { at: at && new Date(at).toJSON(), ...conditions(others) };
+  const params = { at: at && new Date(at).toJSON(), ...conditions(others) };
   const [found, changes, spillOver] = await Promise.all([
-    get(`past/${inPath(service)}`, asked).catch((error) => ({ instances: [], error })),
+    get(`past/${inPath(service)}`, params).catch((error) => ({ instances: [], error })),
     pageOfChanges({ service, before }),
     !at && spillOverCard(service),
   ]);
