@@ -183,9 +183,9 @@ def _apis(build: Build) -> Speeds:
 
 
 def _scale(build: Build) -> Speeds:
-    told = build.run("-m", "benchmarks.scale", WAYPOST_SCALE="100000", PYTHONPATH=str(build.root))
+    output = build.run("-m", "benchmarks.scale", WAYPOST_SCALE="100000", PYTHONPATH=str(build.root))
     found = {
-        name: re.search(rf"^  {name} +([\d.]+)", told, re.MULTILINE)
+        name: re.search(rf"^  {name} +([\d.]+)", output, re.MULTILINE)
         for name in ("load, durable", "snapshot", "restart", "memory")
     }
     return {f"scale: {name}": 1 / float(each[1]) for name, each in found.items() if each}
@@ -193,10 +193,10 @@ def _scale(build: Build) -> Speeds:
 
 def _micro(build: Build) -> Speeds:
     speeds: Speeds = {}
-    told = json.loads(build.run("benchmarks/micro_catalog.py", "50000", "--json"))
+    output = json.loads(build.run("benchmarks/micro_catalog.py", "50000", "--json"))
     speeds |= {
         f"catalog: {name.removesuffix('_ns')}": 1e9 / ns
-        for name, ns in told.items()
+        for name, ns in output.items()
         if name.endswith("_ns")
     }
     for each in json.loads(build.run("benchmarks/micro_pick.py", "--json"))["figures"]:

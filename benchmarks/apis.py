@@ -97,15 +97,15 @@ async def _wait_many(
 
 def wrk_rate(url: str) -> float:
     """Requests a second; raises if any answer was not a 2xx."""
-    told = subprocess.run(
+    result = subprocess.run(
         ["wrk", "-t1", f"-c{WRK_CONNECTIONS}", f"-d{SECONDS}", url],
         capture_output=True,
         text=True,
         check=True,
     ).stdout
-    assert "Non-2xx" not in told, told
-    found = re.search(r"Requests/sec:\s+([\d.]+)", told)
-    assert found is not None, told
+    assert "Non-2xx" not in result, result
+    found = re.search(r"Requests/sec:\s+([\d.]+)", result)
+    assert found is not None, result
     return float(found[1])
 
 

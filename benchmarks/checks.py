@@ -84,7 +84,7 @@ class Client:
         return sum(service.pickable for service in listed.services)
 
 
-async def told(target: int, path: str) -> int:
+async def count_requests(target: int, path: str) -> int:
     """Ask the target; how many it has answered so far."""
     reader, writer = await asyncio.open_connection("127.0.0.1", target)
     writer.write(f"GET /{path} HTTP/1.1\r\n\r\n".encode())
@@ -111,18 +111,18 @@ async def measure(pid: int, address: tuple[str, int], target: int) -> None:
     print(f"  all {COUNT:,} passing after {time.monotonic() - began:.1f} s")
     await asyncio.sleep(2)
 
-    probed = await told(target, "0")
+    probed = await count_requests(target, "0")
     before, began = cpu_s(pid), time.monotonic()
     await asyncio.sleep(MEASURED_S)
     passed_s, used_s = time.monotonic() - began, cpu_s(pid) - before
-    probed = await told(target, "0") - probed
+    probed = await count_requests(target, "0") - probed
     print(
         f"  {probed / passed_s:,.0f} probes/s at {used_s / passed_s:.0%} of a core "
         f"({used_s / probed * 1e6:.0f} µs each), {rss_mb(pid) - idle_mb:.0f} MB for all"
     )
 
     client = await Client().open(address)
-    await told(target, f"fail/{FAILING}")
+    await count_requests(target, f"fail/{FAILING}")
     began = time.monotonic()
     while await client.passing() > COUNT - FAILING:
         await asyncio.sleep(0.1)

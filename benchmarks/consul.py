@@ -75,9 +75,9 @@ def _load(connection: http.client.HTTPConnection, begin: int, end: int) -> float
 def _transact(connection: http.client.HTTPConnection, operations: object) -> None:
     connection.request("PUT", "/v1/txn", json.dumps(operations))
     response = connection.getresponse()
-    said = response.read()
+    body = response.read()
     if response.status != 200:
-        raise OSError(f"a transaction was answered with {response.status}: {said[:300]!r}")
+        raise OSError(f"a transaction was answered with {response.status}: {body[:300]!r}")
 
 
 @contextlib.contextmanager

@@ -92,8 +92,12 @@ def _sessions(cluster: OurCluster) -> dict[str, int]:
     found = {}
     for name in NAMES:
         with contextlib.suppress(OSError):
-            with urllib.request.urlopen(f"http://{cluster.http(name)}/metrics", timeout=2) as told:
-                count = re.search(r"^waypost_sessions (\d+)", told.read().decode(), re.MULTILINE)
+            with urllib.request.urlopen(
+                f"http://{cluster.http(name)}/metrics", timeout=2
+            ) as response:
+                count = re.search(
+                    r"^waypost_sessions (\d+)", response.read().decode(), re.MULTILINE
+                )
             found[name] = int(count[1]) if count else 0
     return found
 

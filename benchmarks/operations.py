@@ -178,15 +178,15 @@ class ApiClients:
         self._last_id += 1
         self._socket.sendall(encode_frame(kind, self._last_id, wire.encode(request)))
         while True:
-            size, told, frame_id = struct.unpack(">IBI", self._frames.read(9))
+            size, reported, frame_id = struct.unpack(">IBI", self._frames.read(9))
             body = self._frames.read(size - 5)
-            assert told != wire.FAULT, body
-            has_more = told == wire.SNAPSHOT and body.endswith(wire.encode(True))
-            if told == wire.PING:
+            assert reported != wire.FAULT, body
+            has_more = reported == wire.SNAPSHOT and body.endswith(wire.encode(True))
+            if reported == wire.PING:
                 self._socket.sendall(encode_frame(wire.PONG, frame_id))
             elif frame_id == self._last_id and not has_more:
                 break
-        if told == wire.OUTCOMES:
+        if reported == wire.OUTCOMES:
             assert all(type(each) is int for each in wire.decode_outcomes(body).outcomes), body
         if kind == wire.WATCH:
             self._socket.sendall(encode_frame(wire.UNWATCH, frame_id))

@@ -30,8 +30,8 @@ def put_all(port: int, path: str, bodies: list[object], connections: int) -> flo
         for body in encoded[first::connections]:
             connection.request("PUT", path, body)
             response = connection.getresponse()
-            said = response.read()
-            assert response.status == 200, said
+            text = response.read()
+            assert response.status == 200, text
         connection.close()
 
     began = time.monotonic()

@@ -16,7 +16,7 @@ from simulator.checkers.operations import Operation, Result
 from simulator.marks import Marks
 from simulator.network_messages import Reply, Request
 from simulator.plan import MS, Setting, Task
-from simulator.workload import UNTOLD, Work, subject
+from simulator.workload import UNCHECKED_OPERATIONS, Work, subject
 from waypost._consensus.core.contract import Index, Nid, Ns
 from waypost._protocol.commands import Origin, encode_part
 from waypost.errors import UnknownInstance, UnknownService
@@ -246,7 +246,7 @@ class SimulatedClient:
         self._next(now)
 
     def _note(self, request: Request, back: Ns | None, result: Result, index: Index | None) -> None:
-        if request.kind in UNTOLD:
+        if request.kind in UNCHECKED_OPERATIONS:
             return
         stale = {"read": None, "read_stale": request.stale}.get(request.kind, 0)
         self._recorder.write(

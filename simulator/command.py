@@ -73,7 +73,7 @@ def simulate(
     return _run_many(chosen, range(first_seed, first_seed + seeds), jobs, out)
 
 
-class _Said(msgspec.Struct, frozen=True):
+class _SeedSummary(msgspec.Struct, frozen=True):
     """The JSON output for a single seed."""
 
     seed: int
@@ -110,13 +110,13 @@ def _run_one(engine: Engine, seed: int, out: Path, *, trace: bool) -> int:
     if is_json_chosen():
         what = "" if failure is None else f"{failure.invariant}: {failure.what}"
         virtual = outcome.virtual_ns / 1e9
-        print_json(_Said(seed, engine, outcome.steps, virtual, outcome.trace, what))
+        print_json(_SeedSummary(seed, engine, outcome.steps, virtual, outcome.trace, what))
     else:
         print(text(list(outcome.lines)) if trace else story(plan, outcome))
         print(f"\n{outcome.steps} steps, trace {outcome.trace}")
     if failure is None:
         return exits.OK
-    _tell_failure(engine, seed, out)
+    _report_failure(engine, seed, out)
     return exits.NOT_AS_WANTED
 
 
@@ -149,11 +149,11 @@ def _run_many(engine: Engine, seeds: range, jobs: int, out: Path) -> int:
     else:
         print_json(summed)
     for seed in summed.failed[:FAILURES_SHOWN]:
-        _tell_failure(engine, seed, out)
+        _report_failure(engine, seed, out)
     return exits.NOT_AS_WANTED if summed.failed else exits.OK
 
 
-def _tell_failure(engine: Engine, seed: int, out: Path) -> None:
+def _report_failure(engine: Engine, seed: int, out: Path) -> None:
     """Shrink a failing seed, print its events and write its timeline."""
     from simulator.report import picture, story
     from simulator.run import run_plan

@@ -24,11 +24,11 @@ class SimulatedConnection:
     def __init__(self, node: SessionOwner, session: SessionId, attachment: Attachment) -> None:
         self.session = session
         self.attachment = attachment
-        self.is_told = False
+        self.is_notified = False
         self._node = node
 
     @property
-    def heard_ns(self) -> Ns:
+    def last_contact_ns(self) -> Ns:
         """The current time, because a connected client always counts as alive."""
         return self._node.now_ns()
 
@@ -37,11 +37,11 @@ class SimulatedConnection:
 
     def session_moved(self) -> None:
         """Record that the session has moved to another connection."""
-        self.is_told = True
+        self.is_notified = True
 
     def session_expired(self) -> None:
         """Record that the session has expired."""
-        self.is_told = True
+        self.is_notified = True
 
     def superseded(self, record: Record, by: int) -> None:
         """Ignore that another session has taken over one of this session's instances."""
@@ -79,7 +79,7 @@ class SimulatedConnections:
         """Run the liveness timers, then check that connections of moved sessions were notified."""
         now = self._node.now_ns()
         self.liveness.tick(now)
-        still_open = [connection for connection in self._open if not connection.is_told]
+        still_open = [connection for connection in self._open if not connection.is_notified]
         self._marks.hit("session moved", len(self._open) - len(still_open))
         self._open = still_open
         for connection in still_open:

@@ -144,7 +144,7 @@ class Process:
         self.writes.forwarding.send = environment.send_frame
         self.offer = self.writes.offer
         self.operator_keys: tuple[bytes, ...] = ()
-        self._heard: dict[str, Ns] = {}
+        self._last_contact: dict[str, Ns] = {}
         self._fresh: Ns = 0
         self._connections = SimulatedConnections(self, draw, marks)
         self._connections.liveness.reconcile(now)
@@ -218,7 +218,7 @@ class Process:
 
     def receive(self, now: Ns, src: Nid, name: str, message: PeerMessage) -> None:
         """Handle a log replication message from a peer."""
-        self.now = self._heard[name] = now
+        self.now = self._last_contact[name] = now
         self.member.receive(now, src, message)
 
     def take(self, now: Ns, src: Nid, kind: int, body: bytes) -> None:
@@ -362,9 +362,9 @@ class Process:
         self._fresh = max(self._fresh, self.member.status.fresh)
         return self.now - self._fresh > CUT_OFF
 
-    def heard_ns(self, name: str) -> Ns:
+    def last_contact_ns(self, name: str) -> Ns:
         """Return the time of the last message from node ``name``."""
-        return self._heard.get(name, 0)
+        return self._last_contact.get(name, 0)
 
     def move_clients(self) -> None:
         """Only count the event, because simulated clients fail over on their own."""

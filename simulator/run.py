@@ -79,7 +79,7 @@ def run_plan(plan: Plan, *, details: bool = False) -> Outcome:
         failure = _check_history(plan, world, history)
     if failure is not None and not history:
         history = list(world.recorder.operations)
-    tells = failure is not None or details
+    is_verbose = failure is not None or details
     return Outcome(
         seed=plan.seed,
         engine=plan.setting.engine,
@@ -89,8 +89,8 @@ def run_plan(plan: Plan, *, details: bool = False) -> Outcome:
         trace=world.trace.digest,
         marks=world.marks.counts,
         failure=failure,
-        lines=tuple(world.trace.lines) if tells else (),
-        history=tuple(history) if tells else (),
+        lines=tuple(world.trace.lines) if is_verbose else (),
+        history=tuple(history) if is_verbose else (),
     )
 
 

@@ -38,7 +38,7 @@ class Trace:
         if self._details:
             self.lines.append(Line(at, f"  {where} <- {what}", True))
 
-    def tell(self, at: Ns, what: str) -> None:
+    def add(self, at: Ns, what: str) -> None:
         """Add a line to the event log."""
         self._hash.update(what.encode())
         self.lines.append(Line(at, what, False))

@@ -36,7 +36,7 @@ from waypost._protocol.health_checks import Check, CheckStatus, NodeEntry
 from waypost._server.catalog.lock_sessions import session_of
 from waypost.model import Health, Instance
 
-UNTOLD = ("attach", "detach", "batch", "check", "hold", "transact")
+UNCHECKED_OPERATIONS = ("attach", "detach", "batch", "check", "hold", "transact")
 """The task kinds that are not recorded for the checkers."""
 _HEALTHS: tuple[Health, ...] = ("passing", "warning", "critical", "draining")
 _ENDS: tuple[Literal["release", "delete"], ...] = ("release", "delete")

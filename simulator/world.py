@@ -303,7 +303,7 @@ class World:
 
     def story(self, what: str) -> None:
         """Add a line to the run's event log."""
-        self.trace.tell(self.now, what)
+        self.trace.add(self.now, what)
 
     def _watch(self, now: Ns) -> None:
         for watcher in self.watchers:
@@ -433,7 +433,7 @@ class World:
                 self.oracle.effects.state(machine.nid, process.applied, data)
         self.marks.hit("entries committed", self.oracle.commit)
         self.marks.hit("epochs begun", self.oracle.epoch.number - 1)
-        self.trace.tell(self.now, f"at rest: {self.oracle.commit} entries")
+        self.trace.add(self.now, f"at rest: {self.oracle.commit} entries")
 
     def history(self) -> list[Operation]:
         """Return the client history, resolving writes of unknown outcome from the log."""

@@ -14,12 +14,12 @@ COMMAND = re.compile(r"['`]waypost ((?:[a-z-]+ ?)+)")
 PATH = re.compile(r"/api/v1/[a-z-]+")
 
 
-def told(pattern: re.Pattern[str]) -> set[str]:
+def mentioned(pattern: re.Pattern[str]) -> set[str]:
     files = (path.read_text() for path in SOURCE.rglob("*.py"))
     return {match.strip() for text in files for match in pattern.findall(text)}
 
 
-@pytest.mark.parametrize("words", sorted(told(COMMAND)))
+@pytest.mark.parametrize("words", sorted(mentioned(COMMAND)))
 def test_a_command_that_a_message_names_is_there(words: str) -> None:
     command: click.Command = commands
     for word in words.split():
@@ -34,6 +34,6 @@ def test_a_command_that_a_message_names_is_there(words: str) -> None:
             command = found
 
 
-@pytest.mark.parametrize("path", sorted(told(PATH)))
+@pytest.mark.parametrize("path", sorted(mentioned(PATH)))
 def test_a_path_that_a_message_names_is_there(path: str) -> None:
     assert any(operation.path.startswith(path) for operation in OPERATIONS)

@@ -105,8 +105,10 @@ def test_a_provider_in_one_process_is_found_and_called_from_another(
         assert provider.stdout is not None
         assert provider.stdout.readline() == "started\n"
 
-        said = subprocess.check_output([sys.executable, "-c", CONSUMER], env=environment, text=True)
-        assert said == "three orders\n"
+        output = subprocess.check_output(
+            [sys.executable, "-c", CONSUMER], env=environment, text=True
+        )
+        assert output == "three orders\n"
 
         provider.send_signal(signal.SIGKILL)
         provider.wait(10)

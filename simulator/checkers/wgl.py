@@ -56,7 +56,7 @@ class _Search(Generic[S]):
 
     def __init__(self, model: Model[S], operations: Iterable[Operation]) -> None:
         self._model = model
-        ops = [op for op in operations if not _says_nothing(model, op)]
+        ops = [op for op in operations if not _is_uninformative(model, op)]
         ops.sort(key=lambda op: op.call)
         self._ops = ops
         self._reads = [model.is_read(op) for op in ops]
@@ -152,6 +152,6 @@ class _Search(Generic[S]):
         return Verdict("violation", why, (culprit,), self._named(longest), steps)
 
 
-def _says_nothing(model: Model[S], operation: Operation) -> bool:
+def _is_uninformative(model: Model[S], operation: Operation) -> bool:
     """Return True if the operation is a read that never returned or may have been stale."""
     return model.is_read(operation) and (operation.back is None or operation.stale != 0)

@@ -33,7 +33,7 @@ class Bench:
         self.clock.now_ns += ns
         return self
 
-    def hear(self, which: int, elapsed_ns: int, *, ok: bool | None = True) -> None:
+    def observe(self, which: int, elapsed_ns: int, *, ok: bool | None = True) -> None:
         self.latency.observe(self.endpoints[which], elapsed_ns, ok)
 
     def ratio(self, one: int, other: int) -> float:
@@ -45,17 +45,17 @@ class Bench:
 def test_forward_decay_equals_decay_on_reading(samples: list[tuple[int, int]]) -> None:
     bench = Bench(2)
     for _ in range(10):
-        bench.hear(0, 40 * MS)
+        bench.observe(0, 40 * MS)
     average, usual = 1.0, 40.0 * MS
 
     for pause_ns, elapsed_ns in samples:
-        bench.after(pause_ns).hear(0, elapsed_ns)
+        bench.after(pause_ns).observe(0, elapsed_ns)
         ratio = min(elapsed_ns / usual, SLOWEST)
         usual += (ratio * usual - usual) * USUAL_STEP
         weight = 1 - exp(-pause_ns / TAU_NS)
         average += (ratio - average) * weight
 
-        bench.hear(1, 1, ok=False)  # its first: it is taken to be as usual now
+        bench.observe(1, 1, ok=False)  # its first: it is taken to be as usual now
         assert bench.ratio(0, 1) == pytest.approx(average, rel=1e-6)
         bench.latency.replace(bench.endpoints[:1])
         bench.latency.replace(bench.endpoints)
@@ -63,10 +63,10 @@ def test_forward_decay_equals_decay_on_reading(samples: list[tuple[int, int]]) -
 
 def test_the_first_answer_teaches_nothing_about_its_instance() -> None:
     bench = Bench(2)
-    bench.hear(0, 20 * MS)
+    bench.observe(0, 20 * MS)
 
-    bench.after(SECOND).hear(1, 1_500 * MS)
-    bench.hear(0, 20 * MS)
+    bench.after(SECOND).observe(1, 1_500 * MS)
+    bench.observe(0, 20 * MS)
 
     assert bench.ratio(1, 0) == pytest.approx(1, rel=0.1)
 
@@ -75,9 +75,9 @@ def test_what_befalls_everybody_makes_nobody_look_worse() -> None:
     bench = Bench(2)
     for elapsed_ms in (20, 1_000, 20):
         for _ in range(100):
-            bench.after(20 * MS).hear(0, elapsed_ms * MS)
+            bench.after(20 * MS).observe(0, elapsed_ms * MS)
             if elapsed_ms > 20:
-                bench.after(20 * MS).hear(1, elapsed_ms * MS)
+                bench.after(20 * MS).observe(1, elapsed_ms * MS)
 
     assert 0.5 < bench.ratio(1, 0) < 2
 
@@ -85,11 +85,11 @@ def test_what_befalls_everybody_makes_nobody_look_worse() -> None:
 def test_a_single_failure_weighs_no_more_than_a_slow_answer() -> None:
     bench = Bench(3)
     for which in range(3):
-        bench.hear(which, 40 * MS)
+        bench.observe(which, 40 * MS)
 
-    bench.after(SECOND).hear(0, 40_000 * MS)
-    bench.hear(1, MS, ok=False)
-    bench.hear(2, 40 * MS)
+    bench.after(SECOND).observe(0, 40_000 * MS)
+    bench.observe(1, MS, ok=False)
+    bench.observe(2, 40 * MS)
 
     assert bench.ratio(0, 1) == 1
     assert 1 < bench.ratio(1, 2) < 2
@@ -98,21 +98,21 @@ def test_a_single_failure_weighs_no_more_than_a_slow_answer() -> None:
 def test_a_second_failure_in_a_row_counts_at_once_and_an_answer_ends_it() -> None:
     bench = Bench(2)
     for which in (0, 1, 0, 1):
-        bench.after(10 * MS).hear(which, 40 * MS)
+        bench.after(10 * MS).observe(which, 40 * MS)
 
-    bench.after(50 * MS).hear(0, MS, ok=False)
-    bench.after(50 * MS).hear(0, MS, ok=False)
+    bench.after(50 * MS).observe(0, MS, ok=False)
+    bench.after(50 * MS).observe(0, MS, ok=False)
     assert bench.ratio(0, 1) == pytest.approx(PENALTY, rel=0.05)
 
-    bench.after(50 * MS).hear(0, 40 * MS)
+    bench.after(50 * MS).observe(0, 40 * MS)
     assert bench.ratio(0, 1) == pytest.approx(1, rel=0.05)
 
 
 def test_failures_apart_from_each_other_never_count_at_once() -> None:
     bench = Bench(2)
     for call in range(10_000):
-        bench.after(10 * MS).hear(0, 40 * MS, ok=call % 100 != 99)
-        bench.hear(1, 40 * MS)
+        bench.after(10 * MS).observe(0, 40 * MS, ok=call % 100 != 99)
+        bench.observe(1, 40 * MS)
 
         assert bench.ratio(0, 1) < 1.2
 
@@ -120,11 +120,11 @@ def test_failures_apart_from_each_other_never_count_at_once() -> None:
 def test_calls_that_were_open_at_the_same_time_fail_once() -> None:
     bench = Bench(2)
     for which in (0, 1):
-        bench.hear(which, 40 * MS)
+        bench.observe(which, 40 * MS)
 
     bench.after(SECOND)
     for _ in range(10):
-        bench.after(MS).hear(0, 900 * MS, ok=False)
+        bench.after(MS).observe(0, 900 * MS, ok=False)
 
     assert bench.ratio(0, 1) < 3
 
@@ -132,27 +132,27 @@ def test_calls_that_were_open_at_the_same_time_fail_once() -> None:
 def test_a_call_that_is_given_up_early_says_nothing_and_late_it_is_a_failure() -> None:
     bench = Bench(2)
     for which in (0, 1, 0, 1):
-        bench.after(10 * MS).hear(which, 40 * MS)
+        bench.after(10 * MS).observe(which, 40 * MS)
 
     for _ in range(100):
-        bench.after(20 * MS).hear(0, 20 * MS, ok=None)
-        bench.hear(0, 40 * MS)
-        bench.hear(1, 40 * MS)
+        bench.after(20 * MS).observe(0, 20 * MS, ok=None)
+        bench.observe(0, 40 * MS)
+        bench.observe(1, 40 * MS)
     assert bench.ratio(0, 1) == pytest.approx(1, rel=0.05)
 
     for _ in range(2):
-        bench.after(200 * MS).hear(0, 200 * MS, ok=None)
+        bench.after(200 * MS).observe(0, 200 * MS, ok=None)
     assert bench.ratio(0, 1) == pytest.approx(PENALTY, rel=0.1)
 
 
 def test_one_that_is_out_is_not_tried_because_another_answers_again() -> None:
     bench = Bench(3)
     for which in range(3):
-        bench.hear(which, 40 * MS)
+        bench.observe(which, 40 * MS)
     for which in (0, 0, 2, 1, 1):  # the third answers meanwhile: the first has a trouble of its own
-        bench.after(10 * MS).hear(which, MS, ok=which == 2)
+        bench.after(10 * MS).observe(which, MS, ok=which == 2)
 
-    bench.after(10 * MS).hear(1, 40 * MS)
+    bench.after(10 * MS).observe(1, 40 * MS)
 
     assert bench.ratio(0, 1) == pytest.approx(PENALTY, rel=0.05)
 
@@ -160,7 +160,7 @@ def test_one_that_is_out_is_not_tried_because_another_answers_again() -> None:
 def test_a_newcomer_is_taken_to_be_as_usual() -> None:
     bench = Bench(2)
     for which in (0, 1, 0, 1):
-        bench.after(10 * MS).hear(which, 40 * MS)
+        bench.after(10 * MS).observe(which, 40 * MS)
 
     newcomer = Endpoint(record("new"))
     bench.latency.replace((*bench.endpoints, newcomer))
@@ -172,7 +172,7 @@ def test_an_answer_faster_than_the_clock_can_tell_costs_something() -> None:
     bench = Bench(1)
 
     for _ in range(1_000):
-        bench.after(MS).hear(0, 0)
+        bench.after(MS).observe(0, 0)
 
     assert bench.endpoints[0].cost > 0
 
@@ -181,8 +181,8 @@ def test_what_comes_back_into_the_pool_is_judged_anew() -> None:
     bench = Bench(3)
     bench.latency.replace(bench.endpoints[:2])
     for _ in range(600):
-        bench.after(SECOND).hear(0, 100 * MS)
-        bench.hear(1, 100 * MS)
+        bench.after(SECOND).observe(0, 100 * MS)
+        bench.observe(1, 100 * MS)
 
     bench.latency.replace(bench.endpoints)
 
@@ -192,10 +192,10 @@ def test_what_comes_back_into_the_pool_is_judged_anew() -> None:
 def test_a_night_without_calls_makes_nobody_faster() -> None:
     bench = Bench(2)
     for which in (0, 1, 0, 0):
-        bench.after(SECOND).hear(which, MS, ok=which == 1)
+        bench.after(SECOND).observe(which, MS, ok=which == 1)
     before = bench.ratio(0, 1)
 
-    bench.after(12 * 3_600 * SECOND).hear(1, MS)
+    bench.after(12 * 3_600 * SECOND).observe(1, MS)
 
     assert before > PENALTY / 2
     assert bench.ratio(0, 1) > 0.7 * before
@@ -206,8 +206,8 @@ def test_costs_stay_finite_and_positive_for_as_long_as_it_runs(hours: int) -> No
     bench = Bench(3)
 
     for _ in range(hours * 3_600):
-        bench.after(SECOND).hear(0, 50 * MS)
-        bench.hear(1, 50 * MS)
+        bench.after(SECOND).observe(0, 50 * MS)
+        bench.observe(1, 50 * MS)
 
     assert bench.ratio(1, 0) == pytest.approx(1, rel=0.01)
     assert 0 < bench.endpoints[2].cost < bench.endpoints[0].cost < 1e200
@@ -216,13 +216,13 @@ def test_costs_stay_finite_and_positive_for_as_long_as_it_runs(hours: int) -> No
 def test_moving_the_origin_changes_no_comparison() -> None:
     bench = Bench(3)
     for _ in range(2_999):
-        bench.after(SECOND).hear(0, 50 * MS)
+        bench.after(SECOND).observe(0, 50 * MS)
     for _ in range(2):
-        bench.after(2 * MS).hear(1, MS, ok=False)
+        bench.after(2 * MS).observe(1, MS, ok=False)
     before = bench.ratio(1, 0)
 
-    bench.after(SECOND).hear(0, 50 * MS)
-    bench.after(SECOND).hear(0, 50 * MS)
+    bench.after(SECOND).observe(0, 50 * MS)
+    bench.after(SECOND).observe(0, 50 * MS)
 
     assert before == pytest.approx(PENALTY, rel=0.01)
     assert bench.ratio(1, 0) == pytest.approx(PENALTY * exp(-0.2), rel=0.01)

@@ -10,32 +10,32 @@ from waypost._cli.options import with_options
 from waypost._cli.serve.options import API_OPTIONS, api_arguments
 
 
-def told(*arguments: str) -> dict[str, Any]:
-    heard: dict[str, Any] = {}
+def parsed_options(*arguments: str) -> dict[str, Any]:
+    received: dict[str, Any] = {}
 
     @click.command()
     @with_options(*API_OPTIONS)
     def command(**options: Any) -> int:
-        heard.update(api_arguments(**options))
+        received.update(api_arguments(**options))
         return 0
 
     CliRunner().invoke(command, arguments, catch_exceptions=False, standalone_mode=False)
-    return heard
+    return received
 
 
 def test_without_a_word_it_listens_on_8600_keeps_nothing_and_forwards_nothing() -> None:
-    apis = told()
+    apis = parsed_options()
 
     assert apis["dns_port"] == 8600
     assert (apis["dns"].ttl_s, apis["dns"].ttls_s, apis["dns"].forward) == (0, {}, ())
 
 
 def test_a_api_that_is_left_out_has_no_port() -> None:
-    assert told("--without", "dns", "--dns-port", "53")["dns_port"] is None
+    assert parsed_options("--without", "dns", "--dns-port", "53")["dns_port"] is None
 
 
 def test_ttls_are_for_all_or_for_one_service() -> None:
-    settings = told("--dns-ttl", "2,orders=10,team-a/orders=0")["dns"]
+    settings = parsed_options("--dns-ttl", "2,orders=10,team-a/orders=0")["dns"]
 
     assert settings.ttl_of("billing") == 2
     assert settings.ttl_of("orders") == 10
@@ -54,7 +54,7 @@ def test_ttls_are_for_all_or_for_one_service() -> None:
 def test_a_server_to_forward_to_is_an_address_with_or_without_a_port(
     address: str, server: tuple[str, int]
 ) -> None:
-    assert told("--dns-forward", f"{address},127.0.0.1:54")["dns"].forward == (
+    assert parsed_options("--dns-forward", f"{address},127.0.0.1:54")["dns"].forward == (
         server,
         ("127.0.0.1", 54),
     )
@@ -74,5 +74,5 @@ def test_a_server_to_forward_to_is_an_address_with_or_without_a_port(
 )
 def test_what_makes_no_sense_is_refused(arguments: tuple[str, str]) -> None:
     with pytest.raises(click.UsageError) as refused:
-        told(*arguments)
+        parsed_options(*arguments)
     assert arguments[0] in refused.value.format_message()

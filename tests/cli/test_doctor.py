@@ -36,10 +36,12 @@ def status(name: str, **other: object) -> NodeStatus:
     return NodeStatus(**fields)  # type: ignore[arg-type]
 
 
-def seen(name: str, heard_ms: dict[str, int] | None = None, **other: object) -> Seen:
+def seen(name: str, last_contact_ms: dict[str, int] | None = None, **other: object) -> Seen:
     state = None
-    if heard_ms is not None:
-        members = [MemberView(n, 1, "", "follower", True, 9, ms) for n, ms in heard_ms.items()]
+    if last_contact_ms is not None:
+        members = [
+            MemberView(n, 1, "", "follower", True, 9, ms) for n, ms in last_contact_ms.items()
+        ]
         state = ClusterState(name, "c1", "raft", 1, True, "a", 9, 9, members)
     return Seen(name, "h:1", status(name, **other), state, 1.0)
 
@@ -82,9 +84,9 @@ def test_a_cluster_that_nobody_leads_needs_mending() -> None:
     assert states(found, "leader") == ["bad"]
 
 
-@pytest.mark.parametrize("heard_ms", [-1, 60_000])
-def test_a_member_that_another_does_not_hear_is_named(heard_ms: int) -> None:
-    found = judge_together([seen("a", {"a": 0, "b": heard_ms}), seen("b")])
+@pytest.mark.parametrize("last_contact_ms", [-1, 60_000])
+def test_a_member_that_another_does_not_hear_is_named(last_contact_ms: int) -> None:
+    found = judge_together([seen("a", {"a": 0, "b": last_contact_ms}), seen("b")])
 
     (finding,) = [each for each in found if each.check == "between members"]
     assert finding.state == "bad"

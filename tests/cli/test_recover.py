@@ -70,8 +70,8 @@ class Trio:
         """A majority acknowledges; the third member may hold it a moment later."""
 
         def is_so() -> bool:
-            told = [inspect_directory(self.directory / name).directory for name in NAMES]
-            return len({each.last for each in told}) == 1
+            result = [inspect_directory(self.directory / name).directory for name in NAMES]
+            return len({each.last for each in result}) == 1
 
         eventually(is_so, "for every member to hold the whole log")
 
@@ -119,10 +119,10 @@ def status(running: Running) -> dict[str, Any]:
 def led(running: Running) -> dict[str, Any]:
     """Its status once it has a leader."""
     until = time.monotonic() + 15
-    while not (told := status(running))["leader"]:
-        assert time.monotonic() < until, told
+    while not (result := status(running))["leader"]:
+        assert time.monotonic() < until, result
         time.sleep(0.05)
-    return told
+    return result
 
 
 def test_a_single_survivor_goes_on_with_all_that_it_holds_and_takes_writes(trio: Trio) -> None:
@@ -132,9 +132,9 @@ def test_a_single_survivor_goes_on_with_all_that_it_holds_and_takes_writes(trio:
     assert (done.json["written"], done.json["needed"]) == (True, True)
     assert done.json["members"] == ["b"]
     with trio.serving("b") as running:
-        told = led(running["b"])
-        assert (told["leader"], told["epoch"]) == ("b", done.json["epoch"])
-        assert told["cluster"] == done.json["lineage"]  # so that clients forget what they saw
+        result = led(running["b"])
+        assert (result["leader"], result["epoch"]) == ("b", done.json["epoch"])
+        assert result["cluster"] == done.json["lineage"]  # so that clients forget what they saw
         assert status(running["b"])["instances"] == 6
         register(trio, 7)
         assert status(running["b"])["instances"] == 7
@@ -168,9 +168,9 @@ def test_the_freshest_of_two_survivors_leads_the_way_and_who_is_behind_stays_out
 
     done = trio.recover("b", "c")
 
-    told = {each["node"]: each for each in done.json["directories"]}
-    assert (told["b"]["member"], told["c"]["member"]) == (True, False)
-    assert "--join" in told["c"]["why"]
+    result = {each["node"]: each for each in done.json["directories"]}
+    assert (result["b"]["member"], result["c"]["member"]) == (True, False)
+    assert "--join" in result["c"]["why"]
     with trio.serving("b") as running:
         led(running["b"])
         assert status(running["b"])["instances"] == 9
@@ -184,9 +184,9 @@ def test_a_survivor_of_the_old_history_is_not_taken_into_the_new_one(trio: Trio)
         assert led(running["a"])["leader"] in ("a", "c")  # a majority of the old history
         trio.addresses = {"b": trio.addresses["b"]}
         register(trio, 8)
-        told = {name: status(each) for name, each in running.items()}
-    assert told["b"]["instances"] == 8
-    assert told["a"]["instances"] == told["c"]["instances"] == 6
+        result = {name: status(each) for name, each in running.items()}
+    assert result["b"]["instances"] == 8
+    assert result["a"]["instances"] == result["c"]["instances"] == 6
 
 
 def test_a_directory_in_use_and_one_of_another_cluster_are_refused(

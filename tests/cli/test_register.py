@@ -63,13 +63,13 @@ class Program:
         command = [sys.executable, str(self.script), str(self.port), str(self.report), behaviour]
         return ["register", name, "--id", "p1", "--port", str(self.port), "--", *command]
 
-    def said(self) -> list[list[str]]:
+    def output_lines(self) -> list[list[str]]:
         text = self.report.read_text() if self.report.exists() else ""
         return [line.split() for line in text.splitlines()]
 
     @property
     def pid(self) -> int:
-        return int(self.said()[0][1])
+        return int(self.output_lines()[0][1])
 
 
 @pytest.fixture
@@ -243,7 +243,7 @@ def test_a_program_is_registered_once_it_accepts_connections(
         world.running(*program.arguments("prog"), server=server) as provider,
     ):
         change = next(watch)
-        seen = [line[0] for line in program.said()]
+        seen = [line[0] for line in program.output_lines()]
         provider.wait_for_error("Registered prog/p1")
         provider.stop()
 
@@ -262,7 +262,7 @@ def test_a_program_has_drained_before_it_is_told_to_stop(
         ended = provider.stop()
 
     assert ended.code == 7  # the program's own
-    assert [line[0] for line in program.said()] == ["listening", "draining"]
+    assert [line[0] for line in program.output_lines()] == ["listening", "draining"]
     assert "Drained: seen by 1 of 1 watchers" in ended.err
     assert consumer.instances == ()
     assert ids(registry, "gentle") == []
@@ -313,7 +313,7 @@ def test_a_second_signal_does_not_wait_for_a_stubborn_program(
     with world.running(*program.arguments("stub", "stubborn"), server=server) as provider:
         provider.wait_for_error("Registered stub/p1")
         provider.send(signal.SIGTERM)
-        eventually(lambda: len(program.said()) == 2, "for the program to be told")
+        eventually(lambda: len(program.output_lines()) == 2, "for the program to be told")
         provider.send(signal.SIGTERM)
         ended = provider.finish()
 
@@ -338,7 +338,7 @@ def test_a_key_on_the_terminal_reaches_the_program_only_through_us(
 ) -> None:
     with world.running(*program.arguments("group"), server=server) as provider:
         provider.wait_for_error("Registered group/p1")
-        ((_, pid, group),) = program.said()
+        ((_, pid, group),) = program.output_lines()
 
         assert pid == group
         assert int(group) != os.getpgid(provider.process.pid)
@@ -361,19 +361,19 @@ def test_a_program_runs_although_no_registry_answers_and_is_registered_when_one_
 
 
 @pytest.mark.parametrize(
-    ("command", "code", "says"),
+    ("command", "code", "message"),
     [
         ("no-such-command-anywhere", 127, "no such command"),
         ("/", 126, "permission denied"),
     ],
 )
 def test_a_program_that_cannot_be_run_is_told(
-    world: World, server: str, command: str, code: int, says: str
+    world: World, server: str, command: str, code: int, message: str
 ) -> None:
     refused = world.spawn("register", "web", "--port", "1", "--", command, server=server)
 
     assert refused.code == code
-    assert says in refused.err
+    assert message in refused.err
     assert len(refused.err.splitlines()) == 1
 
 
@@ -384,7 +384,7 @@ def test_what_is_out_of_bounds_is_told_before_the_program_is_started(
     wrong_name = world.spawn(*program.arguments("not\na name"), server=server)
 
     assert wrong_address.code == wrong_name.code == 64
-    assert program.said() == []
+    assert program.output_lines() == []
 
 
 def test_the_registry_looks_for_itself_where_a_check_says(
@@ -407,8 +407,8 @@ def test_the_registry_looks_for_itself_where_a_check_says(
         ("http", "critical"),
     ]
     assert "connection refused" in shown["checks"][1]["output"]
-    told = world.show("checks", "dead", server=server).out
-    assert "connection refused" in " ".join(told.split())
+    output = world.show("checks", "dead", server=server).out
+    assert "connection refused" in " ".join(output.split())
     assert "has no health checks" in world.show("checks", "none", server=server).out
     (record,) = registry.resolve("dead", health="any").records
     assert (record.health, record.why) == ("critical", "check 'grpc' is critical")

@@ -125,7 +125,9 @@ def test_a_drain_that_not_everybody_has_seen_is_5(
 
     async def watch_without_confirming() -> None:
         connection = await open_connection(parse_addresses(server)[0], 20.0, ClientOrigin())
-        connection.say(wire.WATCH, connection.next_id(), wire.encode(wire.Watch("unseen", 0)))
+        connection.send_frame(
+            wire.WATCH, connection.next_id(), wire.encode(wire.Watch("unseen", 0))
+        )
         await connection.fence()
         started.set()
         await asyncio.to_thread(ended.wait)

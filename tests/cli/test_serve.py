@@ -274,7 +274,7 @@ def test_an_address_of_another_machine_cannot_be_listened_on(world: World) -> No
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         (("--memory", "--data-dir", "x"), "exclude each other"),
         (("--accept-data-loss",), "--data-dir"),
@@ -286,13 +286,13 @@ def test_an_address_of_another_machine_cannot_be_listened_on(world: World) -> No
     ],
 )
 def test_a_configuration_that_cannot_be_is_refused(
-    world: World, arguments: tuple[str, ...], says: str
+    world: World, arguments: tuple[str, ...], message: str
 ) -> None:
     run = world.spawn if "--name" in arguments else world.run  # that is known when it starts
     refused = run("serve", "--http-port", "0", *arguments)
 
     assert refused.code == 64
-    assert says in refused.err
+    assert message in refused.err
     assert len(refused.err.splitlines()) == 1
 
 

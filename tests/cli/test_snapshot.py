@@ -66,13 +66,13 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_a_saved_snapshot_can_be_looked_into(world: World, saved: Path) -> None:
-    told = world.run("snapshot", "inspect", str(saved))
+    result = world.run("snapshot", "inspect", str(saved))
 
-    assert told.code == 0
-    assert told.json["contents"]["instances"] == 3
-    assert told.json["contents"]["services"] == 1
-    assert told.json["snapshot"]["damage"] == ""
-    assert told.json["snapshot"]["index"] == told.json["contents"]["revision"]
+    assert result.code == 0
+    assert result.json["contents"]["instances"] == 3
+    assert result.json["contents"]["services"] == 1
+    assert result.json["snapshot"]["damage"] == ""
+    assert result.json["snapshot"]["index"] == result.json["contents"]["revision"]
 
 
 def test_what_is_restored_serves_what_was_saved_as_a_cluster_of_its_own(
@@ -130,11 +130,11 @@ def test_a_damaged_file_is_named_and_not_restored(
     damaged = tmp_path / "damaged.snap"
     damaged.write_bytes(saved.read_bytes()[:cut])
 
-    told = world.run("snapshot", "inspect", str(damaged))
+    result = world.run("snapshot", "inspect", str(damaged))
     restored = world.run("snapshot", "restore", str(damaged), "--data-dir", str(tmp_path / "new"))
 
-    assert told.code == 65
-    assert told.json["snapshot"]["damage"]
+    assert result.code == 65
+    assert result.json["snapshot"]["damage"]
     assert restored.code == 65
     assert not (tmp_path / "new").exists()
     assert not any(path.name.endswith(".restoring") for path in tmp_path.iterdir())
@@ -170,10 +170,10 @@ def test_damage_in_a_data_directory_is_told(world: World, tmp_path: Path) -> Non
     raw[raw.index(b"127.0.0.1")] ^= 0xFF  # in the first registration, which others follow
     log.write_bytes(raw)
 
-    told = world.run("snapshot", "inspect", str(data))
+    result = world.run("snapshot", "inspect", str(data))
 
-    assert told.code == 65
-    assert any(log.name in each for each in told.json["damage"])
+    assert result.code == 65
+    assert any(log.name in each for each in result.json["damage"])
 
 
 def test_people_are_told_in_a_table(world: World, saved: Path) -> None:
@@ -206,6 +206,6 @@ def test_curl_saves_what_snapshot_save_does(world: World, tmp_path: Path) -> Non
             (tmp_path / "curl.snap").write_bytes(response.read())
         save(world, registry, tmp_path / "own.snap")
 
-    told = [world.run("snapshot", "inspect", str(p)).json for p in tmp_path.glob("*.snap")]
-    assert told[0]["contents"] == told[1]["contents"]
-    assert json.dumps(told[0]["contents"]["instances"]) == "3"
+    result = [world.run("snapshot", "inspect", str(p)).json for p in tmp_path.glob("*.snap")]
+    assert result[0]["contents"] == result[1]["contents"]
+    assert json.dumps(result[0]["contents"]["instances"]) == "3"

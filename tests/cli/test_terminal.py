@@ -18,7 +18,7 @@ from tests.client.scripted import Responder, scripted
 
 from waypost._cli import output
 from waypost._cli.serve.log import OneLine
-from waypost._cli.terminal import say, visible, warn
+from waypost._cli.terminal import echo, visible, warn
 from waypost._protocol import wire
 from waypost._protocol.frames import encode_frame
 from waypost._protocol.health_checks import Check, CheckState
@@ -68,7 +68,7 @@ def test_no_table_and_no_message_has_anything_that_a_terminal_obeys(text: str) -
         output.print_table((text, "B", "C"), [(text, output.styled(text, "red"), text)])
         output.print_line(text, output.styled(text, "dim"))
         output.print_trouble(text)
-        say(text)
+        echo(text)
         warn(text)
 
     assert obeyed(printed(write)) == []
@@ -77,7 +77,7 @@ def test_no_table_and_no_message_has_anything_that_a_terminal_obeys(text: str) -
 @given(texts)
 def test_a_message_about_what_a_stranger_wrote_is_one_line(text: str) -> None:
     assert len(printed(lambda: warn(text)).splitlines()) == 1
-    assert len(printed(lambda: say(f"- {text}")).splitlines()) == 1
+    assert len(printed(lambda: echo(f"- {text}")).splitlines()) == 1
 
 
 @given(texts, texts)
@@ -192,7 +192,7 @@ def test_every_command_shows_what_a_strange_registry_says(
         world.show(*command.split(), server=nasty_node),
         world.run(*command.split(), server=nasty_node),
     ):
-        said = shown.out + shown.err
-        assert "owned" in said
-        assert obeyed(said) == []
-        assert "health  passing" not in [line.strip() for line in said.splitlines()]
+        output = shown.out + shown.err
+        assert "owned" in output
+        assert obeyed(output) == []
+        assert "health  passing" not in [line.strip() for line in output.splitlines()]

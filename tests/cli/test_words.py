@@ -12,7 +12,7 @@ LONG = "orders-7d9f8b6c5d-x2x4z.payments.svc.shops.invalid"
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         ("resolv orders", "did you mean 'resolve'?"),
         ("resolve orders --polcy random", "Did you mean '--policy'?"),
@@ -28,12 +28,12 @@ LONG = "orders-7d9f8b6c5d-x2x4z.payments.svc.shops.invalid"
     ],
 )
 def test_a_wrong_word_is_answered_with_the_right_one(
-    world: World, server: str, arguments: str, says: str
+    world: World, server: str, arguments: str, message: str
 ) -> None:
     refused = world.run(*arguments.split(), server=server)
 
     assert refused.code == 64
-    assert says in refused.err
+    assert message in refused.err
     assert len(refused.err.splitlines()) == 1
 
 
@@ -51,7 +51,7 @@ def test_a_name_that_nobody_has_is_answered_with_the_one_that_was_meant(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "message"),
     [
         ("snapshot save {there}/no/such/backup.snap", "make the folder first"),
         ("snapshot save {there}/file/backup.snap", "a folder is needed there"),
@@ -62,7 +62,7 @@ def test_a_name_that_nobody_has_is_answered_with_the_one_that_was_meant(
     ],
 )
 def test_a_place_that_cannot_be_is_one_line_without_a_traceback(
-    world: World, server: str, tmp_path: Path, arguments: str, says: str
+    world: World, server: str, tmp_path: Path, arguments: str, message: str
 ) -> None:
     (tmp_path / "file").write_text("no folder")
     run = world.spawn if arguments.startswith("serve") else world.run
@@ -70,7 +70,7 @@ def test_a_place_that_cannot_be_is_one_line_without_a_traceback(
 
     assert "Traceback" not in refused.err
     assert len(refused.err.splitlines()) <= 1
-    assert says in refused.err
+    assert message in refused.err
     assert refused.code != 1
 
 

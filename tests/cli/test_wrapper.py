@@ -102,11 +102,11 @@ class Program:
         place = ("--host", "127.0.0.1", "--port", str(self.port), "--id", "p1")
         return ["register", name, *place, *options, "--", *self.command(behaviour)]
 
-    def said(self) -> list[str]:
+    def output_lines(self) -> list[str]:
         return self.report.read_text().splitlines() if self.report.exists() else []
 
     def pids(self, role: str = "") -> list[int]:
-        lines = [line.split() for line in self.said()]
+        lines = [line.split() for line in self.output_lines()]
         return [int(line[2]) for line in lines if line[1] == "runs" and role in ("", line[0])]
 
 
@@ -136,7 +136,9 @@ def test_what_the_wrapper_is_sent_reaches_the_program_which_goes_on_registered(
     with world.running(*program.arguments(service, "simple"), server=server) as provider:
         ready(provider, program, service)
         provider.send(getattr(signal, f"SIG{name}"))
-        eventually(lambda: f"program SIG{name}" in program.said(), "for the program to be told")
+        eventually(
+            lambda: f"program SIG{name}" in program.output_lines(), "for the program to be told"
+        )
 
         assert ids(registry, service) == ["p1"]
         assert provider.stop().code == 0
@@ -202,12 +204,12 @@ def test_each_process_of_a_program_hears_a_signal_once(
     with world.running(*program.arguments("once", "workers"), server=server) as provider:
         ready(provider, program, "once", processes=3)
         provider.send(signal.SIGHUP)  # what a master does with it is its own matter
-        eventually(lambda: "program SIGHUP" in program.said())
+        eventually(lambda: "program SIGHUP" in program.output_lines())
         ended = provider.stop()
 
     assert ended.code == 0
-    told = sorted(line for line in program.said() if "runs" not in line)
-    assert told == ["program SIGHUP", "program SIGTERM", "worker SIGTERM", "worker SIGTERM"]
+    output = sorted(line for line in program.output_lines() if "runs" not in line)
+    assert output == ["program SIGHUP", "program SIGTERM", "worker SIGTERM", "worker SIGTERM"]
 
 
 def test_ctrl_c_on_a_terminal_is_heard_once_and_after_the_drain(
@@ -223,8 +225,8 @@ def test_ctrl_c_on_a_terminal_is_heard_once_and_after_the_drain(
 
     assert ended.code == 0
     assert "Drained" in ended.err
-    told = sorted(line for line in program.said() if "runs" not in line)
-    assert told == ["program SIGINT", "worker SIGINT", "worker SIGINT"]
+    output = sorted(line for line in program.output_lines() if "runs" not in line)
+    assert output == ["program SIGINT", "worker SIGINT", "worker SIGINT"]
 
 
 def test_a_stopped_job_stops_whole_and_goes_on_whole(
@@ -248,12 +250,12 @@ def test_a_program_that_goes_into_the_background_stays_registered_until_it_ends(
         ready(provider, program, "daemon")
         (pid,) = program.pids("daemon")
         provider.send(signal.SIGHUP)
-        eventually(lambda: "daemon SIGHUP" in program.said(), "for the daemon to be told")
+        eventually(lambda: "daemon SIGHUP" in program.output_lines(), "for the daemon to be told")
         assert ids(registry, "daemon") == ["p1"]
         ended = provider.stop()
 
     assert ended.code == 0
-    assert "daemon SIGTERM" in program.said()
+    assert "daemon SIGTERM" in program.output_lines()
     assert not is_alive(pid)
 
 
@@ -308,7 +310,7 @@ def test_a_program_that_listens_before_it_can_serve_is_registered_when_it_serves
         world.running(*program.arguments("loading", "loading"), server=server) as provider,
     ):
         assert next(watch).kind == "up"
-        assert "program serves" in program.said()
+        assert "program serves" in program.output_lines()
         provider.stop()
 
 
@@ -333,7 +335,7 @@ def test_a_program_goes_on_for_as_long_as_callers_need_to_notice(
         provider.send(signal.SIGTERM)
         provider.wait_for_error("Drained")
         socket.create_connection(("127.0.0.1", program.port)).close()
-        assert "program SIGTERM" not in program.said()
+        assert "program SIGTERM" not in program.output_lines()
 
         assert provider.stop().code == 0
 

@@ -69,7 +69,7 @@ class ScriptedNode:
         self.peers: list[Peer] = []
         self.pings = asyncio.Semaphore(0)
         """Can be acquired once for each PING."""
-        self.heard: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue()
+        self.received: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue()
         self.address: Address
 
     @property
@@ -80,8 +80,8 @@ class ScriptedNode:
     async def expect(self, kind: int) -> tuple[int, bytes]:
         """Wait for the next frame of a kind, and return its id and body."""
         while True:
-            heard, frame_id, body = await self.heard.get()
-            if heard == kind:
+            received, frame_id, body = await self.received.get()
+            if received == kind:
                 return frame_id, body
 
     @staticmethod
@@ -126,7 +126,7 @@ class ScriptedNode:
             return
         if kind in self.responders:
             self.responders[kind](peer, frame_id, body)
-        self.heard.put_nowait((kind, frame_id, body))
+        self.received.put_nowait((kind, frame_id, body))
 
 
 @asynccontextmanager

@@ -83,14 +83,14 @@ def test_a_watch_is_a_plain_loop(registry: waypost.BlockingRegistry) -> None:
     with registry.watch("b3") as watch:
         watch.ready()
         first.deregister()
-        told = []
+        changes = []
         for change in watch:
-            told.append(change.kind)
+            changes.append(change.kind)
             if change.kind == "down":
                 break
         assert (watch.source, watch.revision > 0, watch.age < 5) == ("follower", True, True)
 
-    assert told == ["up", "down"]
+    assert changes == ["up", "down"]
     assert list(watch) == []
 
 
@@ -290,15 +290,15 @@ def test_a_forked_child_leaves_its_parents_session_alone(
     out = run_python(FORK, address)
 
     assert out == "refused\nstill registered\n"
-    told = [next(watch) for _ in range(5)]
-    assert [(c.kind, c.record.instance.port) for c in told] == [
+    changes = [next(watch) for _ in range(5)]
+    assert [(c.kind, c.record.instance.port) for c in changes] == [
         ("up", 1),
         ("up", 2),
         ("down", 2),
         ("changed", 1),
         ("down", 1),
     ]
-    assert not any(change.record.suspect for change in told)
+    assert not any(change.record.suspect for change in changes)
 
 
 def test_a_parent_that_dies_is_gone_at_once_though_its_child_lives(

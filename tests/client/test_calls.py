@@ -36,7 +36,7 @@ def slow_at_first(call: int) -> float:
 class Nobody:
     """Keeps nothing current: what is known of the service stays as it is."""
 
-    def heard_at_ms(self) -> int:
+    def last_contact_at_ms(self) -> int:
         return 0
 
 

@@ -20,17 +20,17 @@ class Ear:
     """A listener that keeps what it hears."""
 
     def __init__(self) -> None:
-        self.heard: asyncio.Queue[Connection | None] = asyncio.Queue()
+        self.received: asyncio.Queue[Connection | None] = asyncio.Queue()
         self.request_frame = b""
         self.task: asyncio.Task[bytes] | None = None
 
     def connected(self, connection: Connection) -> None:
-        self.heard.put_nowait(connection)
+        self.received.put_nowait(connection)
         if self.request_frame:
             self.task = asyncio.create_task(connection.request(wire.ATTACH, self.request_frame))
 
     def disconnected(self) -> None:
-        self.heard.put_nowait(None)
+        self.received.put_nowait(None)
 
 
 def in_order() -> float:
@@ -83,13 +83,13 @@ async def test_a_node_that_falls_silent_is_left_for_one_that_answers_long_before
         nodes[0].ping_ms, nodes[0].deadline_ms = 20, 60_000
 
     async with scenario(2, patiently) as (_, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
         task = asyncio.create_task(first.request(wire.STATUS))
         await nodes[0].expect(wire.STATUS)
 
         nodes[0].is_silent = True
-        second = await ear.heard.get()
+        second = await ear.received.get()
 
         assert second is not None, "there was a connection all the time"
         assert second.address == nodes[1].address
@@ -104,7 +104,7 @@ async def test_a_node_that_falls_silent_is_kept_if_no_other_one_answers() -> Non
         nodes[1].is_silent = True
 
     async with scenario(2, patiently, connect_timeout_s=0.05) as (channel, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
 
         nodes[0].is_silent = True
@@ -114,7 +114,7 @@ async def test_a_node_that_falls_silent_is_kept_if_no_other_one_answers() -> Non
         await first.fence()
 
         assert channel.connection is first
-        assert ear.heard.empty()
+        assert ear.received.empty()
 
 
 async def test_a_node_that_falls_silent_is_left_within_its_deadline() -> None:
@@ -122,27 +122,27 @@ async def test_a_node_that_falls_silent_is_left_within_its_deadline() -> None:
         nodes[0].ping_ms, nodes[0].deadline_ms = 100, 150
 
     async with scenario(2, quickly) as (_, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
         assert first.address == nodes[0].address
 
         nodes[0].is_silent = True
 
-        assert await ear.heard.get() is None
-        second = await ear.heard.get()
+        assert await ear.received.get() is None
+        second = await ear.received.get()
         assert second is not None
         assert second.address == nodes[1].address
 
 
 async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
     async with scenario(2) as (channel, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
         task = asyncio.create_task(first.request(wire.STATUS))
         frame_id, _ = await nodes[0].expect(wire.STATUS)
 
         nodes[0].peer.send(wire.GOING, 0)
-        second = await ear.heard.get()
+        second = await ear.received.get()
 
         assert second is not None, "there was a connection all the time"
         assert second.address == nodes[1].address
@@ -155,7 +155,7 @@ async def test_a_node_that_is_going_is_left_before_it_goes() -> None:
 
 async def test_a_node_that_is_going_keeps_the_session_until_it_is_attached_elsewhere() -> None:
     async with scenario(2) as (_, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
         ear.request_frame = b"the session"
 
@@ -182,7 +182,7 @@ async def test_slow_node_is_kept_if_it_responds_before_another_node() -> None:
         nodes[1].responders[wire.HELLO] = speak_first
 
     async with scenario(2, patiently) as (channel, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
 
         nodes[0].is_silent = True
@@ -191,7 +191,7 @@ async def test_slow_node_is_kept_if_it_responds_before_another_node() -> None:
             await asyncio.sleep(0.005)
 
         assert channel.connection is first
-        assert ear.heard.empty()
+        assert ear.received.empty()
 
 
 async def test_one_address_is_enough_because_each_node_tells_who_the_others_are() -> None:
@@ -219,7 +219,7 @@ async def test_a_node_that_is_going_is_not_left_for_one_that_knows_of_no_leader_
             node.members = tuple(str(each.address) for each in nodes)
 
     async with scenario(2, in_a_cluster) as (channel, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
         nodes[0].peer.send(wire.GOING, 0)
         await nodes[1].expect(wire.HELLO)
@@ -228,7 +228,7 @@ async def test_a_node_that_is_going_is_not_left_for_one_that_knows_of_no_leader_
 
         nodes[1].leader = "n1"
 
-        second = await ear.heard.get()
+        second = await ear.received.get()
         assert second is not None
         assert second.address == nodes[1].address
 
@@ -249,7 +249,7 @@ async def test_a_node_is_not_left_for_itself_under_another_name() -> None:
 
 async def test_with_one_address_a_node_that_is_going_is_waited_for() -> None:
     async with scenario(1) as (channel, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
         nodes[0].peer.send(wire.GOING, 0)
         await first.fence()
@@ -257,17 +257,17 @@ async def test_with_one_address_a_node_that_is_going_is_waited_for() -> None:
 
         nodes[0].peer.close()
 
-        assert await ear.heard.get() is None
-        assert (await ear.heard.get()) is not None
+        assert await ear.received.get() is None
+        assert (await ear.received.get()) is not None
 
 
 async def test_a_lost_connection_is_replaced_by_one_to_another_node() -> None:
     async with scenario(2) as (channel, ear, nodes):
-        first = await ear.heard.get()
+        first = await ear.received.get()
         assert first is not None
         nodes[0].peer.close()
 
-        assert await ear.heard.get() is None
+        assert await ear.received.get() is None
         second = await channel.connected()
 
         assert second.address == nodes[1].address
@@ -307,11 +307,11 @@ async def test_who_is_patient_waits_for_a_registry_that_was_there_before() -> No
 async def test_a_node_can_be_left_because_it_cannot_do_its_work() -> None:
     async with scenario(2) as (channel, ear, nodes):
         assert (await channel.connected()).address == nodes[0].address
-        await ear.heard.get()
+        await ear.received.get()
 
         channel.leave()
 
-        second = await ear.heard.get()
+        second = await ear.received.get()
         assert second is not None
         assert second.address == nodes[1].address
 
@@ -321,12 +321,12 @@ async def test_losing_the_registry_and_finding_it_again_is_logged(
 ) -> None:
     with caplog.at_level(logging.INFO, "waypost"):
         async with scenario(1) as (_, ear, nodes):
-            await ear.heard.get()
+            await ear.received.get()
             nodes[0].peer.close()
-            await ear.heard.get()
-            await ear.heard.get()
-    said = [record.getMessage() for record in caplog.records]
-    assert [line.split(" at ")[0] for line in said] == [
+            await ear.received.get()
+            await ear.received.get()
+    output = [record.getMessage() for record in caplog.records]
+    assert [line.split(" at ")[0] for line in output] == [
         "connected to the registry",
         "lost the registry",
         "connected to the registry",
@@ -348,7 +348,7 @@ async def test_everything_under_way_at_a_close_is_said_first() -> None:
         nodes[0].responders[wire.WRITE] = registers_all
         nodes[0].responders[wire.ATTACH] = attaches
         connection = await channel.connected()
-        connection.say(wire.UNWATCH, 5)
+        connection.send_frame(wire.UNWATCH, 5)
         await channel.close()
 
         assert (await nodes[0].expect(wire.UNWATCH))[0] == 5

@@ -98,12 +98,12 @@ async def test_a_watch_goes_on_at_another_node_without_a_gap_and_without_going_b
         waypost.connect(three.address, cache_dir=None, timeout=15) as consumer,
     ):
         registration = await provider.register("orders", port=80, id="o1", version="0")
-        told: list[waypost.Change] = []
+        changes: list[waypost.Change] = []
 
         async def follow() -> None:
             async with consumer.watch("orders") as watch:
                 async for change in watch:
-                    told.append(change)
+                    changes.append(change)
                     if change.record.instance.version == "30":
                         return
 
@@ -117,10 +117,10 @@ async def test_a_watch_goes_on_at_another_node_without_a_gap_and_without_going_b
                 await three.start(gone)
         await following
 
-        assert [change.kind for change in told] == ["up"] + ["changed"] * (len(told) - 1)
-        revisions = [change.revision for change in told]
+        assert [change.kind for change in changes] == ["up"] + ["changed"] * (len(changes) - 1)
+        revisions = [change.revision for change in changes]
         assert revisions == sorted(set(revisions)), "in order, and none twice"
-        versions = [int(change.record.instance.version) for change in told]
+        versions = [int(change.record.instance.version) for change in changes]
         assert versions == sorted(versions), "it never goes back"
         assert versions[-1] == 30
 

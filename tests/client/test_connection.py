@@ -42,10 +42,10 @@ async def test_it_says_whose_connection_it_is_and_no_two_frames_of_a_client_have
     async with scripted() as node:
         identity = ClientOrigin()
         connections = [await open_connection(node.address, 1.0, identity) for _ in range(2)]
-        said = [await node.expect(wire.HELLO) for _ in connections]
+        sent = [await node.expect(wire.HELLO) for _ in connections]
 
-        assert {wire.decode_hello(body).client for _, body in said} == {identity.client}
-        assert len({frame_id for frame_id, _ in said}) == 2
+        assert {wire.decode_hello(body).client for _, body in sent} == {identity.client}
+        assert len({frame_id for frame_id, _ in sent}) == 2
         for connection in connections:
             connection.abort("the test is over")
             await connection.closed
@@ -149,7 +149,7 @@ async def test_what_is_under_way_is_bounded_and_the_rest_waits() -> None:
         for _ in range(UNDER_WAY_MAX):
             frame_id, _ = await node.expect(wire.STATUS)
         await connection_is_idle(connection)
-        assert node.heard.empty()
+        assert node.received.empty()
 
         node.peer.send(wire.STATE, frame_id, "done")
         await node.expect(wire.STATUS)
@@ -253,19 +253,19 @@ async def test_a_write_is_answered_to_whoever_takes_the_answers_and_once() -> No
 
     async with scenario() as (node, connection):
         node.responders[wire.WRITE] = responds_twice
-        told: list[tuple[int, int]] = []
-        connection.on_written = lambda _, kind, write_id, body: told.append((kind, write_id))
+        received: list[tuple[int, int]] = []
+        connection.on_written = lambda _, kind, write_id, body: received.append((kind, write_id))
 
         write_id = connection.next_id()
-        connection.say_write(write_id, b"")
+        connection.send_write(write_id, b"")
         await connection.fence()
 
-        assert told == [(wire.OUTCOMES, write_id)]
+        assert received == [(wire.OUTCOMES, write_id)]
 
 
 async def test_a_retired_connection_waits_for_the_answers_to_its_writes() -> None:
     async with scenario() as (node, connection):
-        connection.say_write(connection.next_id(), b"")
+        connection.send_write(connection.next_id(), b"")
         frame_id, _ = await node.expect(wire.WRITE)
         connection.retire(10)
         assert connection.is_open

@@ -182,11 +182,11 @@ def test_who_learned_the_same_from_one_address_goes_on_at_different_ones() -> No
 
 @given(st.integers(0, 2**32), st.lists(st.sets(st.integers(0, 99), max_size=30), max_size=20))
 def test_however_much_is_learned_the_list_is_bounded_and_the_newest_members_are_in_it(
-    seed: int, told: list[set[int]]
+    seed: int, received: list[set[int]]
 ) -> None:
     failover = Failover([A, B], Random(seed).random)
 
-    for numbers in told:
+    for numbers in received:
         here = failover.next().address
         members = [Address(f"h{n}", 1) for n in numbers]
         failover.learn(members)

@@ -39,8 +39,8 @@ async def begun(node: ScriptedNode) -> tuple[int, wire.Watch]:
     return watch_id, wire.decode_watch(body)
 
 
-def kind_and_id(told: Change) -> tuple[str, str]:
-    return told.kind, told.record.instance.id
+def kind_and_id(changes: Change) -> tuple[str, str]:
+    return changes.kind, changes.record.instance.id
 
 
 async def test_what_was_applied_is_confirmed_once_per_turn() -> None:
@@ -117,9 +117,9 @@ async def test_a_resync_after_compaction_is_told_as_its_difference() -> None:
         now = [record("o2"), record("o3", revision=900)]
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1000, now))
 
-        told = [await anext(watch) for _ in range(2)]
-        assert [kind_and_id(one) for one in told] == [("up", "o3"), ("down", "o1")]
-        assert told[1].at_ms == 0
+        changes = [await anext(watch) for _ in range(2)]
+        assert [kind_and_id(one) for one in changes] == [("up", "o3"), ("down", "o1")]
+        assert changes[1].at_ms == 0
 
 
 async def test_a_view_says_that_it_is_cached_while_the_registry_is_away_and_its_age_grows() -> None:
@@ -191,13 +191,13 @@ async def test_a_slow_reader_is_given_the_latest_state_of_what_it_missed(
         while (await node.expect(wire.SEEN))[1] != wire.encode(30):
             pass
 
-        told = await watch.take() + await watch.take()
-        assert [kind_and_id(one) for one in told] == [
+        changes = await watch.take() + await watch.take()
+        assert [kind_and_id(one) for one in changes] == [
             ("up", "o2"),
             ("changed", "o1"),
             ("down", "o2"),
         ]
-        assert told[1].record.instance.port == 29
+        assert changes[1].record.instance.port == 29
 
 
 async def test_a_watch_that_cannot_be_had_now_is_asked_for_again(
@@ -265,14 +265,14 @@ async def test_a_view_shows_what_this_client_did_though_it_is_told_after_the_out
         node.peer.send(wire.SNAPSHOT, watch_id, wire.Snapshot(1, []))
         await orders.ready()
 
-        def tell_late(peer: Peer, frame_id: int, body: bytes) -> None:
+        def send_late(peer: Peer, frame_id: int, body: bytes) -> None:
             up = change(2, "up", record("o1", revision=2))
             peer.send(wire.CHANGES, watch_id, wire.Changes(2, [up]))
             peer.send(wire.PONG, frame_id)
 
         node.responders[wire.ATTACH] = attaches
         node.responders[wire.WRITE] = registers_all
-        node.responders[wire.PING] = tell_late
+        node.responders[wire.PING] = send_late
         await registry.register("orders", port=1, id="o1")
 
         assert [instance.id for instance in orders.instances] == ["o1"]
@@ -289,9 +289,9 @@ async def test_who_reads_a_change_finds_it_in_every_view() -> None:
         up = change(2, "up", record("o1", revision=2))
         body = wire.encode(wire.Changes(2, [up]))
         registry._views._take(wire.CHANGES, watch_id, body)  # within this very turn
-        told = await anext(watch)
+        changes = await anext(watch)
 
-        assert told == up
+        assert changes == up
         assert [instance.id for instance in orders.instances] == ["o1"]
 
 

@@ -15,18 +15,18 @@ def test_a_loop_that_does_not_answer_stands_still_until_it_turns_again() -> None
     program = asyncio.new_event_loop()
 
     async def watch() -> None:
-        told: asyncio.Queue[bool] = asyncio.Queue()
+        received: asyncio.Queue[bool] = asyncio.Queue()
         standstill = LoopWatchdog(
             program,
-            on_change=told.put_nowait,
+            on_change=received.put_nowait,
             on_closed=lambda: None,
             ping_interval_s=PING_INTERVAL_S,
         )
-        assert await told.get() is True
+        assert await received.get() is True
 
         await asyncio.to_thread(program.run_until_complete, _turned())
-        assert await told.get() is False
-        assert await told.get() is True, "and it is asked on"
+        assert await received.get() is False
+        assert await received.get() is True, "and it is asked on"
         standstill.stop()
 
     asyncio.run(watch())
@@ -34,17 +34,17 @@ def test_a_loop_that_does_not_answer_stands_still_until_it_turns_again() -> None
 
 
 async def test_a_loop_that_turns_is_never_said_to_stand_still() -> None:
-    told: list[bool] = []
+    received: list[bool] = []
     standstill = LoopWatchdog(
         asyncio.get_running_loop(),
-        on_change=told.append,
+        on_change=received.append,
         on_closed=lambda: None,
         ping_interval_s=PING_INTERVAL_S,
     )
     for _ in range(200):
         await asyncio.sleep(PING_INTERVAL_S)
     standstill.stop()
-    assert told == []
+    assert received == []
 
 
 async def test_a_loop_that_was_closed_is_told_once() -> None:

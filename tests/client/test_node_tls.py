@@ -37,7 +37,7 @@ class Attacker:
     """Answers in a node's place, and keeps what it is told."""
 
     def __init__(self, responses: bytes) -> None:
-        self.heard = bytearray()
+        self.received = bytearray()
         self.port = 0
         self._responses = responses
 
@@ -45,13 +45,13 @@ class Attacker:
         """Listen to one client, and answer once if there is anything to say."""
         with contextlib.suppress(OSError):
             while data := await reader.read(1 << 16):
-                self.heard += data
+                self.received += data
                 writer.write(self._responses)
                 if self._responses:
                     break
         writer.close()
 
-    async def is_told_nothing(self, why: str) -> None:
+    async def receives_nothing(self, why: str) -> None:
         """Let a client come, which is to find out."""
         with pytest.raises(Unavailable, match=why):
             await connect(self.port)
@@ -139,8 +139,8 @@ async def test_nobody_takes_a_nodes_place_with_a_certificate(
     tmp_path: Path, certificate: Callable[[], x509.Certificate], why: str
 ) -> None:
     async with attacking(shows(tmp_path, certificate())) as attacker:
-        await attacker.is_told_nothing(why)
-        assert not attacker.heard
+        await attacker.receives_nothing(why)
+        assert not attacker.received
 
 
 async def test_nobody_takes_a_nodes_place_with_its_own_certificate_and_without_its_key(
@@ -163,19 +163,19 @@ async def test_nobody_takes_a_nodes_place_with_its_own_certificate_and_without_i
     context.load_cert_chain(mixed)
 
     async with attacking(context) as attacker:
-        await attacker.is_told_nothing("BAD_SIGNATURE")
-        assert not attacker.heard
+        await attacker.receives_nothing("BAD_SIGNATURE")
+        assert not attacker.received
 
 
 async def test_a_client_does_not_speak_in_clear_to_who_has_no_tls(tmp_path: Path) -> None:
     async with attacking(None, responses=b"speak plain, please\n") as attacker:
-        await attacker.is_told_nothing("no TLS began")
-        assert TOKEN.encode() not in attacker.heard
+        await attacker.receives_nothing("no TLS began")
+        assert TOKEN.encode() not in attacker.received
     old = shows(tmp_path, node_certificate("a", KEY, REGISTRY))
     old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
     async with attacking(old) as attacker:
-        await attacker.is_told_nothing("no TLS began")
-        assert not attacker.heard
+        await attacker.receives_nothing("no TLS began")
+        assert not attacker.received
 
 
 async def test_who_passes_everything_on_to_the_registry_learns_nothing_and_cannot_repeat_it(
@@ -183,7 +183,7 @@ async def test_who_passes_everything_on_to_the_registry_learns_nothing_and_canno
 ) -> None:
     (tmp_path / "secret").write_text(SECRET)
     config = NodeConfig(data_dir=str(tmp_path / "a"), secret_file=str(tmp_path / "secret"))
-    heard, sent = bytearray(), bytearray()
+    received, sent = bytearray(), bytearray()
 
     node = Server(ServerConfig(node=config, native_port=0, http_port=None))
     await node.start()
@@ -201,7 +201,7 @@ async def test_who_passes_everything_on_to_the_registry_learns_nothing_and_canno
 
         responding = asyncio.create_task(back())
         while data := await reader.read(1 << 16):
-            heard.extend(data)
+            received.extend(data)
             to_node.write(data)
         to_node.close()
         await responding
@@ -209,16 +209,16 @@ async def test_who_passes_everything_on_to_the_registry_learns_nothing_and_canno
     async def repeat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(1 << 16)
         writer.write(sent)
-        heard.extend(await reader.read(1 << 16))
+        received.extend(await reader.read(1 << 16))
         writer.close()
 
     try:
         async with await asyncio.start_server(pass_on, "127.0.0.1", 0) as server:
             await connect(server.sockets[0].getsockname()[1], token)
-        assert heard
+        assert received
         async with await asyncio.start_server(repeat, "127.0.0.1", 0) as server:
             with pytest.raises(Unavailable):
                 await connect(server.sockets[0].getsockname()[1], token)
-        assert token.encode() not in heard
+        assert token.encode() not in received
     finally:
         await node.stop()

@@ -214,7 +214,7 @@ async def test_a_pick_from_nothing_says_why(address: str) -> None:
 async def test_a_watch_is_what_is_there_and_then_every_change_once(address: str) -> None:
     async with scenario(address) as registry:
         first = await registry.register("r11", port=1)
-        told = []
+        received = []
         watch = registry.watch("r11")
         await watch.ready()
         second = await registry.register("r11", port=2)
@@ -222,11 +222,11 @@ async def test_a_watch_is_what_is_there_and_then_every_change_once(address: str)
         await second.deregister()
 
         async for change in watch:
-            told.append((change.kind, change.record.instance.port, change.record.health))
+            received.append((change.kind, change.record.instance.port, change.record.health))
             if change.kind == "down":
                 break
 
-        assert told == [
+        assert received == [
             ("up", 1, "passing"),
             ("up", 2, "passing"),
             ("changed", 1, "warning"),

@@ -141,4 +141,4 @@ async def test_what_is_wrong_is_not_asked_twice() -> None:
         with pytest.raises(Invalid):
             await registry.resolve("orders")
         await here.expect(wire.RESOLVE)
-        assert here.heard.empty()
+        assert here.received.empty()

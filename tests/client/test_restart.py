@@ -28,7 +28,7 @@ class Story:
     """What a watcher was told, and that it was told each thing once."""
 
     def __init__(self) -> None:
-        self.told: asyncio.Queue[Change] = asyncio.Queue()
+        self.changes: asyncio.Queue[Change] = asyncio.Queue()
         self.up: set[str] = set()
 
     async def read(self, watch: waypost.Watch) -> None:
@@ -39,12 +39,12 @@ class Story:
                 self.up.discard(instance_id)
             else:
                 self.up.add(instance_id)
-            self.told.put_nowait(change)
+            self.changes.put_nowait(change)
 
     async def next(self) -> tuple[str, str]:
         """The next change that is not about a connection that comes and goes."""
         while True:
-            change = await self.told.get()
+            change = await self.changes.get()
             if change.kind != "changed":
                 return change.kind, change.record.instance.id
 

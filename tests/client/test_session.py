@@ -55,7 +55,7 @@ async def test_the_session_is_attached_before_anything_is_registered_under_it() 
         await registry.register("orders", port=1, ttl=4, grace=1)
 
         await nodes[0].expect(wire.HELLO)
-        kind, _, body = await nodes[0].heard.get()
+        kind, _, body = await nodes[0].received.get()
         assert kind == wire.ATTACH
         attach = wire.decode_attach(body)
         assert (attach.ttl_ms, attach.grace_ms) == (4000, 1000)
@@ -70,7 +70,7 @@ async def test_who_only_watches_attaches_no_session() -> None:
         await registry._channel.connected()
         await nodes[0].expect(wire.HELLO)
 
-        assert (await nodes[0].heard.get())[0] == wire.WATCH
+        assert (await nodes[0].received.get())[0] == wire.WATCH
 
 
 async def test_registrations_of_one_turn_travel_in_one_write() -> None:
@@ -255,8 +255,8 @@ async def test_a_registration_that_is_superseded_while_away_stands_down_and_the_
         assert isinstance(error, waypost.Superseded)
         assert first.state == "superseded"
         assert second.state == "registered"
-        while not nodes[0].heard.empty():
-            nodes[0].heard.get_nowait()
+        while not nodes[0].received.empty():
+            nodes[0].received.get_nowait()
         nodes[0].peer.close()
         assert [command.instance.port for command in await next_write(nodes[0])] == [2]
 
@@ -360,8 +360,8 @@ async def test_a_shorter_lease_is_told_at_once_to_the_session_that_is_open() -> 
         leases = []
         for ttl, grace in ((10, 2), (20, 3), (5, 2), (0, 0), (7, 0)):
             await registry.register("orders", port=1, ttl=ttl, grace=grace)
-        while not nodes[0].heard.empty():
-            kind, _, body = nodes[0].heard.get_nowait()
+        while not nodes[0].received.empty():
+            kind, _, body = nodes[0].received.get_nowait()
             if kind == wire.ATTACH:
                 attach = wire.decode_attach(body)
                 leases.append((attach.ttl_ms, attach.grace_ms))
@@ -374,7 +374,7 @@ async def test_a_permanent_instance_needs_no_session() -> None:
         await registry.register("orders", port=1, ttl=0)
 
         await nodes[0].expect(wire.HELLO)
-        kind, _, body = await nodes[0].heard.get()
+        kind, _, body = await nodes[0].received.get()
         assert kind == wire.WRITE
         assert wire.decode_write(body)[0].session == ""  # type: ignore[union-attr]
 

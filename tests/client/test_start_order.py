@@ -31,7 +31,7 @@ def started(port: int) -> Iterator[ServerThread]:
         thread.stop()
 
 
-def first_told(port: int, service: str) -> Change:
+def first_change(port: int, service: str) -> Change:
     with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as observer:
         return next(observer.watch(service))
 
@@ -48,9 +48,12 @@ async def test_an_asyncio_provider_starts_without_a_registry_and_is_registered_w
             await registration.update(zone="a", checks=[waypost.Check(tcp="127.1.0.1:9")])
             await registration.set_health("warning", "the cache is cold")
             with started(port):
-                told = await asyncio.to_thread(first_told, port, "orders")
-                assert told.record.instance == registration.instance
-                assert (told.record.instance.host, told.record.instance.zone) == ("127.0.0.1", "a")
+                received = await asyncio.to_thread(first_change, port, "orders")
+                assert received.record.instance == registration.instance
+                assert (received.record.instance.host, received.record.instance.zone) == (
+                    "127.0.0.1",
+                    "a",
+                )
                 assert [s.check.target for s in (await registry.checks("orders")).checks] == [
                     "127.1.0.1:9"
                 ]
@@ -67,7 +70,7 @@ def test_a_blocking_provider_starts_without_a_registry_and_is_registered_when_th
     ):
         assert registration.state == "pending"
         with started(port):
-            assert first_told(port, "orders").record.instance == registration.instance
+            assert first_change(port, "orders").record.instance == registration.instance
 
 
 def test_a_plain_provider_starts_without_a_registry_and_is_registered_when_there_is_one(
@@ -78,7 +81,7 @@ def test_a_plain_provider_starts_without_a_registry_and_is_registered_when_there
         waypost.ServiceProvider("orders", "http://127.1.0.1:8080", registry),
         started(port),
     ):
-        assert first_told(port, "orders").record.instance.host == "127.1.0.1"
+        assert first_change(port, "orders").record.instance.host == "127.1.0.1"
 
 
 async def test_who_waits_for_a_registry_that_starts_late_is_registered_when_it_returns(

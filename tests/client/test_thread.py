@@ -113,7 +113,7 @@ async def test_a_change_that_a_reader_was_cancelled_too_soon_to_take_is_still_th
     async with waypost.connect(address, cache_dir=None) as registry:
         watch = registry.watch("h6")
         await watch.ready()
-        told: list[int] = []
+        received: list[int] = []
         for port in range(1, 30):
             reading = asyncio.ensure_future(anext(watch))
             await asyncio.sleep(0)
@@ -121,10 +121,10 @@ async def test_a_change_that_a_reader_was_cancelled_too_soon_to_take_is_still_th
             reading.cancel()
             await asyncio.wait([reading])
             if not reading.cancelled():
-                told.append(reading.result().record.instance.port)
-        while len(told) < 29:
-            told.append((await anext(watch)).record.instance.port)
-        assert told == list(range(1, 30))
+                received.append(reading.result().record.instance.port)
+        while len(received) < 29:
+            received.append((await anext(watch)).record.instance.port)
+        assert received == list(range(1, 30))
 
 
 FORK = """

@@ -7,8 +7,8 @@ from waypost._client.view import View
 from waypost.model import Change, Record
 
 
-def kinds(told: list[Change]) -> list[tuple[str, str]]:
-    return [(one.kind, one.record.instance.id) for one in told]
+def kinds(changes: list[Change]) -> list[tuple[str, str]]:
+    return [(one.kind, one.record.instance.id) for one in changes]
 
 
 def seen(*records: Record, revision: int = 5, cluster: str = "c1") -> View:
@@ -20,9 +20,9 @@ def seen(*records: Record, revision: int = 5, cluster: str = "c1") -> View:
 def test_a_first_snapshot_is_told_as_what_is_up_in_the_order_of_revisions() -> None:
     view = View()
 
-    told = view.replace("c1", 5, [record("b", revision=4), record("a", revision=2)])
+    changes = view.replace("c1", 5, [record("b", revision=4), record("a", revision=2)])
 
-    assert kinds(told) == [("up", "a"), ("up", "b")]
+    assert kinds(changes) == [("up", "a"), ("up", "b")]
     assert (view.revision, view.source) == (5, "follower")
 
 
@@ -30,9 +30,9 @@ def test_changes_are_told_as_they_come() -> None:
     view = seen(record("a"))
     slow = record("a", health="warning", revision=6)
 
-    told = view.apply(7, [change(6, "changed", slow), change(7, "up", record("b", revision=7))])
+    changes = view.apply(7, [change(6, "changed", slow), change(7, "up", record("b", revision=7))])
 
-    assert kinds(told) == [("changed", "a"), ("up", "b")]
+    assert kinds(changes) == [("changed", "a"), ("up", "b")]
     assert view.records["orders", "a"] is slow
 
 
@@ -46,21 +46,21 @@ def test_what_was_told_before_is_not_told_again() -> None:
 def test_several_changes_of_one_revision_are_all_told() -> None:
     view = seen()
 
-    told = view.apply(6, [change(6, "up", record(name, revision=6)) for name in "abc"])
+    changes = view.apply(6, [change(6, "up", record(name, revision=6)) for name in "abc"])
 
-    assert kinds(told) == [("up", "a"), ("up", "b"), ("up", "c")]
+    assert kinds(changes) == [("up", "a"), ("up", "b"), ("up", "c")]
 
 
 def test_a_snapshot_after_a_gap_is_told_as_its_difference_with_what_went_last() -> None:
     view = seen(record("a"), record("b"), record("c"))
 
-    told = view.replace(
+    changes = view.replace(
         "c1", 9, [record("a"), record("b", port=81, revision=8), record("d", revision=7)]
     )
 
-    assert kinds(told) == [("up", "d"), ("changed", "b"), ("down", "c")]
-    assert [one.revision for one in told] == [7, 8, 9]
-    assert told[-1].record.why == "no longer registered"
+    assert kinds(changes) == [("up", "d"), ("changed", "b"), ("down", "c")]
+    assert [one.revision for one in changes] == [7, 8, 9]
+    assert changes[-1].record.why == "no longer registered"
 
 
 def test_a_snapshot_of_what_is_known_tells_nothing() -> None:
@@ -72,11 +72,11 @@ def test_a_snapshot_of_what_is_known_tells_nothing() -> None:
 def test_a_node_that_lags_behind_does_not_turn_back_time() -> None:
     view = seen(record("a"), record("b"), revision=9)
 
-    told = view.replace("c1", 4, [record("a")])
-    told += view.apply(6, [change(6, "up", record("b"))])
-    told += view.apply(10, [change(10, "down", record("a"))])
+    changes = view.replace("c1", 4, [record("a")])
+    changes += view.apply(6, [change(6, "up", record("b"))])
+    changes += view.apply(10, [change(10, "down", record("a"))])
 
-    assert kinds(told) == [("down", "a")]
+    assert kinds(changes) == [("down", "a")]
     assert (set(view.records), view.revision) == ({("orders", "b")}, 10)
 
 
@@ -90,9 +90,9 @@ def test_it_resumes_in_the_same_cluster_and_nowhere_else() -> None:
 def test_a_registry_that_lost_its_data_takes_nobody_down_at_once() -> None:
     view = seen(record("a"), record("b"), revision=100, cluster="c1")
 
-    told = view.replace("c2", 1, [])
+    changes = view.replace("c2", 1, [])
 
-    assert told == []
+    assert changes == []
     assert set(view.records) == {("orders", "a"), ("orders", "b")}
 
 
@@ -100,10 +100,10 @@ def test_who_returns_to_a_registry_that_lost_its_data_was_never_gone() -> None:
     view = seen(record("a"), record("b"), revision=100, cluster="c1")
     view.replace("c2", 1, [record("a", revision=1)])
 
-    told = view.apply(2, [change(2, "up", record("b", revision=2))])
-    told += view.lapse()
+    changes = view.apply(2, [change(2, "up", record("b", revision=2))])
+    changes += view.lapse()
 
-    assert told == []
+    assert changes == []
     assert view.records["orders", "b"].revision == 2
 
 
@@ -119,19 +119,19 @@ def test_who_returns_changed_is_told_as_changed() -> None:
     view = seen(record("a"), revision=100, cluster="c1")
     view.replace("c2", 1, [])
 
-    told = view.apply(2, [change(2, "up", record("a", port=99, revision=2))])
+    changes = view.apply(2, [change(2, "up", record("a", port=99, revision=2))])
 
-    assert kinds(told) == [("changed", "a")]
+    assert kinds(changes) == [("changed", "a")]
 
 
 def test_who_leaves_a_registry_that_lost_its_data_is_told_once() -> None:
     view = seen(record("a"), revision=100, cluster="c1")
     view.replace("c2", 1, [])
 
-    told = view.apply(3, [change(2, "up", record("a")), change(3, "down", record("a"))])
-    told += view.lapse()
+    changes = view.apply(3, [change(2, "up", record("a")), change(3, "down", record("a"))])
+    changes += view.lapse()
 
-    assert kinds(told) == [("down", "a")]
+    assert kinds(changes) == [("down", "a")]
 
 
 def test_what_is_on_disk_is_taken_only_while_nothing_is_known() -> None:
@@ -148,9 +148,9 @@ def test_the_registry_corrects_what_was_on_disk() -> None:
     view = View()
     view.load("c1", [record("a"), record("b")], "disk")
 
-    told = view.replace("c1", 3, [record("b", revision=1), record("c", revision=3)])
+    changes = view.replace("c1", 3, [record("b", revision=1), record("c", revision=3)])
 
-    assert kinds(told) == [("up", "c"), ("down", "a")]
+    assert kinds(changes) == [("up", "c"), ("down", "a")]
     assert view.source == "follower"
 
 
@@ -199,15 +199,15 @@ def test_whatever_the_connections_do_the_user_hears_a_true_story_once(data: st.D
     registry = Registry("c1")
     view = View()
     users: dict[str, Record] = {}
-    last_heard = 0
+    last_revision = 0
 
-    def hear(told: list[Change]) -> None:
-        nonlocal last_heard
-        for one in told:
+    def receive(changes: list[Change]) -> None:
+        nonlocal last_revision
+        for one in changes:
             name = one.record.instance.id
             assert (one.kind == "up") == (name not in users)
-            assert last_heard <= one.revision
-            last_heard = one.revision
+            assert last_revision <= one.revision
+            last_revision = one.revision
             if one.kind == "down":
                 del users[name]
             else:
@@ -220,27 +220,27 @@ def test_whatever_the_connections_do_the_user_hears_a_true_story_once(data: st.D
         at = data.draw(st.integers(0, registry.revision))  # a node that may lag behind
         match data.draw(st.sampled_from(["snapshot", "resume", "restart", "bookmark", "lost"])):
             case "snapshot":
-                hear(view.replace(registry.cluster, at, list(registry.states[at].values())))
+                receive(view.replace(registry.cluster, at, list(registry.states[at].values())))
             case "resume":
                 since = view.resume_at(registry.cluster)
                 if since == 0 or since > at:
-                    hear(view.replace(registry.cluster, at, list(registry.states[at].values())))
+                    receive(view.replace(registry.cluster, at, list(registry.states[at].values())))
                 else:
                     overlap = max(0, since - data.draw(st.integers(0, 2)))
-                    hear(view.apply(at, registry.log[overlap:at]))
+                    receive(view.apply(at, registry.log[overlap:at]))
             case "restart":
                 registry = Registry(f"c{data.draw(st.integers(2, 9))}x{registry.cluster}")
-                last_heard = 0
-                hear(view.replace(registry.cluster, 0, []))
-                last_heard = 0
+                last_revision = 0
+                receive(view.replace(registry.cluster, 0, []))
+                last_revision = 0
             case "bookmark" if view.cluster == registry.cluster and view.revision == at:
                 view.confirm(at)
             case _:
                 view.lost()
 
     end = registry.revision
-    hear(view.replace(registry.cluster, end, list(registry.states[end].values())))
-    hear(view.lapse())
+    receive(view.replace(registry.cluster, end, list(registry.states[end].values())))
+    receive(view.lapse())
 
     assert {name: one.instance for name, one in users.items()} == {
         name: one.instance for name, one in registry.states[end].items()

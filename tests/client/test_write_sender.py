@@ -157,9 +157,9 @@ async def test_a_write_that_nobody_waits_for_is_not_said_again() -> None:
 
         await registry.deregister("orders", "wanted")
 
-        said = [wire.decode_write((await here.expect(wire.WRITE))[1]) for _ in range(2)]
-        assert said == [[Deregister("orders", "given-up")], [Deregister("orders", "wanted")]]
-        assert here.heard.empty()
+        sent = [wire.decode_write((await here.expect(wire.WRITE))[1]) for _ in range(2)]
+        assert sent == [[Deregister("orders", "given-up")], [Deregister("orders", "wanted")]]
+        assert here.received.empty()
 
 
 async def test_no_more_writes_are_under_way_than_the_registry_remembers() -> None:
@@ -174,7 +174,7 @@ async def test_no_more_writes_are_under_way_than_the_registry_remembers() -> Non
         connection = registry._channel.connection
         assert connection is not None
         await connection.fence()
-        assert here.heard.empty()
+        assert here.received.empty()
 
         here.responders[wire.WRITE] = registers_all
         for frame_id in ids:
@@ -220,7 +220,7 @@ async def test_a_write_is_not_forgotten_between_the_end_of_its_time_and_the_verd
 
             def refused_ones_are_due(loop=loop, writing=writing) -> None:
                 # In the turn in which the time is up, before the one who waited runs again.
-                loop.call_soon(writing._say_refused)
+                loop.call_soon(writing._resend_refused)
 
             loop.call_at(at, refused_ones_are_due)
             with pytest.raises(TimedOut, match="may still be carried out"):

@@ -31,13 +31,13 @@ class Scripted:
 
     def __init__(self) -> None:
         self.steps: deque[Step] = deque()
-        self.told: list[Index] = []
+        self.notifications: list[Index] = []
 
     def ready(self) -> Step | None:
         return self.steps.popleft() if self.steps else None
 
     def applied(self, now: Ns, index: Index) -> None:
-        self.told.append(index)
+        self.notifications.append(index)
 
 
 class World:
@@ -123,7 +123,7 @@ def step(
     reads: tuple[tuple[Token, Index], ...] = (),
     done: tuple[Done, ...] = (),
     write: Write | None = None,
-    says: bool = False,
+    sends: bool = False,
 ) -> Step:
     return Step(
         entries=tuple(encode(index, BALLOT, KIND_BATCH, payload, 0) for index in indexes),
@@ -131,16 +131,16 @@ def step(
         reads=reads,
         done=done,
         write=write,
-        send=((2, EpochRequest(1, 0)),) if says else (),
+        send=((2, EpochRequest(1, 0)),) if sends else (),
     )
 
 
 def test_others_are_told_before_this_node_writes() -> None:
-    assert World().run(step(says=True, write=Write(1))) == ["send", "write 1"]
+    assert World().run(step(sends=True, write=Write(1))) == ["send", "write 1"]
 
 
 def test_a_client_is_answered_before_others_hear_that_its_write_is_committed() -> None:
-    mine = step(1, done=(Done(7, "committed", 1),), says=True)
+    mine = step(1, done=(Done(7, "committed", 1),), sends=True)
     assert World().run(mine) == ["apply 1 for 7", "send"]
 
 
@@ -148,13 +148,13 @@ def test_while_a_state_is_loaded_entries_and_answers_wait_and_nothing_else_does(
     world = World()
     assert world.run(
         step(restore=5, write=Write(1)),
-        step(6, done=(Done(3, "refused"),), write=Write(2), says=True),
+        step(6, done=(Done(3, "refused"),), write=Write(2), sends=True),
         step(7, reads=((-1, 7),)),
     ) == ["write 1", "load 5", "send", "write 2"]
-    assert world.member.told == []
+    assert world.member.notifications == []
 
     assert world.loaded(5) == ["refused 3", "apply 6 for 0", "apply 7 for 0", "read -1"]
-    assert world.member.told == [5, 6, 7]
+    assert world.member.notifications == [5, 6, 7]
 
 
 def test_what_an_answer_leads_to_does_not_overtake_what_waits() -> None:
@@ -187,11 +187,11 @@ def test_after_an_entry_that_cannot_be_applied_nothing_is_done() -> None:
         "apply 1 for 0",
         "broken",
     ]
-    assert (world.driver.applied, world.member.told) == (1, [1])
+    assert (world.driver.applied, world.member.notifications) == (1, [1])
 
 
 def test_what_says_nothing_is_counted_and_not_applied() -> None:
     world = World()
     noop = Step(entries=(encode(1, BALLOT, KIND_NOOP, b"", 0),))
     assert world.run(noop, step(2)) == ["apply 2 for 0"]
-    assert world.member.told == [1, 2]
+    assert world.member.notifications == [1, 2]

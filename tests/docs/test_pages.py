@@ -77,10 +77,10 @@ def test_every_threat_names_a_test_that_exists() -> None:
 
 
 def test_nobody_is_told_to_install_what_no_index_has() -> None:
-    told = re.compile(r"pip install '?waypost\b")
+    reported = re.compile(r"pip install '?waypost\b")
     sources = [*(ROOT / "src").rglob("*.py"), *(ROOT / page for page in (*PAGES, "README.md"))]
 
-    assert [str(path) for path in sources if told.search(path.read_text())] == []
+    assert [str(path) for path in sources if reported.search(path.read_text())] == []
 
 
 @pytest.fixture

@@ -102,7 +102,7 @@ def default_of(field: inspect.Field) -> str:
 
 @pytest.mark.parametrize("name", sorted(set(STRUCTS) - {each.__name__ for each in INNER}))
 def test_every_structure_is_told_field_by_field(name: str) -> None:
-    told = rows(section(name))
+    documented = rows(section(name))
     info = inspect.type_info(STRUCTS[name])
     assert isinstance(info, inspect.StructType)
 
@@ -111,21 +111,21 @@ def test_every_structure_is_told_field_by_field(name: str) -> None:
         if info.tag is not None:
             expected.insert(0, ["", str(info.tag), ""])
         expected = [[str(place), *cells] for place, cells in enumerate(expected)]
-        assert [cells[:4] for cells in told] == expected
+        assert [cells[:4] for cells in documented] == expected
     else:
-        assert [cells[:3] for cells in told] == expected
+        assert [cells[:3] for cells in documented] == expected
 
 
 def test_every_kind_is_told_with_its_number_and_its_answer() -> None:
-    told = {cells[1]: (int(cells[0]), cells[3]) for cells in rows(section("Kinds"))}
+    documented = {cells[1]: (int(cells[0]), cells[3]) for cells in rows(section("Kinds"))}
 
-    assert {name: number for name, (number, _) in told.items()} == KINDS
+    assert {name: number for name, (number, _) in documented.items()} == KINDS
     names = {number: name for name, number in KINDS.items()}
     for request, responses in RESPONSES.items():
-        listed = set(re.findall(r"[A-Z]+", told[names[request]][1]))
+        listed = set(re.findall(r"[A-Z]+", documented[names[request]][1]))
         assert listed == {names[response] for response in responses}
     for request in WITHOUT_RESPONSE:
-        assert told[names[request]][1] == ""
+        assert documented[names[request]][1] == ""
 
 
 def test_every_body_that_a_kind_names_has_a_section() -> None:
@@ -135,26 +135,26 @@ def test_every_body_that_a_kind_names_has_a_section() -> None:
 
 
 def test_every_error_that_travels_is_told_and_whether_to_ask_again() -> None:
-    told = {cells[0]: cells[1] == "yes" for cells in rows(section("Codes"))}
+    documented = {cells[0]: cells[1] == "yes" for cells in rows(section("Codes"))}
 
-    assert told == {code: error.retryable for code, error in errors.ERRORS_BY_CODE.items()}
+    assert documented == {code: error.retryable for code, error in errors.ERRORS_BY_CODE.items()}
 
 
 def test_every_limit_is_what_the_code_has() -> None:
-    told = {cells[0]: int(cells[1]) for cells in rows(section("Limits"))}
+    documented = {cells[0]: int(cells[1]) for cells in rows(section("Limits"))}
     known: dict[str, Any] = {}
     for module in (health_checks, connection, handler, model, deduplication, wire):
         known |= vars(module)
 
-    assert told == {name: known[name] for name in told}
+    assert documented == {name: known[name] for name in documented}
     named = set(re.findall(r"`([A-Z_]{4,})`", PAGE))
-    assert named <= set(told), "every limit that the page names is in its table"
+    assert named <= set(documented), "every limit that the page names is in its table"
     ours = {
         name
         for name in {*vars(wire), *vars(model), *vars(health_checks)}
         if name.endswith(("_MAX", "_MIN"))
     }
-    assert ours <= set(told), "every limit of the code is in the table"
+    assert ours <= set(documented), "every limit of the code is in the table"
 
 
 def test_a_frame_is_laid_out_as_the_page_says() -> None:
@@ -183,8 +183,8 @@ async def example() -> str:
         def note(arrow: str, kind: int, frame_id: int, body: bytes) -> None:
             name = next(name for name, number in KINDS.items() if number == kind)
             value = json.dumps(msgspec.msgpack.decode(body), ensure_ascii=False) if body else ""
-            told = f"{arrow} {name} {frame_id} {value}"
-            written.extend(textwrap.wrap(told, 96, subsequent_indent="  "))
+            documented = f"{arrow} {name} {frame_id} {value}"
+            written.extend(textwrap.wrap(documented, 96, subsequent_indent="  "))
             frame = encode_frame(kind, frame_id, body).hex()
             head = f"{frame[:8]} {frame[8:10]} {frame[10:18]}"
             for at in range(18, max(len(frame), 19), 64):

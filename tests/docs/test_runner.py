@@ -44,7 +44,7 @@ def test_it(waypost_registry):
 
 
 @pytest.mark.parametrize(
-    ("block", "told"),
+    ("block", "reported"),
     [
         ("```console\n$ true\n$ false\n```\n", "page.md:3 ended with 1"),
         ("```python\n1 / 0\n```\n", "ZeroDivisionError"),
@@ -54,7 +54,7 @@ def test_it(waypost_registry):
     ],
 )
 def test_a_block_that_does_not_work_fails_with_page_and_line(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block: str, told: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, block: str, reported: str
 ) -> None:
     name = page(tmp_path, monkeypatch, f"# A page\n\n{block}")
 
@@ -62,4 +62,4 @@ def test_a_block_that_does_not_work_fails_with_page_and_line(
         runner.run_page(name, tmp_path)
 
     assert "page.md:3" in str(failed.value)
-    assert told in str(failed.value)
+    assert reported in str(failed.value)

@@ -44,11 +44,11 @@ def attempt(mutant: Mutant, until: float) -> tuple[Mutant, str, str, float] | No
         return None
     for killer in mutant.killers or _DEFAULT:
         try:
-            said = run(mutant.name, killer)
+            output = run(mutant.name, killer)
         except LookupError as error:
             return mutant, "", str(error), time.monotonic() - began
-        if said:
-            return mutant, killer, said, time.monotonic() - began
+        if output:
+            return mutant, killer, output, time.monotonic() - began
     return mutant, "", "", time.monotonic() - began
 
 
@@ -70,12 +70,14 @@ def main() -> int:
         for attempted in pool.map(partial(attempt, until=until), chosen):
             if attempted is None:
                 continue
-            mutant, killer, said, seconds = attempted
+            mutant, killer, output, seconds = attempted
             fate = f"killed by {killer}" if killer else "SURVIVES"
             tried += 1
             survivors += not killer
             killers |= {killer} - {""}
-            print(f"{fate:20} {seconds:6.1f} s  {mutant.row:>4}  {mutant.name}: {said}", flush=True)
+            print(
+                f"{fate:20} {seconds:6.1f} s  {mutant.row:>4}  {mutant.name}: {output}", flush=True
+            )
         if args.seconds is None and not _all_pass_unchanged(sorted(killers), pool):
             survivors = tried
     print(f"{tried - survivors} of {tried} killed")
@@ -85,9 +87,9 @@ def main() -> int:
 def _all_pass_unchanged(killers: list[str], pool: ThreadPoolExecutor) -> bool:
     """Whether the killers find nothing in the code as it is; otherwise they prove nothing."""
     passed = True
-    for killer, said in zip(killers, pool.map(partial(run, "none"), killers), strict=True):
-        if said:
-            print(f"{killer} finds something in the code as it is, so it proves nothing: {said}")
+    for killer, output in zip(killers, pool.map(partial(run, "none"), killers), strict=True):
+        if output:
+            print(f"{killer} finds something in the code as it is, so it proves nothing: {output}")
             passed = False
     return passed
 

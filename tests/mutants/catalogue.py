@@ -226,14 +226,14 @@ MUTANTS: tuple[Mutant, ...] = (
         "24",
         "voters-are-not-loyal",
         _C + "roles",
-        "and state.now - follower.heard < state.election_timeout.limit",
-        "and state.now - follower.heard < 0",
+        "and state.now - follower.last_contact < state.election_timeout.limit",
+        "and state.now - follower.last_contact < 0",
     ),
     Mutant(
         "25",
         "a-leader-without-a-majority-stays",
         _C + "leader",
-        "if now - self.heard > state.election_timeout.limit * 3 // 2:  # CheckQuorum",
+        "if now - self.last_contact > state.election_timeout.limit * 3 // 2:  # CheckQuorum",
         "if now < 0:  # CheckQuorum",
     ),
     Mutant(

@@ -22,10 +22,10 @@ def scripts() -> str:
                 played = play(text, engine)
             except Exception as error:
                 return f"{path.stem}: {type(error).__name__}: {error}"
-            for (_, said), (_, command, expected) in zip(
+            for (_, output), (_, command, expected) in zip(
                 played, parts_of(text, engine), strict=True
             ):
-                if said != expected:
+                if output != expected:
                     return f"{path.stem}: after {command.splitlines()[-1]!r}"
     return ""
 

@@ -23,9 +23,9 @@ def test_no_two_mutants_have_one_name() -> None:
 
 
 def test_a_named_test_runs_the_changed_code() -> None:
-    said = run("a-match-goes-back", "tests/consensus/core/test_progress.py")
+    output = run("a-match-goes-back", "tests/consensus/core/test_progress.py")
 
-    assert said == "tests: tests/consensus/core/test_progress.py"
+    assert output == "tests: tests/consensus/core/test_progress.py"
 
 
 def test_a_killer_that_never_imports_what_was_changed_proves_nothing() -> None:

@@ -82,9 +82,9 @@ def test_a_run_on_two_processes_is_the_run_on_one(seed: int) -> None:
 
 def test_a_story_tells_what_happened() -> None:
     plan = draw_plan(4, "raft")
-    told = story(plan, run_plan(plan, details=True))
-    assert "the faults stop" in told
-    assert "starts as node" in told
+    output = story(plan, run_plan(plan, details=True))
+    assert "the faults stop" in output
+    assert "starts as node" in output
 
 
 def test_a_node_that_crashed_with_open_writes_does_not_stay_in_memory() -> None:

@@ -298,10 +298,10 @@ def test_what_does_not_come_is_told_with_what_is_there(
         provide(provider, 1).set_health("critical", "no database")
 
         waypost_registry.wait_for("orders", 0)
-        with pytest.raises(AssertionError) as told:
+        with pytest.raises(AssertionError) as raised:
             waypost_registry.wait_for("orders", 2, timeout=0.05)
 
-    assert str(told.value) == (
+    assert str(raised.value) == (
         "orders does not have 2 usable instances after 0.05 s, but 0; registered are: "
         "orders/o-1 (critical: no database)"
     )

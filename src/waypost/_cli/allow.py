@@ -15,7 +15,7 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.client_calls import run
 from waypost._cli.options import duration, is_given, json_option, server_option
-from waypost._cli.terminal import say
+from waypost._cli.terminal import echo
 from waypost._client.admin import request_access
 from waypost._protocol.connection_string import connection_text, parse_connection_string
 from waypost._protocol.credentials import SECRET_BYTES
@@ -228,14 +228,14 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> int:
 async def _secure(server: str, request: AccessRequest) -> int:
     state = await request_access(server, request)
     if output.is_for_people():
-        say(f"The registry is {_MODES[state.mode]}.")
+        echo(f"The registry is {_MODES[state.mode]}.")
         if state.sent_to:
-            say(
+            echo(
                 f"Its secret went to {', '.join(state.sent_to)} in clear: whoever has read that "
                 "traffic is an admin now."
             )
         elif request.operation == "secure":
-            say("Its secret did not cross the network.")
+            echo("Its secret did not cross the network.")
     else:
         output.print_json(
             {
@@ -272,12 +272,12 @@ def _print_token(name: str, token: str, server: str, state: AccessState) -> None
     if output.is_json_chosen():
         output.print_json({"name": name, "waypost": text})
     else:
-        say(f"WAYPOST={text}")
+        echo(f"WAYPOST={text}")
 
 
 def _report(words: str, event: str, name: str, **details: object) -> None:
     if output.is_for_people():
-        say(words)
+        echo(words)
     else:
         output.print_json({"event": event, "name": name, **details})
 

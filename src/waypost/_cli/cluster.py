@@ -14,7 +14,7 @@ from waypost._cli.allow import line_of
 from waypost._cli.client_calls import run
 from waypost._cli.options import Word, is_given, json_option, server_option
 from waypost._cli.recover import recover
-from waypost._cli.terminal import say, warn
+from waypost._cli.terminal import echo, warn
 from waypost._client.admin import request_access, request_cluster
 from waypost._protocol.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
@@ -81,12 +81,12 @@ def invite(name: str, server: str) -> int | None:
         if output.is_json_chosen():
             output.print_json({"invite": line})
         elif output.is_for_people():
-            say(
+            echo(
                 f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost "
                 f"--host ITS_ADDRESS --join '{line}'"
             )
         else:
-            say(line)
+            echo(line)
 
     return run(send_request(), "make an invite", server)
 
@@ -138,9 +138,9 @@ def rotate(
         if not output.is_for_people():
             output.print_json({"fingerprint": state.fingerprint, "sent_to": state.sent_to})
         elif finish:
-            say(f"Only lines that end in #{state.fingerprint} work now.")
+            echo(f"Only lines that end in #{state.fingerprint} work now.")
         else:
-            say(
+            echo(
                 f"The new secret is at {', '.join(['this node', *state.sent_to])}, in "
                 "keys/cluster-secret: back it up.",
                 f"Let the lines of all clients end in #{state.fingerprint}, hand out 'waypost ca' "
@@ -259,16 +259,18 @@ def _print(state: ClusterState) -> None:
 
 
 def _row(member: MemberView, last: int) -> list[Any]:
-    if member.heard_ms == 0:
-        heard = "-"
+    if member.last_contact_ms == 0:
+        last_contact = "-"
     else:
-        heard = "never" if member.heard_ms < 0 else f"{member.heard_ms / 1000:.1f} s ago"
+        last_contact = (
+            "never" if member.last_contact_ms < 0 else f"{member.last_contact_ms / 1000:.1f} s ago"
+        )
     return [
         member.name,
         member.address,
         output.styled(member.role, _STYLES[member.role]),
         "yes" if member.votes else "no",
         str(max(0, last - member.held)) if member.held else "-",
-        heard,
+        last_contact,
         f"{member.nid:08x}",
     ]

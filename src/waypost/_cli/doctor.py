@@ -47,7 +47,7 @@ FILES_POOR: Final = 65_536
 TIMEOUT_S: Final = 2.0
 SLOW_MS: Final = 50.0
 """A third of the election timeout.  A heartbeat that takes longer may come too late."""
-HEARD_MS: Final = 2_000
+CONTACT_TIMEOUT_MS: Final = 2_000
 CLOCK_POOR_S: Final = 60
 CLOCK_BAD_S: Final = 86_400
 """A certificate for HTTPS is valid from so long before it was made."""
@@ -467,17 +467,19 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
             trouble = status.trouble or f"{name} takes no writes"
             remedy = "see that a majority is up and reached, and that there is room on its disk"
             found.append(Finding(f"writes at {name}", "bad", trouble, remedy))
-    return found + _unheard([each.cluster for each in seen if each.cluster is not None])
+    return found + _check_contacts([each.cluster for each in seen if each.cluster is not None])
 
 
-def _unheard(states: Sequence[ClusterState]) -> list[Finding]:
+def _check_contacts(states: Sequence[ClusterState]) -> list[Finding]:
     """Which members have not heard each other lately."""
     found: list[Finding] = []
     for state in states:
         away = [
             member.name
             for member in state.members
-            if member.votes and member.name != state.node and not 0 <= member.heard_ms <= HEARD_MS
+            if member.votes
+            and member.name != state.node
+            and not 0 <= member.last_contact_ms <= CONTACT_TIMEOUT_MS
         ]
         if away:
             text = f"{state.node} does not hear {', '.join(away)}"

@@ -6,7 +6,7 @@ import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import duration
-from waypost._cli.terminal import say, warn
+from waypost._cli.terminal import echo, warn
 
 
 @click.command()
@@ -83,6 +83,6 @@ async def undrain(registry: "waypost.Registry", name: str, instance_id: str) -> 
 def _print(words: str, event: str, name: str, instance_id: str, **details: int) -> None:
     """Report what was done to an instance."""
     if output.is_for_people():
-        say(words)
+        echo(words)
     else:
         output.print_json({"event": event, "service": name, "id": instance_id, **details})

@@ -152,8 +152,8 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
         return code
     except click.UsageError as error:
         where = error.ctx.command_path if error.ctx else name
-        said = error.format_message().removesuffix(".")
-        warn(f"{said} (see '{where} --help')")
+        message = error.format_message().removesuffix(".")
+        warn(f"{message} (see '{where} --help')")
         return exits.USAGE
     except WaypostError as error:
         warn(str(error))
@@ -167,7 +167,7 @@ def run(command: click.Command = commands, name: str = "waypost") -> int:
 
 def _why_not(error: OSError) -> str:
     """What the system refused, and what to do about it."""
-    said = (error.strerror or str(error)).lower()
+    message = (error.strerror or str(error)).lower()
     remedy = _REMEDIES.get(error.errno or 0, "")
     where = os.fsdecode(error.filename) if isinstance(error.filename, str | bytes) else ""
-    return ": ".join(filter(None, (where, said, remedy)))
+    return ": ".join(filter(None, (where, message, remedy)))

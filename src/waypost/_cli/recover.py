@@ -8,7 +8,7 @@ import click
 
 from waypost._cli import exits, output
 from waypost._cli.options import Word, json_option
-from waypost._cli.terminal import say
+from waypost._cli.terminal import echo
 from waypost._client.extras import require_server
 
 if TYPE_CHECKING:
@@ -65,9 +65,9 @@ def recover(directories: tuple[Path, ...], engine: str | None, accept_data_loss:
         output.print_json(_as_json(recovery, agreed))
     elif agreed:
         starts = [each.name for each in recovery.survivors if each.is_taken]
-        say(f"Written.  Start {' and '.join(starts)} as before; let the others join anew.")
+        echo(f"Written.  Start {' and '.join(starts)} as before; let the others join anew.")
     else:
-        say("Nothing was changed.  --accept-data-loss writes it without a question.")
+        echo("Nothing was changed.  --accept-data-loss writes it without a question.")
     return exits.OK if agreed else exits.NOT_AS_WANTED
 
 
@@ -78,14 +78,14 @@ def _confirm(question: str) -> bool:
 
 
 def _row(survivor: "Survivor") -> list[str]:
-    told = survivor.findings.directory
-    state = told.whole or told.contents
+    identity = survivor.findings.directory
+    state = identity.whole or identity.contents
     return [
         str(survivor.path),
         survivor.name,
-        str(told.epoch.number) if told.epoch else "-",
-        f"{told.last} (ballot {told.last_ballot})",
-        str(told.commit),
+        str(identity.epoch.number) if identity.epoch else "-",
+        f"{identity.last} (ballot {identity.last_ballot})",
+        str(identity.commit),
         "unreadable" if state is None else f"{state.instances} instances, {state.digest[:12]}",
         "member" if survivor.is_taken else survivor.why,
     ]

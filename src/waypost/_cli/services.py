@@ -8,7 +8,7 @@ import msgspec
 import waypost
 from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
-from waypost._cli.terminal import say
+from waypost._cli.terminal import echo
 from waypost._protocol.connection_string import without_token
 from waypost._protocol.wire import SiteStatus
 
@@ -41,7 +41,7 @@ async def services(registry: "waypost.Registry", site: str) -> None:
             }
         )
     elif not listed.services:
-        say(f"No service is registered yet ({note}).")
+        echo(f"No service is registered yet ({note}).")
     else:
         rows = [
             (
@@ -85,7 +85,7 @@ async def checks(registry: "waypost.Registry", name: str) -> None:
             }
         )
     elif not found.checks:
-        say(
+        echo(
             f"{name!r} has no health checks: 'waypost register --check' asks for them "
             "('waypost services' lists what there is)."
         )

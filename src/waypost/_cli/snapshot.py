@@ -15,7 +15,7 @@ import msgspec
 from waypost._cli import exits, output
 from waypost._cli.client_calls import report_failure
 from waypost._cli.options import is_given, json_option, server_option
-from waypost._cli.terminal import say
+from waypost._cli.terminal import echo
 from waypost._client.admin import read_backup
 from waypost.errors import CorruptData, Unavailable, WaypostError
 
@@ -87,7 +87,7 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
         with contextlib.suppress(OSError):
             part.unlink(missing_ok=True)
     if output.is_for_people():
-        say(f"{file}: {output.size_text(found.bytes)}, {_contents_text(contents)}")
+        echo(f"{file}: {output.size_text(found.bytes)}, {_contents_text(contents)}")
     else:
         output.print_json({"file": str(file), "bytes": found.bytes, "contents": contents})
     return exits.OK
@@ -220,13 +220,13 @@ def restore(
         output.print_json(restored)
         return exits.OK
     named = "" if name == "local" else f" --name {name}"
-    say(
+    echo(
         f"{data_dir}: {_contents_text(restored.contents)}",
         f"a new cluster {restored.cluster}, from a snapshot of {restored.from_cluster}",
         f"start it:  waypost serve --data-dir {data_dir}{named}",
     )
     if restored.identities:
-        say(f"tokens work again, even if revoked since: {', '.join(restored.identities)}")
+        echo(f"tokens work again, even if revoked since: {', '.join(restored.identities)}")
     return exits.OK
 
 

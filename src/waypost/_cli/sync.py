@@ -13,7 +13,7 @@ import click
 from waypost._cli import exits
 from waypost._cli.options import Word, duration, json_option
 from waypost._cli.output import is_for_people, print_json, print_table
-from waypost._cli.terminal import say
+from waypost._cli.terminal import echo
 
 if TYPE_CHECKING:
     from waypost._server.sync.backend import Side
@@ -113,13 +113,15 @@ async def run_until_stopped(work: "Sync") -> None:
     """Run a sync until a signal comes.  A program that reads the output gets its events as JSON."""
     import asyncio
 
-    def tell(event: dict[str, object]) -> None:
+    def report(event: dict[str, object]) -> None:
         with suppress(OSError):  # a sync does not wait for its reader
             if not is_for_people() and select.select([], [sys.stdout], [], 0)[1]:
                 print_json(event)
 
-    work.on_ready = lambda source, to: tell({"event": "ready", "from": source.name, "to": to.name})
-    work.on_warnings = lambda warnings: tell({"event": "warnings", "warnings": warnings})
+    work.on_ready = lambda source, to: report(
+        {"event": "ready", "from": source.name, "to": to.name}
+    )
+    work.on_warnings = lambda warnings: report({"event": "warnings", "warnings": warnings})
     running = asyncio.create_task(work.run())
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, running.cancel)
@@ -158,7 +160,7 @@ def _print_steps(steps: "list[tuple[Side, SyncStep]]", if_none: str) -> None:
     if not is_for_people():
         print_json({"differences": rows})
     elif not rows:
-        say(if_none)
+        echo(if_none)
     else:
         shown = ("in", "action", "service", "address", "why")
         counts = Counter(row["action"] for row in rows)

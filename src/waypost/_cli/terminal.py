@@ -30,7 +30,7 @@ def visible_json(text: str) -> str:
     return _OBEYED.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
-def say(*lines: str) -> None:
+def echo(*lines: str) -> None:
     """Print lines on standard output."""
     for line in lines:
         click.echo(visible(line))

@@ -23,7 +23,7 @@ import click
 
 from waypost._cli import exits, output
 from waypost._cli.options import server_option
-from waypost._cli.terminal import say
+from waypost._cli.terminal import echo
 from waypost._client.admin import read_certificate, read_status
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.ip import is_loopback
@@ -48,7 +48,7 @@ def ui(port: int, server: str) -> int:
     """Show the registry's page with your token, until Ctrl-C.  The link works once."""
     with PageServer(port, RegistryHttp(server)) as page:
         if output.is_for_people():
-            say(f"The page is at {page.link}", "Ctrl-C closes it.")
+            echo(f"The page is at {page.link}", "Ctrl-C closes it.")
             threading.Thread(target=webbrowser.open, args=[page.link], daemon=True).start()
         else:
             output.print_json({"event": "ready", "url": page.link})

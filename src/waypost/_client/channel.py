@@ -138,7 +138,7 @@ class Channel:
         """
         whys: list[str] = []
         others = self._failover.others
-        others.sort(key=lambda address: str(address) != than.told_to_go_to)
+        others.sort(key=lambda address: str(address) != than.redirect_address)
         for address in others:
             if address == than.address:
                 continue
@@ -177,7 +177,7 @@ class Channel:
             self._spreading.cancel()
         self._task.cancel()
         await asyncio.wait([self._task])
-        self._tell_waiters()
+        self._notify_waiters()
         if (connection := self._connection) is not None:
             self._connection = None
             connection.close()
@@ -195,7 +195,7 @@ class Channel:
                 self._failover.failed(attempt.address, str(error))
                 self._refusal = error if isinstance(error, Unauthenticated) else None
                 log.debug("%s: %s", attempt.address, error)
-                self._tell_waiters()
+                self._notify_waiters()
             else:
                 await self._stay(connection)
 
@@ -211,7 +211,7 @@ class Channel:
             self._leave = self._loop.create_future()
             successor = await self._successor(connection)
             if successor is None:
-                if self.has_choice and connection.is_told_to_go:
+                if self.has_choice and connection.is_going_away:
                     wait_s = STILL_HERE_S * (0.5 + self._draw())
                     self._loop.call_later(wait_s, self._still_here, connection)
             else:
@@ -224,7 +224,7 @@ class Channel:
         self._failover.lost(connection.address, why, lived_ms)
         log.warning("lost the registry at %s: %s", connection.address, why)
         self._listener.disconnected()
-        self._tell_waiters()
+        self._notify_waiters()
 
     async def _successor(self, connection: Connection) -> Connection | None:
         if not self.has_choice:
@@ -277,7 +277,7 @@ class Channel:
         self._refusal = None
         log.info("connected to the registry at %s", connection.address)
         self._listener.connected(connection)
-        self._tell_waiters()
+        self._notify_waiters()
 
     def _warn_of_end(self, left_ms: int) -> None:
         """Log in good time that the token ends, unless it never does."""
@@ -307,7 +307,7 @@ class Channel:
         if self._draw() * len(self._failover.others) >= 1:
             self.leave()
 
-    def _tell_waiters(self) -> None:
+    def _notify_waiters(self) -> None:
         self._changed.set()
         self._changed.clear()
 

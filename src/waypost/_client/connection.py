@@ -48,7 +48,7 @@ TIMEOUT_STEPS: Final = 4
 _AGENT: Final = f"waypost-python/{__version__}"
 _EVENTS: Final = frozenset((wire.SNAPSHOT, wire.CHANGES, wire.BOOKMARK, wire.WEIGHTS, wire.WHICH))
 
-Told = Callable[[int, int, bytes], None]
+FrameHandler = Callable[[int, int, bytes], None]
 """Takes an event of a watch: its kind, the watch's id, and its body."""
 
 
@@ -85,19 +85,19 @@ class Connection(asyncio.Protocol):
         loop = asyncio.get_running_loop()
         self.address = address
         self.welcome: wire.Welcome
-        self.on_event: Told = _ignore
+        self.on_event: FrameHandler = _ignore
         self.on_written: OnWritten = _nobodys
         self.on_going: Callable[[], None] = _nothing
         self.on_silent: Callable[[], None] = _nothing
-        self.is_told_to_go = False
-        self.told_to_go_to = ""
+        self.is_going_away = False
+        self.redirect_address = ""
         """The address of a node with fewer clients, if the node named one."""
         self.on_moved: Callable[[], None] = _nothing
         self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
         self.next_id = origin.next_id
         self.closed: asyncio.Future[str] = loop.create_future()
         """Done when the connection has ended; its result says why."""
-        self.opened_at = self.heard_at = self._said_at = loop.time()
+        self.opened_at = self.last_contact_at = self._last_sent_at = loop.time()
         """On the event loop's clock, in seconds."""
         self._missed_s = 0.0
         """For how long this process itself stood still since it last heard the node."""
@@ -139,16 +139,16 @@ class Connection(asyncio.Protocol):
         request_id = self.next_id()
         self._pending[request_id] = future
         future.add_done_callback(lambda _: self._pending.pop(request_id, None))
-        self.say(kind, request_id, body)
+        self.send_frame(kind, request_id, body)
         return future
 
-    def say_write(self, write_id: int, body: bytes) -> None:
+    def send_write(self, write_id: int, body: bytes) -> None:
         """Send a write; ``on_written`` gets the answer, if it comes over this connection."""
         if self.is_open:
             self._written.add(write_id)
-            self.say(wire.WRITE, write_id, body)
+            self.send_frame(wire.WRITE, write_id, body)
 
-    def say(self, kind: int, frame_id: int, body: bytes = b"") -> None:
+    def send_frame(self, kind: int, frame_id: int, body: bytes = b"") -> None:
         """Send a frame that needs no answer; does nothing when the connection has ended."""
         if self.is_open:
             self._outbox.append(encode_frame(kind, frame_id, body))
@@ -168,7 +168,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def _silent_s(self) -> float:
-        return self._loop.time() - self.heard_at - self._missed_s
+        return self._loop.time() - self.last_contact_at - self._missed_s
 
     def was_only_slow(self) -> None:
         """Allow twice the silence from now on: the node has answered after all."""
@@ -221,7 +221,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Process every complete frame."""
-        self.heard_at = self._loop.time()
+        self.last_contact_at = self._loop.time()
         self._missed_s = 0.0
         try:
             for frame in self._reader.feed(data):
@@ -260,10 +260,10 @@ class Connection(asyncio.Protocol):
             self.on_written(self, kind, frame_id, body)
             self._close_if_retired()
         elif kind == wire.PING:
-            self.say(wire.PONG, frame_id, body)
+            self.send_frame(wire.PONG, frame_id, body)
         elif kind == wire.GOING:
-            self.is_told_to_go = True
-            self.told_to_go_to = wire.decode_text(body) if body else ""
+            self.is_going_away = True
+            self.redirect_address = wire.decode_text(body) if body else ""
             self.on_going()
         elif kind == wire.MOVED:
             self.on_moved()
@@ -302,7 +302,7 @@ class Connection(asyncio.Protocol):
     def _flush(self) -> None:
         self._is_flush_due = False
         if self._outbox and self._transport is not None:
-            self._said_at = self._loop.time()
+            self._last_sent_at = self._loop.time()
             self._transport.write(b"".join(self._outbox))
         self._outbox.clear()
 
@@ -323,8 +323,8 @@ class Connection(asyncio.Protocol):
             return
         if self.is_silent:
             self.on_silent()
-        if silent_s >= ping_s or now - self._said_at >= ping_s:
-            self.say(wire.PING, 0)
+        if silent_s >= ping_s or now - self._last_sent_at >= ping_s:
+            self.send_frame(wire.PING, 0)
         self._look_at = now + ping_s / 2
         self._watchman = self._loop.call_at(self._look_at, self._look)
 

@@ -34,7 +34,7 @@ from waypost.model import AS_OF_KEY, Change, Record, Revision, ServiceName, Sour
 log = logging.getLogger("waypost.client")
 
 PENDING_MAX: Final = 4096
-CANDIDATES_TOLD: Final = 30
+REPORTED_CANDIDATES_MAX: Final = 30
 REWATCH_S: Final = 0.5
 REST: Final = 10
 REST_FROM_S: Final = 0.001
@@ -96,9 +96,9 @@ class LiveView:
 
     def current_at_ms(self) -> int:
         """Unix time, in milliseconds, at which the view was last known to be current."""
-        heard_at_ms = self._views.heard_at_ms()
-        if self.view.source == "follower" and heard_at_ms:
-            return heard_at_ms
+        last_contact_at_ms = self._views.last_contact_at_ms()
+        if self.view.source == "follower" and last_contact_at_ms:
+            return last_contact_at_ms
         return self._as_of_ms
 
     async def ready(self, timeout_s: float) -> None:
@@ -139,7 +139,7 @@ class LiveView:
         if recalled is not None and not self.is_known:
             known, source = recalled
             self._as_of_ms = known.as_of_ms
-            self._tell(self.view.load(known.cluster, known.records, source))
+            self._notify(self.view.load(known.cluster, known.records, source))
 
     # The connection
 
@@ -156,7 +156,7 @@ class LiveView:
         watch = wire.Watch(
             self.service, since, weights=True, consumer=own_name(), holds_other_sites=is_spilled
         )
-        connection.say(wire.WATCH, self.watch_id, wire.encode(watch))
+        connection.send_frame(wire.WATCH, self.watch_id, wire.encode(watch))
 
     def take(self, cluster: str, kind: int, body: bytes) -> None:
         """Process an event of the watch."""
@@ -167,10 +167,10 @@ class LiveView:
                 if snapshot.more:
                     return
                 parts, self._parts = self._parts, []
-                told = self.view.replace(cluster, snapshot.revision, parts)
+                reported = self.view.replace(cluster, snapshot.revision, parts)
             case wire.CHANGES:
                 changes = wire.decode_changes(body)
-                told = self.view.apply(changes.revision, changes.changes)
+                reported = self.view.apply(changes.revision, changes.changes)
             case wire.WHICH:
                 self.is_choice_wanted, self._sampling_watch_id = True, self.watch_id
                 return
@@ -179,20 +179,22 @@ class LiveView:
                 return
             case wire.BOOKMARK:
                 self.view.confirm(wire.decode_number(body))
-                told = []
+                reported = []
             case _:
                 self._refused(error_of(wire.decode_fault(body)))
                 return
         if self.view.held and self._hold is None:
             self._hold = asyncio.get_running_loop().call_later(HOLD_S, self._lapse)
-        self._tell(told)
+        self._notify(reported)
 
-    def tell_choice(self, choice: Choice) -> None:
+    def report_choice(self, choice: Choice) -> None:
         """Answer the registry's question, if the connection that has asked is still there."""
         if self.watch_id == self._sampling_watch_id and self._views.connection is not None:
-            some = sorted(choice.candidates, key=lambda each: not each.why)[:CANDIDATES_TOLD]
+            some = sorted(choice.candidates, key=lambda each: not each.why)[
+                :REPORTED_CANDIDATES_MAX
+            ]
             some = [replace(each, why=each.why[:200]) for each in some]
-            self._views.connection.say(
+            self._views.connection.send_frame(
                 wire.CHOICE, self.watch_id, wire.encode(replace(choice, candidates=tuple(some)))
             )
 
@@ -209,10 +211,10 @@ class LiveView:
             self._hold.cancel()
             self._hold = None
 
-    def note_time(self, heard_at_ms: int) -> None:
+    def note_time(self, last_contact_at_ms: int) -> None:
         """Remember when a live view was last known to be current."""
-        if self.view.source == "follower" and heard_at_ms:
-            self._as_of_ms = heard_at_ms
+        if self.view.source == "follower" and last_contact_at_ms:
+            self._as_of_ms = last_contact_at_ms
 
     def _refused(self, error: WaypostError) -> None:
         del self._views.by_id[self.watch_id]
@@ -222,16 +224,16 @@ class LiveView:
             asyncio.get_running_loop().call_later(REWATCH_S, self.begin)
             return
         self.error = error
-        self._tell_followers([])
+        self._notify_followers([])
 
     def _lapse(self) -> None:
         self._hold = None
-        self._tell(self.view.lapse())
+        self._notify(self.view.lapse())
 
     # The followers
 
-    def _tell(self, told: list[Change]) -> None:
-        if told:
+    def _notify(self, changes: list[Change]) -> None:
+        if changes:
             self._saved_at = 0.0
         if self._due is None:
             # Scheduled before any follower wakes, so that views are current when user code runs.
@@ -240,11 +242,11 @@ class LiveView:
                 self._due = loop.call_at(self._rests_until, self._settle)
             else:
                 self._due = loop.call_soon(self._settle)
-        self._tell_followers(told)
+        self._notify_followers(changes)
 
-    def _tell_followers(self, told: list[Change]) -> None:
+    def _notify_followers(self, changes: list[Change]) -> None:
         for watch in list(self.watches):
-            watch.tell(told)
+            watch.notify(changes)
         self._changed.set()
         self._changed.clear()
 
@@ -270,9 +272,9 @@ class LiveView:
         if not self.watch_id or connection is None:
             return
         if self.refreshes or self.watches:
-            connection.say(wire.SEEN, self.watch_id, wire.encode(self.view.revision))
+            connection.send_frame(wire.SEEN, self.watch_id, wire.encode(self.view.revision))
         else:
-            connection.say(wire.UNWATCH, self.watch_id)
+            connection.send_frame(wire.UNWATCH, self.watch_id)
             self._views.forget(self)
 
     def _save(self, now: float) -> None:
@@ -328,12 +330,12 @@ class LiveViews:
             for live_view in (self._by_service.get(service), self._by_service.get(""))
         )
 
-    def heard_at_ms(self) -> int:
+    def last_contact_at_ms(self) -> int:
         """Unix time, in milliseconds, at which the registry was last heard; 0 if not connected."""
         connection = self.connection  # asked in other threads too
         if connection is None:
             return 0
-        ago_s = self._loop.time() - connection.heard_at
+        ago_s = self._loop.time() - connection.last_contact_at
         return int((time.time() - ago_s) * 1000)
 
     # The channel calls these
@@ -369,9 +371,9 @@ class LiveViews:
         self._by_service.clear()
 
     def _note_time(self) -> None:
-        heard_at_ms = self.heard_at_ms()
+        last_contact_at_ms = self.last_contact_at_ms()
         for live_view in self._by_service.values():
-            live_view.note_time(heard_at_ms)
+            live_view.note_time(last_contact_at_ms)
 
     def _take(self, kind: int, watch_id: int, body: bytes) -> None:
         live_view = self.by_id.get(watch_id)
@@ -460,9 +462,9 @@ class ChangeQueue:
         view, at the time when it is asked for."""
         self.is_closed = False
         """There will be no more; set where it lives."""
-        self._told = asyncio.Event()
+        self._changed = asyncio.Event()
         live_view.watches.add(self)
-        self.tell(diff({}, live_view.view.records, live_view.view.revision))
+        self.notify(diff({}, live_view.view.records, live_view.view.revision))
 
     async def fill(self) -> None:
         """Wait for a change, and take all that can be had; nothing at all is the end."""
@@ -494,17 +496,17 @@ class ChangeQueue:
         self.is_closed = True
         self.live_view.watches.discard(self)
         self._pending.clear()
-        self._told.set()
+        self._changed.set()
 
-    def tell(self, told: list[Change]) -> None:
+    def notify(self, changes: list[Change]) -> None:
         """Take what changed, for whoever iterates."""
         if not self._is_behind:
-            if len(self._pending) + len(told) > PENDING_MAX:
+            if len(self._pending) + len(changes) > PENDING_MAX:
                 self._pending.clear()
                 self._is_behind = True
             else:
-                self._pending.extend(told)
-        self._told.set()
+                self._pending.extend(changes)
+        self._changed.set()
 
     async def _wait_for_change(self) -> None:
         view = self.live_view.view
@@ -517,8 +519,8 @@ class ChangeQueue:
                 self._is_behind = False
                 self._pending.extend(diff(self._known, view.records, view.revision))
             else:
-                self._told.clear()
-                await self._told.wait()
+                self._changed.clear()
+                await self._changed.wait()
 
     def _take_in(self) -> None:
         self.live_view.settle()  # who hears of a change finds it in the views

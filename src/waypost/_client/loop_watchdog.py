@@ -55,9 +55,9 @@ class LoopWatchdog:
     def _respond(self) -> None:
         """Run by the watched loop, once it turns."""
         with suppress(RuntimeError):  # the client is closed, and its thread gone
-            self._loop.call_soon_threadsafe(self._hear)
+            self._loop.call_soon_threadsafe(self._on_pong)
 
-    def _hear(self) -> None:
+    def _on_pong(self) -> None:
         if self._missed_pings > MISSED_PINGS_MAX:
             self._on_change(False)
         self._missed_pings = 0

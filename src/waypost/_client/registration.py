@@ -78,7 +78,7 @@ class Registration:
         """
         validate_why(why)
         self._session.desired_state.alter(self._desired, health=health, why=why)
-        await self._told()
+        await self._until_acknowledged()
 
     @on_client_loop
     async def update(
@@ -109,7 +109,7 @@ class Registration:
         # For what it raises: a wrong check is refused at once.
         checks_for(instance, self._desired.checks if checks is None else checks)
         self._session.desired_state.alter(self._desired, instance=instance, checks=all_checks)
-        await self._told()
+        await self._until_acknowledged()
 
     @on_client_loop
     async def drain(self, deadline: float = 10.0) -> wire.Drained:
@@ -152,7 +152,7 @@ class Registration:
                 error,
             )
 
-    async def _told(self) -> None:
+    async def _until_acknowledged(self) -> None:
         try:
             await self._session.settle(self._desired)
         except Unavailable as error:

@@ -115,7 +115,7 @@ class RequestSender:
                         return await self._send_to_other_node(connection, kind, request)
                     except Unavailable as error:
                         refused = error
-                        tried.append(_told(connection.address, error))
+                        tried.append(_describe_failure(connection.address, error))
                         wait_s = BACKOFF.wait_ms(len(tried) - 1, draw(), error) / 1000
                         is_too_late = loop.time() + wait_s >= deadline
                         # What a lost connection owed is asked once on each that takes its place:
@@ -148,7 +148,7 @@ def _encoded(request: Callable[[], object] | None) -> bytes:
     return b"" if request is None else wire.encode(request())
 
 
-def _told(address: Address, error: Unavailable) -> str:
+def _describe_failure(address: Address, error: Unavailable) -> str:
     return f"{address}: {error.message.removeprefix(f'{address}: ')}"
 
 

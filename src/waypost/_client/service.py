@@ -160,7 +160,7 @@ class LiveService:
             self.live_view.is_choice_wanted = False
             with suppress(Unavailable):  # the client is closed
                 self._client_loop.soon(
-                    partial(self.live_view.tell_choice, self.pool.explain(endpoint))
+                    partial(self.live_view.report_choice, self.pool.explain(endpoint))
                 )
         endpoint.in_flight += 1  # CPython 3.10 and later switch no threads within this statement
         return StartedCall(self, endpoint, self._clock_ns())

@@ -139,7 +139,7 @@ class ClientSession:
     def leave(self, desired: DesiredInstance) -> None:
         """Deregister an instance."""
         self.desired_state.leave(desired)
-        self._tell_waiters()
+        self._notify_waiters()
         self.push()
 
     async def ended(self, desired: DesiredInstance) -> WaypostError | None:
@@ -227,7 +227,7 @@ class ClientSession:
             self._attaching.cancel()
             self._attaching = None
         self._retry.cancel()
-        self._tell_waiters()
+        self._notify_waiters()
 
     def _unattached(self) -> None:
         """Attach the session again: the node does not know it on this connection."""
@@ -248,7 +248,7 @@ class ClientSession:
         """Give up an instance whose id another process has registered."""
         if (desired := self.desired_state.superseded(by)) is not None:
             _log_end(desired)
-            self._tell_waiters()
+            self._notify_waiters()
 
     async def close(self) -> None:
         """End the session; the registry removes its instances at once."""
@@ -262,7 +262,7 @@ class ClientSession:
                     await connection.request(wire.DETACH, wire.encode(self._session_id))
         for desired in self.desired_state:
             desired.state = "left"
-        self._tell_waiters()
+        self._notify_waiters()
 
     # The session
 
@@ -311,7 +311,7 @@ class ClientSession:
         desired = due.desired
         if desired.error is not None and desired.has_ended:
             _log_end(desired)
-        self._tell_waiters()
+        self._notify_waiters()
         if must_attach or self._is_careful or desired.version > desired.acknowledged:
             self.push()
 
@@ -321,7 +321,7 @@ class ClientSession:
         if isinstance(error, Invalid) and due is self._alone:
             self.desired_state.refused(due, error)
             log.error("%s cannot be registered: %s", due.desired.instance.id, error)
-            self._tell_waiters()
+            self._notify_waiters()
             self.push()
             return
         self.desired_state.failed(due)
@@ -352,7 +352,7 @@ class ClientSession:
             "again as long as it is wanted"
         )
 
-    def _tell_waiters(self) -> None:
+    def _notify_waiters(self) -> None:
         self._changed.set()
         self._changed.clear()
 

@@ -51,10 +51,10 @@ class View:
         """Begin with what was known before; nothing that is known here gives way to it."""
         if self.source is not None:
             return []
-        told = self._become(records, 0)
+        changes = self._become(records, 0)
         # The revision stays 0: what was kept may lack what no consumer would have picked.
         self.cluster, self.source = cluster, source
-        return told
+        return changes
 
     def replace(self, cluster: str, revision: Revision, records: Sequence[Record]) -> list[Change]:
         """Take a snapshot."""
@@ -67,13 +67,13 @@ class View:
             self.held = {key for key in self.records if key not in fresh}
         else:
             self.held -= fresh
-        told = self._become(records, revision)
+        changes = self._become(records, revision)
         self.cluster, self.revision, self.source = cluster, revision, "follower"
-        return told
+        return changes
 
     def apply(self, revision: Revision, changes: Iterable[Change]) -> list[Change]:
         """Take what changed up to and with ``revision``."""
-        told: list[Change] = []
+        reported: list[Change] = []
         for change in changes:
             if change.revision <= self.revision:
                 continue
@@ -84,16 +84,16 @@ class View:
             if change.kind == "down":
                 if before is not None:
                     del self.records[key]
-                    told.append(change)
+                    reported.append(change)
                 continue
             self.records[key] = change.record
             kind = "up" if before is None else "changed"
             if was_held and before is not None and _is_same(before, change.record):
                 continue
-            told.append(change if change.kind == kind else _retold(change, kind))
+            reported.append(change if change.kind == kind else _retold(change, kind))
         self.revision = max(self.revision, revision)
         self.source = "follower"
-        return told
+        return reported
 
     def confirm(self, revision: Revision) -> None:
         """Take a bookmark: nothing changed up to ``revision``."""
@@ -114,12 +114,12 @@ class View:
     def _become(self, records: Sequence[Record], revision: Revision) -> list[Change]:
         before = self.records
         after = {_key(record): record for record in records}
-        told = diff(before, after, revision, keep=self.held)
+        changes = diff(before, after, revision, keep=self.held)
         for key in before:
             if key in self.held:
                 after[key] = before[key]
         self.records = after
-        return told
+        return changes
 
 
 def diff(
@@ -133,20 +133,20 @@ def diff(
 
     What went is told last, so that whoever follows never runs out of instances halfway.
     """
-    told: list[Change] = []
+    changes: list[Change] = []
     for key, record in after.items():
         old = before.get(key)
         if old is None:
-            told.append(Change(record.revision, "up", record, record.since_ms))
+            changes.append(Change(record.revision, "up", record, record.since_ms))
         elif old is not record and not _is_same(old, record):
-            told.append(Change(record.revision, "changed", record, record.since_ms))
-    told.sort(key=_revision)
-    told += [
+            changes.append(Change(record.revision, "changed", record, record.since_ms))
+    changes.sort(key=_revision)
+    changes += [
         _down(record, revision)
         for key, record in before.items()
         if key not in after and key not in keep
     ]
-    return told
+    return changes
 
 
 def _down(record: Record, revision: Revision) -> Change:

@@ -157,7 +157,7 @@ class WriteSender:
     def __init__(self, channel: Channel) -> None:
         self.on_unattached: Callable[[], None] = _nothing
         """Called when a write names a session that is not attached to the connection."""
-        self.retry = Retry(self._say_refused, channel.leave)
+        self.retry = Retry(self._resend_refused, channel.leave)
         self._channel = channel
         self._window: WriteWindow[asyncio.Future[Written]] = WriteWindow(channel.identity.next_id)
         self._connection: Connection | None = None
@@ -219,7 +219,7 @@ class WriteSender:
         self._is_open = True
         self._window.forget(_is_pending)
         for batch in self._window.in_flight:
-            self._say(batch)
+            self._send_batch(batch)
         self._flush()
 
     def disconnected(self) -> None:
@@ -245,11 +245,11 @@ class WriteSender:
         self._is_flush_due = False
         if self._is_open:
             for batch in self._window.take():
-                self._say(batch)
+                self._send_batch(batch)
 
-    def _say(self, batch: _Batch) -> None:
+    def _send_batch(self, batch: _Batch) -> None:
         assert self._connection is not None
-        self._connection.say_write(batch.id, batch.body)
+        self._connection.send_write(batch.id, batch.body)
 
     # In
 
@@ -302,12 +302,12 @@ class WriteSender:
 
     # Again
 
-    def _say_refused(self) -> None:
+    def _resend_refused(self) -> None:
         refused, self._refused = self._refused, {}
         self._window.forget(_is_pending)
         for batch in refused.values():
             if self._window.find(batch.id) is batch:
-                self._say(batch)
+                self._send_batch(batch)
         self._flush()
 
     def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
@@ -315,15 +315,15 @@ class WriteSender:
         is_undone = batch is None or (batch.id in self._refused and not batch.is_doubtful)
         error = self.retry.error
         if error is None:
-            told = f"no answer within {timeout_s:g} s"
+            message = f"no answer within {timeout_s:g} s"
         else:
-            told = f"{error} (tried {self.retry.failures} times in {timeout_s:g} s)"
+            message = f"{error} (tried {self.retry.failures} times in {timeout_s:g} s)"
         if isinstance(error, Overloaded) and is_undone:
-            return Overloaded(told, retry_after=error.retry_after)
+            return Overloaded(message, retry_after=error.retry_after)
         if is_undone:
-            return (type(error) if isinstance(error, Unavailable) else Unavailable)(told)
+            return (type(error) if isinstance(error, Unavailable) else Unavailable)(message)
         return TimedOut(
-            f"{told}; it may still be carried out: ask for the state before saying it again"
+            f"{message}; it may still be carried out: ask for the state before saying it again"
         )
 
 

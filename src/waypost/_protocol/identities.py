@@ -112,11 +112,11 @@ def grants_text(grants: Grants) -> str:
         "use the keys": grants.keys,
         "read the keys": grants.keys_read,
     }
-    told = ["do everything"] if grants.admin else []
-    told += [
+    phrases = ["do everything"] if grants.admin else []
+    phrases += [
         f"{permission} {' '.join(names)}" for permission, names in by_permission.items() if names
     ]
-    return "; ".join(told) or "do nothing"
+    return "; ".join(phrases) or "do nothing"
 
 
 def validate_identity_name(name: str) -> None:

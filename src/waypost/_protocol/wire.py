@@ -413,7 +413,7 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     votes: bool
     held: int
     """The log index up to which it is known to have the log; only a leader knows it of others."""
-    heard_ms: int
+    last_contact_ms: int
     """How long ago the answering node last heard from it; 0 for itself, -1 for never."""
     admitted_by: str = ""
     """``secret`` or ``invite``; empty in a cluster whose nodes prove nothing."""

@@ -63,14 +63,14 @@ class Latency:
         "_now_ns",
         "_origin_ns",
         "_responses",
-        "heard_ns",
+        "last_contact_ns",
         "usual_ns",
     )
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
         self._endpoints: tuple[Endpoint, ...] = ()
-        self.heard_ns = self._last_response_ns = clock()
+        self.last_contact_ns = self._last_response_ns = clock()
         self._now_ns = 0
         """The time for fading: that of the clock, without long silences."""
         self._origin_ns = 0
@@ -118,7 +118,7 @@ class Latency:
             endpoint.cost += ratio * weight * self.unit()
         endpoint.sampled_at_ns = self._now_ns
         if not ok and endpoint.failed_at_ns is None:
-            endpoint.failed_at_ns = self.heard_ns
+            endpoint.failed_at_ns = self.last_contact_ns
         return True
 
     def _trust(self, endpoint: Endpoint) -> None:
@@ -128,7 +128,7 @@ class Latency:
             for one in self._endpoints:
                 if one.is_out and (one.failed_at_ns or 0) >= self._last_response_ns:
                     self._forget(one)
-        self._last_response_ns = self.heard_ns
+        self._last_response_ns = self.last_contact_ns
         endpoint.failed_at_ns = None
         endpoint.waited_ns = 0
 
@@ -151,12 +151,12 @@ class Latency:
     def _has_failed_before(self, endpoint: Endpoint, elapsed_ns: int) -> bool:
         """Whether it had failed before this call began, and has not answered since."""
         failed_at_ns = endpoint.failed_at_ns
-        return failed_at_ns is not None and self.heard_ns - elapsed_ns >= failed_at_ns
+        return failed_at_ns is not None and self.last_contact_ns - elapsed_ns >= failed_at_ns
 
     def _advance(self) -> None:
-        heard_ns = self._clock()
-        self._now_ns += min(heard_ns - self.heard_ns, SILENCE_NS_MAX)
-        self.heard_ns = heard_ns
+        last_contact_ns = self._clock()
+        self._now_ns += min(last_contact_ns - self.last_contact_ns, SILENCE_NS_MAX)
+        self.last_contact_ns = last_contact_ns
         if self._now_ns - self._origin_ns > ORIGIN_AGE_MAX_NS:
             self._move_origin()
 

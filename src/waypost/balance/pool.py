@@ -108,7 +108,7 @@ class Pool:
         now_ns = self._clock()
         # To a consumer that has just begun, or that reports no calls, all instances are new.
         began_ns = NEVER if self._began_ns is None else self._began_ns
-        if began_ns < now_ns - SLOW_START_NS < self._latency.heard_ns:
+        if began_ns < now_ns - SLOW_START_NS < self._latency.last_contact_ns:
             for endpoint in set(self.endpoints) - before:
                 endpoint.joined_ns = max(now_ns, endpoint.returns_ns)
         if not self.endpoints:
@@ -173,7 +173,7 @@ class Pool:
         assert endpoint.in_flight >= 0, "a call was finished twice, or never started"
         if not self._latency.observe(endpoint, elapsed_ns, ok):
             return
-        now_ns, why = self._latency.heard_ns, ""
+        now_ns, why = self._latency.last_contact_ns, ""
         is_sound = ok and elapsed_ns < KNOWN_S * 1e9 and endpoint.failure_rate < 0.001
         endpoint.known_until_s = now_ns / 1e9 + KNOWN_S if is_sound else 0.0
         if self._began_ns is None:

@@ -96,11 +96,11 @@ def describe(message: Message) -> str:
             return f"{name} {ballot(message.ballot)} {log}{force}"
         case Promise():
             name = "PrePromise" if message.pre else "Promise"
-            said = "yes" if message.ok else "no"
+            output = "yes" if message.ok else "no"
             suffix = f" suffix={message.first}+{len(message.suffix)}" if message.suffix else ""
             held = " withheld" if message.withheld else ""
             log = f"log={message.last}@{ballot(message.accepted)}"
-            return f"{name} {ballot(message.ballot)} {said} {log}{suffix}{held}"
+            return f"{name} {ballot(message.ballot)} {output} {log}{suffix}{held}"
         case Append():
             prev = f"prev={message.prev}@{ballot(message.prev_ballot)}"
             count = f" +{len(message.frames)}" if message.frames else ""
@@ -192,7 +192,7 @@ class Stage:
                 raise
         return "\n".join(self.lines) or "ok"
 
-    def say(self, line: str, *, always: bool = False) -> None:
+    def log(self, line: str, *, always: bool = False) -> None:
         if always or not self.is_quiet:
             self.lines.append(line)
 
@@ -203,42 +203,42 @@ class Stage:
         before = host.commit
         nid = host.nid
         for ready in host.drain(self.now):
-            self._tell(nid, ready)
+            self._log_ready(nid, ready)
             for dst, message in ready.send:
                 self.net.append((nid, dst, over_the_wire(message)))
-                self.say(f"{nid}>{dst} {describe(message)}")
+                self.log(f"{nid}>{dst} {describe(message)}")
             if ready.write is not None:
-                self.say(f"{nid}: {describe_write(ready.write)}")
+                self.log(f"{nid}: {describe_write(ready.write)}")
             for dst, index in ready.send_snapshot:
                 self.installs.append((nid, dst, index))
-                self.say(f"{nid}: snapshot {index} for {dst}")
+                self.log(f"{nid}: snapshot {index} for {dst}")
             if ready.restore is not None:
-                self.say(f"{nid}: restores {ready.restore.index}")
+                self.log(f"{nid}: restores {ready.restore.index}")
         if host.commit != before:
-            self.say(f"{nid}: commit {host.commit}")
+            self.log(f"{nid}: commit {host.commit}")
 
-    def _tell(self, nid: int, ready: Ready) -> None:
+    def _log_ready(self, nid: int, ready: Ready) -> None:
         status = ready.status
         if status is not None:
             match status.role:
                 case "leader":
-                    self.say(f"{nid}: leads {ballot(status.ballot)}", always=True)
+                    self.log(f"{nid}: leads {ballot(status.ballot)}", always=True)
                 case "pre" | "candidate":
-                    self.say(f"{nid}: {status.role} {ballot(status.ballot)}")
+                    self.log(f"{nid}: {status.role} {ballot(status.ballot)}")
                 case _ if status.leader:
-                    self.say(f"{nid}: follows {ballot(status.ballot)}")
+                    self.log(f"{nid}: follows {ballot(status.ballot)}")
                 case _:
-                    self.say(f"{nid}: {status.role}")
+                    self.log(f"{nid}: {status.role}")
             if status.sealed:
-                self.say(f"{nid}: sealed at {status.sealed}", always=True)
+                self.log(f"{nid}: sealed at {status.sealed}", always=True)
         for done in ready.done:
             where = f" at {done.index}" if done.index else ""
             hint = f", ask {done.hint}" if done.what == "refused" and done.hint else ""
-            self.say(f"{nid}: {self.names[done.token]} {done.what}{where}{hint}", always=True)
+            self.log(f"{nid}: {self.names[done.token]} {done.what}{where}{hint}", always=True)
         for token, index in ready.reads:
-            self.say(f"{nid}: {self.names[token]} reads at {index}", always=True)
+            self.log(f"{nid}: {self.names[token]} reads at {index}", always=True)
         for token in ready.reads_failed:
-            self.say(f"{nid}: {self.names[token]} failed", always=True)
+            self.log(f"{nid}: {self.names[token]} failed", always=True)
 
     def token(self, name: str) -> int:
         """A token for a name."""
@@ -314,7 +314,7 @@ class Stage:
         for src, dst, message in self._take(words, keep="keep" in words):
             host = self.hosts[dst]
             if host.core is not None and not self.is_cut(src, dst):
-                self.say(f"{src}>{dst} arrives: {describe(message)}")
+                self.log(f"{src}>{dst} arrives: {describe(message)}")
                 host.core.receive(self.now, src, message)
                 self.after(host)
 
@@ -497,12 +497,12 @@ class Stage:
             assert host.core is not None
             first = max(host.disk.snap.index, host.disk.first - 1) + 1
             found = host.core.entries(first, host.core.status.last)
-            self.say(f"{host.nid}: {entries(found)}")
+            self.log(f"{host.nid}: {entries(found)}")
 
     def do_status(self, words: list[str]) -> None:
         for host in self.up(words):
             assert host.core is not None
-            self.say(f"{host.nid}: {describe_status(host.core.status)}")
+            self.log(f"{host.nid}: {describe_status(host.core.status)}")
 
 
 def _steady(value: float) -> Callable[[], float]:
@@ -546,8 +546,8 @@ def rewrite(path: Path) -> None:
         elif len(set(outputs)) == 1:
             parts.append(f"{head}\n----\n{outputs[0]}")
         else:
-            told = zip(engines, outputs, strict=True)
-            parts.append("\n".join([head, *(f"---- {name}\n{out}" for name, out in told)]))
+            reported = zip(engines, outputs, strict=True)
+            parts.append("\n".join([head, *(f"---- {name}\n{out}" for name, out in reported)]))
     path.write_text("\n\n".join(parts) + "\n")
 
 

@@ -44,10 +44,10 @@ def test_what_was_not_seen_again_is_forgotten() -> None:
 
 @given(st.lists(st.tuples(st.integers(0, 10 * T), st.integers(0, 20 * T))))
 def test_it_stays_between_t_and_the_longest_whatever_is_borne(
-    heard: list[tuple[int, int]],
+    received: list[tuple[int, int]],
 ) -> None:
     timeout, now = ElectionTimeout(T), 0
-    for silence, later in heard:
+    for silence, later in received:
         now += later
         timeout.note_pause(silence, now)
 

@@ -19,8 +19,8 @@ def test_a_conversation_goes_as_it_is_written(path: Path, engine: str) -> None:
 
     played = play(text, engine)
 
-    for (_, said), (_, command, expected) in zip(played, parts_of(text, engine), strict=True):
-        assert said == expected, f"{path.name}: after {command!r}"
+    for (_, output), (_, command, expected) in zip(played, parts_of(text, engine), strict=True):
+        assert output == expected, f"{path.name}: after {command!r}"
 
 
 def test_there_are_scripts() -> None:

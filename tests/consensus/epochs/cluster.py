@@ -223,10 +223,10 @@ class ExternalLogs:
             log.append((request.kind, request.payload, core, request.number))
         elif self._is_current(nid, core):
             core.completed(self.cluster.now, request.number, "refused")
-            self._told(nid)
+            self._on_delivery(nid)
         return True
 
-    def tell(self, nid: Nid) -> bool:
+    def deliver_external(self, nid: Nid) -> bool:
         """A node hears of the next entry, or that it has heard enough for a read."""
         if nid not in self.parts or not self._is_current(nid, self.parts[nid][1]):
             return False
@@ -236,7 +236,7 @@ class ExternalLogs:
             if requester == nid and reader is core and core.last >= index:
                 del self.reads[position]
                 core.confirmed(now, number)
-                self._told(nid)
+                self._on_delivery(nid)
                 return True
         log = self.logs[epoch.number, epoch.seal_ballot]
         position = core.last - epoch.first + 1
@@ -244,17 +244,17 @@ class ExternalLogs:
             return False
         kind, payload, by, number = log[position]
         core.entry(now, core.last + 1, kind, payload, number if by is core else 0)
-        self._told(nid)
+        self._on_delivery(nid)
         return True
 
-    def _told(self, nid: Nid) -> None:
+    def _on_delivery(self, nid: Nid) -> None:
         node = self.cluster.nodes[nid]
         node.member.external_log_changed(self.cluster.now)
         node.drain()
 
     def act(self) -> bool:
         """Let one thing happen that is due; False when nothing is."""
-        return any(self.put(nid) or self.tell(nid) for nid in list(self.parts))
+        return any(self.put(nid) or self.deliver_external(nid) for nid in list(self.parts))
 
 
 class Cluster:

@@ -45,7 +45,7 @@ class Story(Walk):
         cluster.change(1, new, *named, first_leader=named[0])
         cluster.append(1, b"held")
 
-    def tell(self) -> None:
+    def play(self) -> None:
         """Go on, one event after the other, with the faults; then heal, and look."""
         for step in range(STEPS):
             if step in self.faults:
@@ -83,10 +83,10 @@ class Story(Walk):
                 cluster.nodes[nid].drain()
 
 
-def tell(faults: dict[int, Fault], old: str, new: str, named: Sequence[Nid]) -> None:
+def play(faults: dict[int, Fault], old: str, new: str, named: Sequence[Nid]) -> None:
     story = Story(faults, old, new, named)
     try:
-        story.tell()
+        story.play()
     except BaseException as error:
         raise AssertionError(f"{old} to {new} of {named} with {faults}") from error
 
@@ -118,6 +118,6 @@ if __name__ == "__main__":
     for old, new, named in CHANGES:
         tried = 0
         for faults in pairs(0, args.one_in):
-            tell(faults, old, new, named)
+            play(faults, old, new, named)
             tried += 1
         print(f"{old} to {new} of {named}: {tried} pairs of faults", flush=True)

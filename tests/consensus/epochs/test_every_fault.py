@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 import pytest
-from tests.consensus.epochs.every_fault import CHANGES, FAULTS, STEPS, pairs, tell
+from tests.consensus.epochs.every_fault import CHANGES, FAULTS, STEPS, pairs, play
 
 from waypost._consensus.core.contract import Nid
 
@@ -13,7 +13,7 @@ ONE_IN = 251
 
 def test_a_fault_at_each_step_of_a_change_breaks_nothing() -> None:
     for step in range(STEPS):
-        tell({step: FAULTS[step % len(FAULTS)]}, *CHANGES[0])
+        play({step: FAULTS[step % len(FAULTS)]}, *CHANGES[0])
 
 
 @pytest.mark.prove
@@ -23,7 +23,7 @@ def test_one_fault_at_any_step_of_a_change_breaks_nothing(
 ) -> None:
     for step in range(STEPS):
         for fault in FAULTS:
-            tell({step: fault}, old, new, named)
+            play({step: fault}, old, new, named)
 
 
 @pytest.mark.prove
@@ -32,7 +32,7 @@ def test_two_faults_at_two_steps_of_a_change_break_nothing(
     old: str, new: str, named: Sequence[Nid]
 ) -> None:
     for faults in pairs(0, ONE_IN):
-        tell(faults, old, new, named)
+        play(faults, old, new, named)
 
 
 def test_the_sample_of_pairs_has_every_fault_at_every_step() -> None:

@@ -13,8 +13,8 @@ from waypost.errors import Invalid, Unavailable
 def spoken(cluster: Cluster, src: Nid, number: int) -> int:
     """How often a node's core spoke in an epoch."""
     return sum(
-        said_by == src and isinstance(message, InEpoch) and message.message.ballot.epoch == number
-        for said_by, _, message in cluster.sent
+        sender == src and isinstance(message, InEpoch) and message.message.ballot.epoch == number
+        for sender, _, message in cluster.sent
     )
 
 

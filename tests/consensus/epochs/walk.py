@@ -87,7 +87,7 @@ class Walk:
             "stream": 2.0,
             "transfer": 0.3 * rng.random(),
             "put": 20.0,
-            "tell": 20.0,
+            "deliver_external": 20.0,
         }
 
     def run(self, steps: int) -> None:
@@ -249,9 +249,11 @@ class Walk:
         if self.cluster.external_logs.parts:
             self.cluster.external_logs.put(self.rng.choice(list(self.cluster.external_logs.parts)))
 
-    def tell(self) -> None:
+    def deliver_external(self) -> None:
         if self.cluster.external_logs.parts:
-            self.cluster.external_logs.tell(self.rng.choice(list(self.cluster.external_logs.parts)))
+            self.cluster.external_logs.deliver_external(
+                self.rng.choice(list(self.cluster.external_logs.parts))
+            )
 
     # After the faults
 

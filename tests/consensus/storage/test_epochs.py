@@ -106,13 +106,13 @@ def test_a_snapshot_with_a_rotten_epoch_does_not_count() -> None:
     assert "epoch" in store.notes[0]
 
 
-@pytest.mark.parametrize(("told", "left"), [(2, None), (3, 3)])
+@pytest.mark.parametrize(("reported", "left"), [(2, None), (3, 3)])
 def test_a_snapshot_from_a_peer_tells_of_an_epoch_that_was_not_started(
-    told: int, left: int | None
+    reported: int, left: int | None
 ) -> None:
     disk = SimDisk()
     scribe = filled(disk)
-    snap_epoch = epoch(told, 14)
+    snap_epoch = epoch(reported, 14)
     _, boot = opened(disk, scribe.snap(13), snap_epoch=snap_epoch, has_peers=True)
     assert boot.epoch == scribe.epoch
     assert (boot.left.number if boot.left else None) == left

@@ -18,8 +18,8 @@ from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
 BALLOT = Ballot(3, 2, 1)
-TOLD = encode_epoch(EPOCH)
-BODY = 72 + len(TOLD)
+ENCODED_EPOCH = encode_epoch(EPOCH)
+BODY = 72 + len(ENCODED_EPOCH)
 """Where the first chunk begins."""
 
 
@@ -73,9 +73,9 @@ def test_the_layout_is_the_documented_one() -> None:
 
     assert data[:12] == b"WPSNAP\r\n" + struct.pack("<I", 2)
     assert struct.unpack_from("<QIIQQQIIII", data, 16) == (
-        *(CLUSTER, NODE, KIND_BATCH, 5, 3, 2, 1, 35, len(TOLD), zlib.crc32(TOLD)),
+        *(CLUSTER, NODE, KIND_BATCH, 5, 3, 2, 1, 35, len(ENCODED_EPOCH), zlib.crc32(ENCODED_EPOCH)),
     )
-    assert data[72:BODY] == TOLD
+    assert data[72:BODY] == ENCODED_EPOCH
     assert data[BODY + 8 : BODY + 11] == b"abc"
     assert data[-48:-32] == struct.pack("<QQ", 2, 7)
     assert data[-32:] == hashlib.sha256(b"abcdefg").digest()

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from tests.server.api.mounted import Mounted, mounted
 from tests.server.api.native.peer import PATIENCE_S, Peer
-from tests.server.probes.servers import hangs, says, target
+from tests.server.probes.servers import hangs, responds_with, target
 
 from waypost._protocol import wire
 from waypost._protocol.commands import PutCheck, Register, RegisterChecked
@@ -107,7 +107,7 @@ async def output(server: Mounted) -> str:
 
 async def probes(attack: Attack, at: str, **options: object) -> tuple[int, str]:
     """Make an attack; return how many connections the target got, and what the check says."""
-    conduct = says(b"HTTP/1.1 200 OK\r\n\r\n")
+    conduct = responds_with(b"HTTP/1.1 200 OK\r\n\r\n")
     async with (
         target(conduct, socket.create_server((at, 0))) as there,
         mounted(**options) as registry,
@@ -123,9 +123,9 @@ async def test_a_check_leads_to_no_third_party(attack: Attack) -> None:
     request, _ = await probes(attack, THIRD_PARTY)
     assert request
 
-    request, said = await probes(attack, THIRD_PARTY, **EXPOSED)
+    request, output = await probes(attack, THIRD_PARTY, **EXPOSED)
     assert not request
-    assert "start the nodes with --check-allow 127.0.0.2" in said
+    assert "start the nodes with --check-allow 127.0.0.2" in output
 
     request, _ = await probes(attack, THIRD_PARTY, check_allow=[THIRD_PARTY], **EXPOSED)
     assert request
@@ -142,7 +142,7 @@ async def test_a_redirect_leads_to_no_third_party() -> None:
     async def main(**options: object) -> tuple[int, str]:
         async with target(hangs, socket.create_server((THIRD_PARTY, 0))) as third:
             place = f"http://{THIRD_PARTY}:{third.port}/"
-            moved = says(f"HTTP/1.1 302 Found\r\nLocation: {place}\r\n\r\n".encode())
+            moved = responds_with(f"HTTP/1.1 302 Found\r\nLocation: {place}\r\n\r\n".encode())
             async with target(moved) as there, mounted(**options) as registry:
                 await put_over_http(registry, f"127.0.0.1:{there.port}")
                 while not third.request_count and "may not connect" not in await output(registry):
@@ -152,9 +152,9 @@ async def test_a_redirect_leads_to_no_third_party() -> None:
 
     request, _ = await main()
     assert request
-    request, said = await main(**EXPOSED)
+    request, text = await main(**EXPOSED)
     assert not request
-    assert THIRD_PARTY in said
+    assert THIRD_PARTY in text
 
 
 async def test_a_request_through_a_proxy_does_not_count_as_one_from_this_machine() -> None:
@@ -162,10 +162,10 @@ async def test_a_request_through_a_proxy_does_not_count_as_one_from_this_machine
         there.client.headers["X-Forwarded-For"] = "10.0.0.7"
         await registered_over_http(there, address)
 
-    request, said = await probes(relayed, "127.0.0.1", **EXPOSED)
+    request, output = await probes(relayed, "127.0.0.1", **EXPOSED)
 
     assert not request
-    assert "may not connect" in said
+    assert "may not connect" in output
 
 
 async def verified(at: str, **options: object) -> tuple[int, str]:
@@ -178,36 +178,36 @@ async def verified(at: str, **options: object) -> tuple[int, str]:
         mounted(**options) as registry,
     ):
         peer = await native(registry)
-        said = "nothing"
+        output = "nothing"
         for port in (there.port, 1):
             instance = Instance("web", str(port), at, port)
             await peer.write(Register(instance))
             frame_id = peer.request(wire.VERIFY, wire.Verify("web", instance.id))
             try:
-                found = wire.decode_verified(await peer.hear(wire.VERIFIED, frame_id))
-                said = found.why
+                found = wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
+                output = found.why
                 assert found.reachable == (port == there.port)
             except Rejected as error:
-                said = error.message
+                output = error.message
         peer.close()
         body = {"host": at, "port": there.port, "ttl": 0}
         response = (await registry.request(PATH, 201, method="PUT", json=body)).json()
         assert response["warnings"] == []
-        return there.request_count, said
+        return there.request_count, output
 
 
 async def test_a_client_cannot_scan_the_network_with_verify() -> None:
-    request, said = await verified(THIRD_PARTY)
-    assert (request, "connection refused" in said) == (2, True)
+    request, output = await verified(THIRD_PARTY)
+    assert (request, "connection refused" in output) == (2, True)
 
-    request, said = await verified(THIRD_PARTY, **EXPOSED)
-    assert (request, "may not connect" in said) == (0, True)
+    request, output = await verified(THIRD_PARTY, **EXPOSED)
+    assert (request, "may not connect" in output) == (0, True)
 
-    request, said = await verified("127.0.0.1", **EXPOSED)
-    assert (request, "connection refused" in said) == (2, True)
+    request, output = await verified("127.0.0.1", **EXPOSED)
+    assert (request, "connection refused" in output) == (2, True)
 
 
 async def test_check_allow_binds_verify_too() -> None:
-    request, said = await verified(THIRD_PARTY, check_allow=["127.0.0.1"])
+    request, output = await verified(THIRD_PARTY, check_allow=["127.0.0.1"])
 
-    assert (request, "may not connect" in said) == (0, True)
+    assert (request, "may not connect" in output) == (0, True)

@@ -35,7 +35,7 @@ class Naive:
         """Orphans of all services, in the order in which they became that."""
         self.tokens: dict[str, tuple[Fraction, int, int]] = {}
         """Of each service: how many evictions are left, of how many, since when."""
-        self.told: list[tuple[int, str, Entry, int]] = []
+        self.changes: list[tuple[int, str, Entry, int]] = []
 
     def apply(self, index: int, batch: LogBatch) -> list[list[int | str]]:
         self.index = index
@@ -91,7 +91,7 @@ class Naive:
         }
         if held is None:
             self.entries.append(entry)
-            self._tell("up", entry)
+            self._record("up", entry)
             return life
         if held["health"] == "draining" and life == held["life"]:
             entry["health"], entry["why"] = "draining", held["why"]
@@ -217,13 +217,13 @@ class Naive:
 
     def _set(self, entry: Entry, fields: Entry) -> None:
         entry.update(fields)
-        self._tell("changed", entry)
+        self._record("changed", entry)
 
     def _drop(self, entry: Entry, why: str) -> None:
         self.entries.remove(entry)
         self._leave_queue(entry)
         entry["why"] = why
-        self._tell("down", entry)
+        self._record("down", entry)
         if self._size(entry["service"]) == 0:
             self.tokens.pop(entry["service"], None)
 
@@ -231,6 +231,6 @@ class Naive:
         if (entry["service"], entry["id"]) in self.queue:
             self.queue.remove((entry["service"], entry["id"]))
 
-    def _tell(self, kind: str, entry: Entry) -> None:
+    def _record(self, kind: str, entry: Entry) -> None:
         entry["revision"] = self.index
-        self.told.append((self.index, kind, dict(entry), self.now_ms))
+        self.changes.append((self.index, kind, dict(entry), self.now_ms))

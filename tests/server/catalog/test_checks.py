@@ -51,7 +51,7 @@ def on_node(status: str, check_id: str = "disk", node: str = "m-1") -> PutCheck:
     return PutCheck("", "", node, Check(check_id, kind="manual"), status)  # type: ignore[arg-type]
 
 
-def told(feed: Feed) -> list[tuple[str, str, str]]:
+def change_summary(feed: Feed) -> list[tuple[str, str, str]]:
     return [(c.kind, c.record.health, c.record.why) for c in feed.changes]
 
 
@@ -72,12 +72,12 @@ def feed() -> Feed:
 def test_a_new_check_is_critical_until_somebody_says_otherwise(feed: Feed) -> None:
     feed.one(put())
 
-    assert told(feed) == [("changed", "critical", "check 'http' is critical")]
+    assert change_summary(feed) == [("changed", "critical", "check 'http' is critical")]
     (state,) = own(feed)
     assert state == CheckState("orders", "i-1", "", CHECK, "critical", "", 1_000, 2)
 
     feed.one(report("passing", "200 OK"), later_ms=500)
-    assert told(feed) == [("changed", "passing", "")]
+    assert change_summary(feed) == [("changed", "passing", "")]
     assert feed.record().since_ms == 1_500
 
 
@@ -137,11 +137,11 @@ def test_a_provider_that_finds_itself_worse_is_believed(feed: Feed) -> None:
     feed.one(put(status="warning"))
 
     feed.one(SetHealth("orders", "i-1", "critical", "no disk"))
-    assert told(feed) == [("changed", "critical", "no disk")]
+    assert change_summary(feed) == [("changed", "critical", "no disk")]
     feed.one(SetHealth("orders", "i-1", "starting", "warming up"))
-    assert told(feed) == [("changed", "starting", "warming up")]
+    assert change_summary(feed) == [("changed", "starting", "warming up")]
     feed.one(SetHealth("orders", "i-1", "passing"))
-    assert told(feed) == [("changed", "warning", "check 'http' is warning")]
+    assert change_summary(feed) == [("changed", "warning", "check 'http' is warning")]
 
 
 def test_what_a_provider_says_while_a_check_is_critical_is_remembered(feed: Feed) -> None:
@@ -151,7 +151,7 @@ def test_what_a_provider_says_while_a_check_is_critical_is_remembered(feed: Feed
     assert feed.changes == []
     feed.one(report("passing"))
 
-    assert told(feed) == [("changed", "warning", "half the pool")]
+    assert change_summary(feed) == [("changed", "warning", "half the pool")]
 
 
 def test_whoever_is_drained_stays_so_whatever_its_checks_find(feed: Feed) -> None:
@@ -211,7 +211,7 @@ def test_an_instance_without_its_last_check_is_what_it_declares(feed: Feed) -> N
 
     feed.one(DropCheck("orders", "i-1", "", "http"))
 
-    assert told(feed) == [("changed", "warning", "slow")]
+    assert change_summary(feed) == [("changed", "warning", "slow")]
     assert feed.catalog.checks.instances == {}
     assert feed.catalog.checks.revisions == {"orders": feed.catalog.revision}
 
@@ -321,9 +321,9 @@ def test_an_instance_that_comes_to_a_node_is_as_its_checks_are() -> None:
     feed.one(on_node("warning"))
 
     feed.one(Register(instance(node="m-1")))
-    assert told(feed) == [("up", "warning", "check 'disk' of node 'm-1' is warning")]
+    assert change_summary(feed) == [("up", "warning", "check 'disk' of node 'm-1' is warning")]
     feed.one(Register(instance(node="m-2")))
-    assert told(feed) == [("changed", "passing", "")]
+    assert change_summary(feed) == [("changed", "passing", "")]
     feed.one(Register(instance(node="m-1")))
     feed.one(Deregister("orders", "i-1"))
 
@@ -346,7 +346,7 @@ def test_a_node_is_registered_changed_and_dropped() -> None:
 
     assert feed.catalog.nodes.entries == {}
     assert feed.catalog.nodes.spellings("m-1") == ["m-1"], "its instance stays"
-    assert told(feed) == [("changed", "passing", "")]
+    assert change_summary(feed) == [("changed", "passing", "")]
 
 
 # Against a second, obvious implementation

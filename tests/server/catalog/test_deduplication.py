@@ -79,8 +79,8 @@ def test_repeats_leave_the_state_and_the_outcomes_of_the_run_without_them(
                 continue
             assert seq is not None
             if seq in kept_before[client]:
-                told = (applied.repeated.get(place, index), applied.outcomes[place])
-                assert told == first[client, seq]
+                reported = (applied.repeated.get(place, index), applied.outcomes[place])
+                assert reported == first[client, seq]
             elif place not in applied.repeated and first.get((client, seq), (0,))[0] != index:
                 assert {refused(each) for each in applied.outcomes[place]} == {"too-old"}
                 assert len(applied.outcomes[place]) == len(parts[place])
@@ -190,10 +190,10 @@ def test_a_write_whose_outcomes_were_dropped_is_too_old_and_not_new() -> None:
     write(origins, "c-1", 1, 1, 50)
     write(origins, "c-2", 1, 2, 50)
 
-    told = write(origins, "c-1", 1, 3, 50)
+    reported = write(origins, "c-1", 1, 3, 50)
 
-    assert told is not None
-    assert [refused(outcome) for outcome in told[1]] == ["too-old"] * 50
+    assert reported is not None
+    assert [refused(outcome) for outcome in reported[1]] == ["too-old"] * 50
 
 
 def test_a_client_that_was_forgotten_may_give_the_same_numbers_again() -> None:

@@ -165,21 +165,21 @@ def test_an_answer_is_complete_or_withheld(
     steps: list[tuple[int, int, int]], changes_max: int
 ) -> None:
     history = History(changes_max=changes_max)
-    told: list[Change] = []
+    changes: list[Change] = []
     at_ms = 0
     for revision, (service, count, later_ms) in enumerate(steps, 1):
         at_ms += later_ms
         fresh = [change(revision, f"service-{service}", at_ms) for _ in range(count)]
-        told += fresh
+        changes += fresh
         add(history, *fresh)
         assert len(history) < changes_max + 3, "it is what it must be, and the rest of a list"
         for cursor in range(revision + 1):
             every = history.since_all(cursor)
             assert (every is None) == (cursor < history.floor)
-            assert every is None or every == [c for c in told if c.revision > cursor]
+            assert every is None or every == [c for c in changes if c.revision > cursor]
             for name in ("service-0", "service-1", "service-2"):
                 some = history.since(name, cursor)
                 assert some is not None or cursor < history.floor
                 assert some is None or some == [
-                    c for c in told if c.revision > cursor and c.record.instance.service == name
+                    c for c in changes if c.revision > cursor and c.record.instance.service == name
                 ]

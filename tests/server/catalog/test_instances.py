@@ -32,7 +32,7 @@ def found(status: str, check_id: str = "http", output: str = "seen") -> ReportCh
     return ReportCheck("orders", "i-1", "", check_id, status, output)  # type: ignore[arg-type]
 
 
-def told(feed: Feed) -> list[tuple[str, str, str]]:
+def change_summary(feed: Feed) -> list[tuple[str, str, str]]:
     return [(c.kind, c.record.health, c.record.why) for c in feed.changes]
 
 
@@ -49,12 +49,12 @@ def feed() -> Feed:
 def test_nobody_is_told_of_the_instance_as_passing_before_its_checks_are(feed: Feed) -> None:
     feed.one(checked(TCP, HTTP))
 
-    assert told(feed) == [("up", "critical", "check 'http' is critical")]
+    assert change_summary(feed) == [("up", "critical", "check 'http' is critical")]
     assert own(feed) == [("http", "critical", ""), ("tcp", "critical", "")]
     feed.one(found("passing"))
     assert not is_pickable(feed.record())
     feed.one(found("passing", "tcp"))
-    assert told(feed) == [("changed", "passing", "")]
+    assert change_summary(feed) == [("changed", "passing", "")]
     check_invariants(feed.catalog)
 
 
@@ -83,7 +83,7 @@ def test_registered_again_a_check_of_the_same_keeps_what_was_found(feed: Feed) -
     assert feed.catalog.checks.own(("orders", "i-1"))[0].check == often
 
     feed.one(checked(Check("http", kind="http", target="http://10.0.0.1:9090/"), TCP))
-    assert told(feed) == [("changed", "critical", "check 'http' is critical")]
+    assert change_summary(feed) == [("changed", "critical", "check 'http' is critical")]
     assert own(feed)[0] == ("http", "critical", "")
 
 

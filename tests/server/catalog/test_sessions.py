@@ -51,13 +51,13 @@ def test_sessions_that_go_while_those_of_their_node_are_told_do_not_disturb_it()
     for number in range(2_000):
         sessions.put(session(f"s-{number}"))
 
-    told = 0
+    reported = 0
     for each in sessions.of_node("n-1"):
-        told += 1
+        reported += 1
         sessions.remove(each)
         sessions.put(session(f"{each.id}-again", "n-2"))
 
-    assert told == len(sessions) == 2_000
+    assert reported == len(sessions) == 2_000
     assert not list(sessions.of_node("n-1"))
 
 

@@ -428,7 +428,7 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
 
 
 @pytest.mark.parametrize(
-    ("payloads", "says"),
+    ("payloads", "message"),
     [
         ([], "empty"),
         ([[1, []]], "head is missing"),
@@ -457,9 +457,9 @@ def test_the_same_entries_give_the_bytes_that_an_older_build_made_of_them() -> N
     ],
 )
 def test_what_cannot_be_is_refused_though_its_checksum_is_right(
-    payloads: list[object], says: str
+    payloads: list[object], message: str
 ) -> None:
-    with pytest.raises(CorruptData, match=says):
+    with pytest.raises(CorruptData, match=message):
         load(framed(*payloads))
 
 

@@ -850,7 +850,7 @@ def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
     )
     root = Path(__file__).parents[3]
 
-    said = {
+    output = {
         subprocess.run(
             [sys.executable, "-c", program],
             env={"PYTHONHASHSEED": seed, **guard_environment(root, root / "src")},
@@ -861,8 +861,8 @@ def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
         for seed in ("0", "1", "4242")
     }
 
-    assert len(said) == 1
-    assert len(said.pop().split()) == 4
+    assert len(output) == 1
+    assert len(output.pop().split()) == 4
 
 
 def test_a_drain_outlives_the_reconnection_of_its_provider() -> None:

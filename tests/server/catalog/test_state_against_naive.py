@@ -116,7 +116,7 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
     def apply(self, *parts: list[Command]) -> None:
         payload = encode_batch(self.stamp_ms, [encode_part(part) for part in parts])
         index = self.catalog.revision + 1
-        told = len(self.naive.told)
+        reported = len(self.naive.changes)
 
         applied = apply_entry(self.catalog, index, decode_batch(payload))
         expected = self.naive.apply(index, decode_batch(payload))
@@ -126,7 +126,7 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
             for part in applied.outcomes
         ]
         assert outcomes == expected
-        fresh = self.naive.told[told:]
+        fresh = self.naive.changes[reported:]
         assert set(applied.changed) == {entry["service"] for _, _, entry, _ in fresh}
         for service in applied.changed:
             changes = applied.entry.unpacked([service])
@@ -239,14 +239,14 @@ class CatalogAgainstNaive(RuleBasedStateMachine):
             assert orphans == [each for of, each in self.naive.queue if of == name]
 
     @invariant()
-    def a_watch_is_told_all_or_sent_back(self) -> None:
+    def watch_gets_all_changes_or_a_reset(self) -> None:
         floor = self.catalog.history.floor
         for cursor in range(max(0, floor - 3), self.catalog.revision + 1):
             for service in ("orders", "carts"):
                 changes = self.catalog.since(service, cursor)
                 expected = [
                     each
-                    for each in self.naive.told
+                    for each in self.naive.changes
                     if each[0] > cursor and each[2]["service"] == service
                 ]
                 if changes is None:

@@ -62,8 +62,8 @@ async def test_a_lost_identity_can_be_written_anew_as_its_error_says(tmp_path: P
     with pytest.raises(CorruptData, match=r'"format": 2, .*snapshot inspect'):
         await visit(path, 13, [])
 
-    told = inspect_directory(path).directory
-    identity = {"format": 2, "cluster": told.cluster, "node": "old", "nid": told.node}
+    reported = inspect_directory(path).directory
+    identity = {"format": 2, "cluster": reported.cluster, "node": "old", "nid": reported.node}
     (path / "identity.json").write_bytes(msgspec.json.encode(identity))
 
     await visit(path, 13, ["b-0", "b-2", "b-4"])

@@ -44,8 +44,8 @@ async def send_first_frame(
         writer.write(encode_frame(kind, 1, body))
         async with asyncio.timeout(10):
             while data := await reader.read(1 << 16):
-                for told, _, content in frames.feed(data):
-                    return told, bytes(content)
+                for reported, _, content in frames.feed(data):
+                    return reported, bytes(content)
         raise AssertionError("no answer")
     finally:
         writer.close()

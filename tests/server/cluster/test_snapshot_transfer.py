@@ -30,7 +30,7 @@ class World:
         self.is_lost: Callable[[int, bytes], bool] = lambda kind, body: False
         self.sending = SnapshotSender(self.theirs, self._to_taker, self._sent)
         self.taking = SnapshotReceiver(
-            self.ours, self._to_sender, lambda *said: self.staged.append(said)
+            self.ours, self._to_sender, lambda *output: self.staged.append(output)
         )
 
     def _to_taker(self, nid: int, kind: int, body: bytes) -> bool:

@@ -38,7 +38,7 @@ async def target(conduct: Conduct, bound: socket.socket | None = None) -> AsyncI
         server.close()
 
 
-def says(response: bytes, *, then_waits: bool = False) -> Conduct:
+def responds_with(response: bytes, *, then_waits: bool = False) -> Conduct:
     """Read a request, and send this answer."""
 
     async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -53,7 +53,7 @@ def says(response: bytes, *, then_waits: bool = False) -> Conduct:
 
 def ok(body: bytes = b"fine", status: str = "200 OK") -> Conduct:
     head = f"HTTP/1.1 {status}\r\nContent-Length: {len(body)}\r\n\r\n"
-    return says(head.encode() + body)
+    return responds_with(head.encode() + body)
 
 
 async def hangs(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -63,7 +63,7 @@ def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "output"),
     [
         ({"name": "tools"}, "com.example/tools"),
         ({"version": 1}, "version"),
@@ -81,9 +81,9 @@ def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
     ],
 )
 def test_a_wrong_description_is_refused_with_the_remedy(
-    wrong: dict[str, object], said: str
+    wrong: dict[str, object], output: str
 ) -> None:
-    with pytest.raises(Invalid, match=said):
+    with pytest.raises(Invalid, match=output):
         as_meta({"name": "a/b", "description": "", "version": "1"} | wrong, None)
 
 

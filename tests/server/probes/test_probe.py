@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.server.probes.servers import Conduct, Target, floods, hangs, ok, says, target
+from tests.server.probes.servers import Conduct, Target, floods, hangs, ok, responds_with, target
 
 from waypost._protocol.health_checks import OUTPUT_BYTES_MAX, Check, validate_check
 from waypost._server.probes import grpc_probe, http_probe
@@ -45,10 +45,10 @@ async def probed(conduct: Conduct, *, timeout_ms: int = 2_000, **fields: Any) ->
     ],
 )
 async def test_the_status_of_an_answer_decides(status: str, found: str) -> None:
-    said = await probed(ok(b"words", status))
+    output = await probed(ok(b"words", status))
 
-    assert said.status == found
-    assert f": {status[:3]}" in said.output
+    assert output.status == found
+    assert f": {status[:3]}" in output.output
 
 
 def moved(there: Target, **responses: str) -> Conduct:
@@ -125,23 +125,25 @@ async def test_another_host_gets_no_credentials_of_the_first() -> None:
 
 
 async def test_the_body_is_shown_up_to_four_kib() -> None:
-    said = await probed(ok(b"x" * 100_000))
+    output = await probed(ok(b"x" * 100_000))
 
-    assert said.status == "passing"
-    assert said.output.endswith("Output: " + "x" * OUTPUT_BYTES_MAX)
+    assert output.status == "passing"
+    assert output.output.endswith("Output: " + "x" * OUTPUT_BYTES_MAX)
 
 
 async def test_a_body_in_chunks_is_shown_without_their_sizes() -> None:
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-    said = await probed(says(head + b"3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\n\r\n", then_waits=True))
+    output = await probed(
+        responds_with(head + b"3\r\nabc\r\n4;x=y\r\ndefg\r\n0\r\n\r\n", then_waits=True)
+    )
 
-    assert said.output.endswith("200 OK Output: abcdefg")
+    assert output.output.endswith("200 OK Output: abcdefg")
 
 
 async def test_an_answer_without_a_length_ends_with_its_connection() -> None:
-    said = await probed(says(b"HTTP/1.0 200 OK\n\nfine"))
+    output = await probed(responds_with(b"HTTP/1.0 200 OK\n\nfine"))
 
-    assert (said.status, said.output[-12:]) == ("passing", "Output: fine")
+    assert (output.status, output.output[-12:]) == ("passing", "Output: fine")
 
 
 @pytest.mark.parametrize(
@@ -172,19 +174,24 @@ def test_response_to_head_request_has_no_body() -> None:
 
 
 async def test_informational_answers_are_not_the_answer() -> None:
-    said = await probed(says(b"HTTP/1.1 103 Early Hints\r\nA: b\r\n\r\nHTTP/1.1 500 Oh\r\n\r\n"))
+    output = await probed(
+        responds_with(b"HTTP/1.1 103 Early Hints\r\nA: b\r\n\r\nHTTP/1.1 500 Oh\r\n\r\n")
+    )
 
-    assert (said.status, "500 Oh" in said.output) == ("critical", True)
+    assert (output.status, "500 Oh" in output.output) == ("critical", True)
 
 
 @pytest.mark.parametrize(
     ("conduct", "why"),
     [
         (hangs, "timed out after 0.2 s"),
-        (says(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc", then_waits=True), "timed out"),
-        (says(b""), "without an answer"),
-        (says(b"SSH-2.0-OpenSSH_9.2\r\n"), "not HTTP/1"),
-        (says(b"HTTP/2 200\r\n\r\n"), "not HTTP/1"),
+        (
+            responds_with(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nabc", then_waits=True),
+            "timed out",
+        ),
+        (responds_with(b""), "without an answer"),
+        (responds_with(b"SSH-2.0-OpenSSH_9.2\r\n"), "not HTTP/1"),
+        (responds_with(b"HTTP/2 200\r\n\r\n"), "not HTTP/1"),
         (floods(b"HTTP/1.1 200 OK\r\n", b"X-Flood: yes\r\n" * 100), "longer than 16 KiB"),
         (floods(b"", b"HTTP/1.1 100 Continue\r\n\r\n" * 100), "informational"),
         (floods(b"", b"\0" * 1_000), "not HTTP/1"),
@@ -193,20 +200,20 @@ async def test_informational_answers_are_not_the_answer() -> None:
 async def test_a_target_that_misbehaves_is_critical_and_costs_its_timeout_at_most(
     conduct: Conduct, why: str
 ) -> None:
-    said = await probed(conduct, timeout_ms=200 if "timed out" in why else 60_000)
+    output = await probed(conduct, timeout_ms=200 if "timed out" in why else 60_000)
 
-    assert said.status == "critical"
-    assert why in said.output
-    assert len(said.output) < 5_000
-    assert said.is_slow == ("timed out" in why)
+    assert output.status == "critical"
+    assert why in output.output
+    assert len(output.output) < 5_000
+    assert output.is_slow == ("timed out" in why)
 
 
 async def test_a_flood_after_a_good_status_is_cut_off_at_once() -> None:
     began = time.monotonic()
-    said = await probed(floods(b"HTTP/1.1 200 OK\r\n\r\n", b"flood" * 10_000), timeout_ms=10_000)
+    output = await probed(floods(b"HTTP/1.1 200 OK\r\n\r\n", b"flood" * 10_000), timeout_ms=10_000)
 
-    assert said.status == "passing"
-    assert len(said.output) < 5_000
+    assert output.status == "passing"
+    assert len(output.output) < 5_000
     assert time.monotonic() - began < 5
 
 
@@ -240,12 +247,12 @@ def test_a_password_in_a_url_is_sent_as_basic_authentication_and_shown_to_nobody
     check = Check("c", kind="http", target="http://actuator:s%40fe@10.0.0.1:8080/health")
 
     sent = http_probe.request_of(check).splitlines()
-    said = http_probe.HttpResponseReader(check).end().output
+    output = http_probe.HttpResponseReader(check).end().output
 
     assert b"GET /health HTTP/1.1" in sent
     assert b"host: 10.0.0.1:8080" in sent
     assert b"authorization: Basic " + b64encode(b"actuator:s@fe") in sent
-    assert "http://actuator:***@10.0.0.1:8080/health" in said
+    assert "http://actuator:***@10.0.0.1:8080/health" in output
 
 
 @pytest.mark.parametrize(
@@ -277,9 +284,9 @@ async def test_without_a_host_it_is_the_machine_itself() -> None:
 
 
 async def test_a_port_that_takes_connections_passes_a_tcp_check() -> None:
-    said = await probed(hangs, kind="tcp", target="127.0.0.1:{}")
+    output = await probed(hangs, kind="tcp", target="127.0.0.1:{}")
 
-    assert (said.status, "Success" in said.output) == ("passing", True)
+    assert (output.status, "Success" in output.output) == ("passing", True)
 
 
 async def test_a_port_that_refuses_is_critical_and_says_so() -> None:
@@ -289,16 +296,16 @@ async def test_a_port_that_refuses_is_critical_and_says_so() -> None:
         await asyncio.sleep(0)
         return await Probes(Dialer()).probe(Check("c", kind="tcp", target=f"127.0.0.1:{port}"))
 
-    said = await refused()
-    assert (said.status, "connection refused" in said.output) == ("critical", True)
+    output = await refused()
+    assert (output.status, "connection refused" in output.output) == ("critical", True)
 
 
 @pytest.mark.parametrize("kind", ["http", "tcp"])
 async def test_a_name_that_does_not_exist_is_critical_and_no_accident(kind: Any) -> None:
     for name in ("no-such-host.invalid", "-..-", "a" * 70 + ".invalid"):
         at = f"http://{name}:1/" if kind == "http" else f"{name}:1"
-        said = await Probes(Dialer()).probe(Check("c", kind=kind, target=at))
-        assert said.status == "critical"
+        output = await Probes(Dialer()).probe(Check("c", kind=kind, target=at))
+        assert output.status == "critical"
 
 
 async def test_a_probe_to_a_forbidden_address_is_never_sent() -> None:
@@ -394,7 +401,7 @@ async def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
     port = server.add_insecure_port("127.0.0.1:0")
     server.start()
     try:
-        said = {
+        output = {
             name: (
                 await Probes(Dialer()).probe(
                     Check("c", kind="grpc", target=f"127.0.0.1:{port}{name}", timeout_ms=5_000)
@@ -404,6 +411,6 @@ async def test_a_real_grpc_server_is_asked_the_way_it_understands() -> None:
         }
     finally:
         server.stop(None).wait()
-    assert said[""].status == said["/" + "x" * 129].status == "passing"
-    assert "NOT_SERVING" in said["/shop"].output
-    assert "does not know that name" in said["/other"].output
+    assert output[""].status == output["/" + "x" * 129].status == "passing"
+    assert "NOT_SERVING" in output["/shop"].output
+    assert "does not know that name" in output["/other"].output

@@ -64,13 +64,13 @@ STATUSES: st.SearchStrategy[CheckStatus] = st.sampled_from(["passing", "warning"
 
 
 def follow(check: Check, known: CheckStatus, found: list[CheckStatus]) -> list[CheckStatus]:
-    streak, said = 0, []
+    streak, output = 0, []
     for each in found:
         changes, streak = judge(check, known, each, streak)
         if changes:
             known, streak = each, 0
-        said.append(known)
-    return said
+        output.append(known)
+    return output
 
 
 def test_two_bad_probes_in_a_row_are_needed_and_two_good_ones() -> None:
@@ -89,10 +89,10 @@ def test_bad_probes_of_different_kinds_count_together_and_the_last_one_decides()
 def test_a_status_changes_only_after_so_many_in_one_direction(
     found: list[CheckStatus], known: CheckStatus, up: int, down: int
 ) -> None:
-    said = follow(Check("c", up_after=up, down_after=down), known, found)
+    output = follow(Check("c", up_after=up, down_after=down), known, found)
 
     before = known
-    for at, now in enumerate(said):
+    for at, now in enumerate(output):
         if now != before:
             is_down = SEVERITIES[now] > SEVERITIES[before]
             last = found[max(0, at + 1 - (down if is_down else up)) : at + 1]
@@ -101,6 +101,6 @@ def test_a_status_changes_only_after_so_many_in_one_direction(
             assert all(each != before for each in last)
         before = now
     longest = max(up, down)
-    for at in range(longest - 1, len(said)):  # and it does change then
+    for at in range(longest - 1, len(output)):  # and it does change then
         if len(set(found[at + 1 - longest : at + 1])) == 1:
-            assert said[at] == found[at]
+            assert output[at] == found[at]

@@ -36,9 +36,9 @@ def is_there(pid: int) -> bool:
 async def test_the_exit_code_decides_and_what_was_printed_is_the_output(
     code: int, status: str
 ) -> None:
-    said = await found("sh", "-c", f"echo fine; echo indeed >&2; exit {code}")
+    output = await found("sh", "-c", f"echo fine; echo indeed >&2; exit {code}")
 
-    assert said == ProbeResult(status, "fine\nindeed\n")
+    assert output == ProbeResult(status, "fine\nindeed\n")
 
 
 async def test_a_script_that_prints_nothing_is_told_by_its_exit_code() -> None:
@@ -46,10 +46,10 @@ async def test_a_script_that_prints_nothing_is_told_by_its_exit_code() -> None:
 
 
 async def test_a_program_that_is_not_there_is_critical_and_named() -> None:
-    said = await found("/no/such/program")
+    output = await found("/no/such/program")
 
-    assert said.status == "critical"
-    assert "/no/such/program could not be started" in said.output
+    assert output.status == "critical"
+    assert "/no/such/program could not be started" in output.output
 
 
 async def test_no_shell_reads_the_arguments() -> None:
@@ -71,10 +71,10 @@ async def test_a_script_whose_time_is_up_is_killed_with_all_that_it_started(tmp_
     code = f"echo begun; sleep 100 & echo $! > {pids}; echo $$ >> {pids}; wait"
     began = time.monotonic()
 
-    said = await found("sh", "-c", code, timeout_ms=500)
+    output = await found("sh", "-c", code, timeout_ms=500)
 
-    assert (said.status, said.is_slow) == ("critical", True)
-    assert said.output == "sh: timed out after 0.5 s\nbegun\n"
+    assert (output.status, output.is_slow) == ("critical", True)
+    assert output.output == "sh: timed out after 0.5 s\nbegun\n"
     assert time.monotonic() - began < 50
     deadline = time.monotonic() + 5
     while any(map(is_there, map(int, pids.read_text().split()))):
@@ -87,9 +87,9 @@ async def test_a_script_is_over_when_it_ends_though_what_it_left_behind_holds_it
 ) -> None:
     pid, began = tmp_path / "pid", time.monotonic()
 
-    said = await found("sh", "-c", f"echo fine; sleep 100 & echo $! > {pid}")
+    output = await found("sh", "-c", f"echo fine; sleep 100 & echo $! > {pid}")
 
-    assert said == ProbeResult("passing", "fine\n")
+    assert output == ProbeResult("passing", "fine\n")
     assert time.monotonic() - began < 50
     left = int(pid.read_text())
     assert is_there(left)
@@ -97,11 +97,11 @@ async def test_a_script_is_over_when_it_ends_though_what_it_left_behind_holds_it
 
 
 async def test_of_a_flood_the_last_is_kept_and_it_is_soon_not_listened_to() -> None:
-    said = await found(
+    output = await found(
         "sh", "-c", f"head -c {PRINTED_BYTES_MAX // 2} /dev/zero | tr '\\0' x; echo end"
     )
-    assert said.status == "passing"
-    assert said.output == "x" * (OUTPUT_BYTES_MAX - 4) + "end\n"
+    assert output.status == "passing"
+    assert output.output == "x" * (OUTPUT_BYTES_MAX - 4) + "end\n"
 
     began = time.monotonic()
     flood = await found("yes", timeout_ms=60_000)
@@ -147,8 +147,8 @@ async def test_a_script_can_be_given_up_at_any_moment_of_its_start(turns: int) -
 
 
 async def test_a_node_that_was_not_told_to_runs_no_script(tmp_path: Path) -> None:
-    said = await Probes(Dialer()).probe(script("touch", str(tmp_path / "ran")))
+    output = await Probes(Dialer()).probe(script("touch", str(tmp_path / "ran")))
 
-    assert said.status == "critical"
-    assert "--check-scripts" in said.output
+    assert output.status == "critical"
+    assert "--check-scripts" in output.output
     assert not (tmp_path / "ran").exists()

@@ -42,7 +42,7 @@ def entries(count: int, size: int = 1) -> list[tuple[int, Applied]]:
     return made
 
 
-def told(directory: Path, since: str = "") -> list[dict[str, Any]]:
+def audit_lines(directory: Path, since: str = "") -> list[dict[str, Any]]:
     with contextlib.closing(AuditTrail(str(directory), lambda: WALL_MS)) as trail:
         return [json.loads(line) for piece in trail.lines(since) for line in piece.splitlines()]
 
@@ -64,7 +64,7 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
     trail.applied(9, apply_entry(Feed().catalog, 9, LogBatch(1, [part], wall_ms=WALL_MS)))
     trail.close()
 
-    (line,) = told(tmp_path)
+    (line,) = audit_lines(tmp_path)
     did = line.pop("did")
     assert line == {
         "time": "2023-11-14T22:13:20.123Z",
@@ -103,7 +103,7 @@ def test_what_a_restart_applies_again_stands_there_once(tmp_path: Path, torn: by
         for revision, applied in of_log:
             trail.applied(revision, applied)
         trail.close()
-        assert [line["revision"] for line in told(tmp_path)] == list(range(1, known + 1))
+        assert [line["revision"] for line in audit_lines(tmp_path)] == list(range(1, known + 1))
         (file,) = (tmp_path / audit_log.FOLDER).iterdir()
         with file.open("ab") as end:
             end.write(torn)
@@ -120,10 +120,10 @@ def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
         trail.applied(revision, applied)
     trail.close()
 
-    kept = [line["revision"] for line in told(tmp_path)]
+    kept = [line["revision"] for line in audit_lines(tmp_path)]
     assert 10 < len(kept) < 30
     assert kept == list(range(101 - len(kept), 101))
-    assert [line["revision"] for line in told(tmp_path, time_text(WALL_MS + 95))] == [
+    assert [line["revision"] for line in audit_lines(tmp_path, time_text(WALL_MS + 95))] == [
         *range(95, 101)
     ]
     assert len(os.listdir(tmp_path / audit_log.FOLDER)) == 3

@@ -73,22 +73,22 @@ async def test_whoever_listens_hears_of_each_change_of_a_check_its_output_alone_
 ) -> None:
     registry = world.registry
     await registry.register(Instance("orders", "o-1", "10.0.0.1", 8080), ttl_ms=0)
-    heard: list[tuple[int, list[str]]] = []
+    received: list[tuple[int, list[str]]] = []
 
     def listen(revision: int, services: Sequence[str]) -> None:
-        heard.append((revision, list(services)))
+        received.append((revision, list(services)))
 
     stop = registry.unfiltered.on_checks(listen)
     put = await registry.put_check("orders", "o-1", CHECK, status="passing")
-    told = await registry.report_check("orders", "o-1", "http", "passing", "in 3 ms")
+    reported = await registry.report_check("orders", "o-1", "http", "passing", "in 3 ms")
     await registry.report_check("orders", "o-1", "http", "passing", "in 3 ms")
     entry = await registry.put_node(NodeEntry("m-1"))
-    assert heard == [(put, ["orders"]), (told, ["orders"]), (entry, [""])]
+    assert received == [(put, ["orders"]), (reported, ["orders"]), (entry, [""])]
     assert registry.unfiltered.record("orders", "o-1").revision < put, "it was passing all the time"
 
     stop()
     await registry.report_check("orders", "o-1", "http", "critical")
-    assert len(heard) == 3
+    assert len(received) == 3
 
 
 @pytest.mark.parametrize(

@@ -35,9 +35,9 @@ async def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(log: list, ke
         except TooOld:
             assert index < next(catalog.history.entries()).revision
             continue
-        told = {each.instance.id: each for each in past.records}
-        assert told.keys() == state.keys()
-        assert all(told[name] == state[name] for name in told.keys() - past.uncertain)
+        changes = {each.instance.id: each for each in past.records}
+        assert changes.keys() == state.keys()
+        assert all(changes[name] == state[name] for name in changes.keys() - past.uncertain)
         assert catalog.history.floor or not past.uncertain
 
 
@@ -45,7 +45,7 @@ async def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(log: list, ke
 async def test_the_pages_have_each_change_since_then_once(
     log: list, name: str, limit: int, since: int
 ) -> None:
-    catalog, made, told = Catalog(History(changes_max=2_500)), [], []
+    catalog, made, changes = Catalog(History(changes_max=2_500)), [], []
     for index, commands in enumerate(log, 1):
         made += apply_entry(catalog, index, LogBatch(index, [commands], [], index)).entry.unpacked(
             name or None
@@ -55,10 +55,10 @@ async def test_the_pages_have_each_change_since_then_once(
         page = await changes_of(
             catalog.history, Inspect("history", name, "", since, before, limit), bool, bool
         )
-        told += [(each.revision, each.kind, each.instance.id) for each in page.changes]
+        changes += [(each.revision, each.kind, each.instance.id) for each in page.changes]
         before = page.before
 
-    assert told[::-1] == [
+    assert changes[::-1] == [
         (each.revision, each.kind, each.record.instance.id)
         for each in made
         if each.revision >= since

@@ -7,8 +7,8 @@ from waypost.model import LoadReport
 
 
 async def test_many_providers_report_less_often_and_even_weights_are_not_told() -> None:
-    rounds, told, relayed = LoadRounds(), [], []
-    rounds.listen("orders", told.append)
+    rounds, reported, relayed = LoadRounds(), [], []
+    rounds.listen("orders", reported.append)
     rounds.relay = relayed.extend
     for number in range(2 * FRAMES_PER_S + 1):
         rounds.report(LoadReport("orders", str(number), 1, 0, 0.1))
@@ -16,4 +16,4 @@ async def test_many_providers_report_less_often_and_even_weights_are_not_told() 
     rounds.close()
 
     assert rounds.round_s > 2
-    assert not told
+    assert not reported

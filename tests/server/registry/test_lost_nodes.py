@@ -11,11 +11,11 @@ class World:
     """A leader ``a``, and the sessions that each node owns."""
 
     def __init__(self) -> None:
-        self.heard: dict[str, int] = {}
+        self.last_contact: dict[str, int] = {}
         self.sessions: dict[str, list[Session]] = {}
         self.proposed: list[Command] = []
         owners = NodeSessions(
-            lambda: list(self.sessions), self.of, lambda name: self.heard.get(name, 0)
+            lambda: list(self.sessions), self.of, lambda name: self.last_contact.get(name, 0)
         )
         self.absences = LostNodes("a", owners, self.proposed.append)
 
@@ -43,7 +43,7 @@ def test_the_sessions_of_a_lost_node_end_after_a_whole_lease_without_it() -> Non
     world.attach("short", "b", 2_000, attachment=7)
     world.attach("long", "b", 10_000, attachment=8)
     world.absences.begin(0)
-    world.heard["b"] = 5 * S
+    world.last_contact["b"] = 5 * S
 
     world.look(5, 6.9)
     assert world.expired == []
@@ -73,7 +73,7 @@ def test_a_node_that_is_heard_keeps_its_sessions_and_the_leader_its_own() -> Non
     world.absences.begin(0)
     now = 0.0
     while now < 10:
-        world.heard["b"] = int(now * S)
+        world.last_contact["b"] = int(now * S)
         world.look(now, now)
         now += 0.25
 

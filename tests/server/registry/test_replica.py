@@ -23,7 +23,7 @@ from waypost.errors import TimedOut, Unavailable, WaypostError
 from waypost.model import Instance
 
 
-class Heard:
+class RecordingOwner:
     def __init__(self) -> None:
         self.responses: list[tuple[int, int, list[Outcome]]] = []
         self.failures: list[tuple[int, str]] = []
@@ -40,7 +40,7 @@ def register(n: int) -> list[Command]:
 
 
 def test_what_was_offered_together_is_one_entry_and_each_owner_hears_of_its_own() -> None:
-    replica, first, second = Replica(Catalog()), Heard(), Heard()
+    replica, first, second = Replica(Catalog()), RecordingOwner(), RecordingOwner()
     replica.offer(encode_part(register(1)), register(1), first, 11)
     replica.offer(encode_part(register(2) * 2), register(2) * 2, second, 22)
 
@@ -55,10 +55,10 @@ def test_what_was_offered_together_is_one_entry_and_each_owner_hears_of_its_own(
 
 
 def test_what_a_transaction_told_is_not_overwritten_at_the_revision_that_it_told() -> None:
-    replica, heard = Replica(Catalog()), Heard()
+    replica, owner = Replica(Catalog()), RecordingOwner()
 
     def offer(ticket: int, command: Command) -> None:
-        replica.offer(encode_part([command]), [command], heard, ticket)
+        replica.offer(encode_part([command]), [command], owner, ticket)
 
     def commit(index: int) -> None:
         token, payload = replica.seal(1_000)
@@ -68,15 +68,15 @@ def test_what_a_transaction_told_is_not_overwritten_at_the_revision_that_it_told
     offer(2, Transact([PutKey("k", b"mine")]))
     offer(3, PutKey("k", b"yours"))
     commit(1)
-    assert [ticket for ticket, _, _ in heard.responses] == [1, 2]
+    assert [ticket for ticket, _, _ in owner.responses] == [1, 2]
     commit(2)
-    outcome = heard.responses[1][2][0]
+    outcome = owner.responses[1][2][0]
     assert isinstance(outcome, bytes)
-    (told,) = decode_transacted(outcome).pairs
-    offer(4, PutKey("k", b"mine again", cas=told.revision))
+    (reported,) = decode_transacted(outcome).pairs
+    offer(4, PutKey("k", b"mine again", cas=reported.revision))
     commit(3)
 
-    assert heard.responses[-1][2] == [0]
+    assert owner.responses[-1][2] == [0]
     pair = replica.catalog.keys.find("k")
     assert pair is not None
     assert pair.value == b"yours"
@@ -84,7 +84,7 @@ def test_what_a_transaction_told_is_not_overwritten_at_the_revision_that_it_told
 
 def test_a_node_that_did_not_propose_an_entry_applies_the_same_from_its_bytes() -> None:
     leader, follower = Replica(Catalog()), Replica(Catalog())
-    leader.offer(encode_part(register(1)), register(1), Heard(), 1)
+    leader.offer(encode_part(register(1)), register(1), RecordingOwner(), 1)
     token, payload = leader.seal(1_000)
 
     leader.committed(1, payload, token)
@@ -95,10 +95,10 @@ def test_a_node_that_did_not_propose_an_entry_applies_the_same_from_its_bytes() 
 
 def test_a_repeated_write_is_answered_with_the_revision_and_the_outcomes_of_the_first() -> None:
     leader, follower = Replica(Catalog()), Replica(Catalog())
-    first, second = Heard(), Heard()
-    for index, heard in ((5, first), (6, second)):
-        leader.offer(encode_part(register(2)), register(2), heard, 1)
-        leader.offer(encode_part(register(1)), register(1), heard, 2, Origin("c-1", 77))
+    first, second = RecordingOwner(), RecordingOwner()
+    for index, owner in ((5, first), (6, second)):
+        leader.offer(encode_part(register(2)), register(2), owner, 1)
+        leader.offer(encode_part(register(1)), register(1), owner, 2, Origin("c-1", 77))
         token, payload = leader.seal(1_000)
         leader.committed(index, payload, token)
         follower.committed(index, payload, 0)
@@ -109,14 +109,14 @@ def test_a_repeated_write_is_answered_with_the_revision_and_the_outcomes_of_the_
 
 
 def test_a_refused_command_is_an_outcome_and_does_not_stop_the_others() -> None:
-    replica, heard = Replica(Catalog()), Heard()
+    replica, owner = Replica(Catalog()), RecordingOwner()
     commands: list[Command] = [Deregister("orders", "nobody"), *register(1)]
-    replica.offer(encode_part(commands), commands, heard, 1)
+    replica.offer(encode_part(commands), commands, owner, 1)
 
     token, payload = replica.seal(0)
     replica.committed(1, payload, token)
 
-    refused, incarnation = heard.responses[0][2]
+    refused, incarnation = owner.responses[0][2]
     assert isinstance(refused, Refused)
     assert refused.code == "unknown-service"
     assert incarnation == 1
@@ -124,22 +124,22 @@ def test_a_refused_command_is_an_outcome_and_does_not_stop_the_others() -> None:
 
 @pytest.mark.parametrize("error", [Unavailable("no leader"), TimedOut("lost")])
 def test_those_who_wait_for_a_batch_that_failed_hear_why(error: WaypostError) -> None:
-    replica, heard = Replica(Catalog()), Heard()
-    replica.offer(encode_part(register(1)), register(1), heard, 5)
+    replica, owner = Replica(Catalog()), RecordingOwner()
+    replica.offer(encode_part(register(1)), register(1), owner, 5)
     token, _ = replica.seal(0)
 
     replica.refused(token, error)
 
-    assert heard.failures == [(5, error.code)]
+    assert owner.failures == [(5, error.code)]
     assert replica.waiting_commands == 0
 
 
 def test_what_is_too_much_for_one_entry_leaves_in_several() -> None:
-    replica, heard = Replica(Catalog()), Heard()
+    replica, owner = Replica(Catalog()), RecordingOwner()
     small, large = b"s" * 300_000, b"l" * (BATCH_BYTES_MAX + 1)
     sizes: list[list[int]] = []
     for ticket, part in enumerate((small, small, small, small, large, small)):
-        replica.offer(part, [], heard, ticket)
+        replica.offer(part, [], owner, ticket)
 
     while replica.has_open_batch:
         token, payload = replica.seal(0)
@@ -147,7 +147,7 @@ def test_what_is_too_much_for_one_entry_leaves_in_several() -> None:
         replica.refused(token, Unavailable("no"))
 
     assert sizes == [[900_000, 0], [300_000, 0], [0, BATCH_BYTES_MAX + 1], [300_000, 0]]
-    assert [ticket for ticket, _ in heard.failures] == list(range(6)), "in their order"
+    assert [ticket for ticket, _ in owner.failures] == list(range(6)), "in their order"
     assert replica.waiting_bytes == 0
 
 
@@ -155,13 +155,13 @@ def test_what_is_too_much_for_one_entry_leaves_in_several() -> None:
 def test_every_ticket_gets_exactly_one_answer_whatever_the_order_of_things(
     steps: list[str],
 ) -> None:
-    replica, heard = Replica(Catalog()), Heard()
+    replica, owner = Replica(Catalog()), RecordingOwner()
     offered = index = 0
     sealed: list[tuple[int, bytes]] = []
     for step in steps:
         if step == "offer":
             offered += 1
-            replica.offer(encode_part(register(offered)), register(offered), heard, offered)
+            replica.offer(encode_part(register(offered)), register(offered), owner, offered)
         elif step == "seal" and replica.has_open_batch:
             sealed.append(replica.seal(0))
         elif step == "commit" and sealed:
@@ -173,6 +173,6 @@ def test_every_ticket_gets_exactly_one_answer_whatever_the_order_of_things(
 
     replica.refuse_all(Unavailable("the end"))
 
-    tickets = [t for t, _, _ in heard.responses] + [t for t, _ in heard.failures]
+    tickets = [t for t, _, _ in owner.responses] + [t for t, _ in owner.failures]
     assert sorted(tickets) == list(range(1, offered + 1))
     assert replica.waiting_commands == replica.waiting_bytes == 0

@@ -10,18 +10,18 @@ S = 1_000_000_000
 
 class Connection:
     def __init__(self) -> None:
-        self.heard_ns = 0
+        self.last_contact_ns = 0
         self.pings = 0
-        self.told: list[str] = []
+        self.notifications: list[str] = []
 
     def ping(self) -> None:
         self.pings += 1
 
     def session_moved(self) -> None:
-        self.told.append("moved")
+        self.notifications.append("moved")
 
     def session_expired(self) -> None:
-        self.told.append("expired")
+        self.notifications.append("expired")
 
 
 class World:
@@ -46,7 +46,7 @@ def test_a_session_that_is_heard_within_its_lease_is_never_expired() -> None:
     world.attach()
 
     for second in range(0, 100, 8):
-        world.connection.heard_ns = second * S
+        world.connection.last_contact_ns = second * S
         world.sessions.tick((second + 7) * S)
 
     assert world.proposed == []
@@ -127,7 +127,7 @@ def test_a_connection_that_breaks_after_the_session_moved_on_changes_nothing() -
     world.attach(attachment=2)
 
     world.sessions.disconnected(old, "s", S)
-    world.connection.heard_ns = 8 * S
+    world.connection.last_contact_ns = 8 * S
     world.sessions.tick(9 * S)
 
     assert world.proposed == []
@@ -136,7 +136,7 @@ def test_a_connection_that_breaks_after_the_session_moved_on_changes_nothing() -
 def test_a_stall_of_the_node_is_held_against_nobody() -> None:
     world = World()
     world.attach(ttl_s=9)
-    world.connection.heard_ns = 5 * S
+    world.connection.last_contact_ns = 5 * S
 
     world.sessions.stalled(20 * S, 25 * S)
     world.sessions.tick(25 * S)
@@ -208,8 +208,8 @@ def test_the_connection_that_a_session_has_left_is_told() -> None:
 
     world.attach(attachment=2)
 
-    assert old.told == ["moved"]
-    assert world.connection.told == []
+    assert old.notifications == ["moved"]
+    assert world.connection.notifications == []
 
 
 def test_attaching_anew_on_the_same_connection_does_not_take_the_session_from_it() -> None:
@@ -218,7 +218,7 @@ def test_attaching_anew_on_the_same_connection_does_not_take_the_session_from_it
 
     world.attach(attachment=2)
 
-    assert world.connection.told == []
+    assert world.connection.notifications == []
 
 
 def test_a_connection_whose_session_expired_is_told_and_only_of_its_own_attachment() -> None:
@@ -226,11 +226,11 @@ def test_a_connection_whose_session_expired_is_told_and_only_of_its_own_attachme
     world.attach(attachment=2)
 
     world.sessions.expired("s", 1)
-    assert world.connection.told == []
+    assert world.connection.notifications == []
     assert world.sessions.find("s") is not None
 
     world.sessions.expired("s", 2)
-    assert world.connection.told == ["expired"]
+    assert world.connection.notifications == ["expired"]
     assert world.sessions.find("s") is None
 
 
@@ -241,6 +241,6 @@ def test_attaching_again_and_again_leaves_nothing_behind() -> None:
         world.attach(ttl_s=86_400, attachment=attachment)
 
     assert len(world.sessions._heap) < 2_000
-    world.connection.heard_ns = 0
+    world.connection.last_contact_ns = 0
     world.sessions.tick(86_400 * S)
     assert [type(c) for c in world.proposed] == [Expire]

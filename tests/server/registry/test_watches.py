@@ -21,15 +21,15 @@ class Reader:
         self.is_slow = False
         self.view: dict[tuple[str, str], str] = {}
         self.revisions: list[int] = []
-        self.told = 0
+        self.notifications = 0
 
     def send_snapshot(self, revision: int, records: Records) -> None:
-        self.told += 1
+        self.notifications += 1
         self.view = {(r.instance.service, r.instance.id): r.instance.version for r in records}
         self.revisions.append(revision)
 
     def send_burst(self, burst: Burst) -> None:
-        self.told += 1
+        self.notifications += 1
         for change in burst.changes:
             instance = change.record.instance
             if change.kind == "down":
@@ -112,7 +112,7 @@ def test_nobody_is_told_of_a_service_that_it_does_not_watch() -> None:
 
     world.apply(register("billing", 1))
 
-    assert reader.told == 1  # the snapshot
+    assert reader.notifications == 1  # the snapshot
 
 
 def test_a_watch_of_all_sees_every_service() -> None:
@@ -130,12 +130,12 @@ def test_a_slow_reader_is_told_nothing_until_it_can_take_it_and_then_the_latest_
     reader.is_slow = True
     for version in range(100):
         world.apply(register("orders", 1, str(version)))
-    assert reader.told == 1
+    assert reader.notifications == 1
 
     reader.is_slow = False
     world.watches.catch_up(watcher)
 
-    assert reader.told == 2
+    assert reader.notifications == 2
     assert reader.view == {("orders", "i-1"): "99"}
 
 
@@ -249,7 +249,7 @@ def test_a_watch_of_a_quiet_service_resumes_though_the_history_has_moved_past_it
 
     world.watches.begin("quiet", reader, 1, confirms=True)
 
-    assert reader.told == 0
+    assert reader.notifications == 0
     assert reader.revisions == [11]
 
 

@@ -7,7 +7,7 @@ from waypost.errors import Overloaded, TimedOut, Unavailable, WaypostError
 PART: list[Command] = [Deregister("orders", "o-1")]
 
 
-class Told:
+class RecordingOwner:
     """An owner that remembers the outcomes of its writes."""
 
     def __init__(self) -> None:
@@ -29,7 +29,7 @@ class World:
         self.sent: list[tuple[int, Forward]] = []
         self.is_up = True
         self.forwarding = Forwarding(self._send, lambda: self.now)
-        self.owner = Told()
+        self.owner = RecordingOwner()
 
     def _send(self, nid: int, kind: int, body: bytes) -> bool:
         assert kind == FORWARD

@@ -27,7 +27,7 @@ class Side:
         self, nid: int, *, cluster: str = "c1", nonce: int = 1, lineage: int = 7, deaf: bool = False
     ) -> None:
         self.nid = nid
-        self.said: list[tuple[int, bytes]] = []
+        self.received: list[tuple[int, bytes]] = []
         self.came: list[int] = []
         self.left: list[int] = []
         self.unreachable: list[int] = []
@@ -71,8 +71,8 @@ class Side:
     def validate_peer(self, nid: int, key: bytes) -> None:
         pass
 
-    def peer_said(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
-        self.said += [(src, body) for kind, _, body in frames if kind == MEMBER]
+    def on_peer_frames(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
+        self.received += [(src, body) for kind, _, body in frames if kind == MEMBER]
         self._changed.set()
 
     def peer_came(self, src: int) -> None:
@@ -119,10 +119,10 @@ async def test_what_is_said_arrives_in_order_both_ways_once_one_side_knows_the_o
         assert one.peers.send(2, MEMBER, b"%d" % number)
     assert two.peers.send(1, MEMBER, b"back")
 
-    await two.until(lambda: len(two.said) == 100)
-    await one.until(lambda: len(one.said) == 1)
-    assert two.said == [(1, b"%d" % number) for number in range(100)]
-    assert one.said == [(2, b"back")]
+    await two.until(lambda: len(two.received) == 100)
+    await one.until(lambda: len(one.received) == 1)
+    assert two.received == [(1, b"%d" % number) for number in range(100)]
+    assert one.received == [(2, b"back")]
     await one.stop()
     await two.stop()
 
@@ -162,7 +162,7 @@ async def test_who_looks_for_another_node_here_does_not_end_the_connection_that_
         await asyncio.sleep(0.01)
 
     assert fault.field == "wants"
-    await one.until(lambda: len(one.said) == 50)
+    await one.until(lambda: len(one.received) == 50)
     assert one.left == []
     assert two.came == [1]
     await one.stop()
@@ -196,7 +196,7 @@ async def test_a_link_comes_back_by_itself_when_its_peer_does() -> None:
     again = await Side(2, nonce=5).start(port)
     await one.until(lambda: one.came == [2, 2])
     assert one.peers.send(2, MEMBER, b"there")
-    await again.until(lambda: again.said == [(1, b"there")])
+    await again.until(lambda: again.received == [(1, b"there")])
     await one.stop()
     await again.stop()
 
@@ -254,11 +254,13 @@ async def test_peers_that_nobody_expects_cannot_fill_the_memory_with_unfinished_
             writer.writelines([head, some])
             await writer.drain()
     await one.until(
-        lambda: bool(one.left and one.said) and one.peers._unfinished_bytes <= UNFINISHED_BYTES_MAX
+        lambda: (
+            bool(one.left and one.received) and one.peers._unfinished_bytes <= UNFINISHED_BYTES_MAX
+        )
     )
 
     assert 2 not in one.left
-    assert len(one.said[0][1]) == UNFINISHED_BYTES_MAX
+    assert len(one.received[0][1]) == UNFINISHED_BYTES_MAX
     for writer in unauthenticated_clients:
         writer.transport.abort()
     await one.stop()

@@ -97,7 +97,7 @@ class Cluster:
         address = self.addresses[name] if name else self.address
         return connect(address, timeout=timeout, cache_dir=None)
 
-    def told_by(self, name: str) -> tuple[str, ...]:
+    def drain_scope(self, name: str) -> tuple[str, ...]:
         """The nodes whose watchers a drain at ``name`` waits for."""
         return self.names if self.engine.speaks else (name,)
 

@@ -53,7 +53,7 @@ async def watched(peer: Peer, service: str, since: int = 0) -> Follower:
     frame_id = peer.request(wire.WATCH, wire.Watch(service, since))
     waiting: list[Change] = []
     if not since:
-        wire.decode_snapshot(await peer.hear(wire.SNAPSHOT, frame_id))
+        wire.decode_snapshot(await peer.receive(wire.SNAPSHOT, frame_id))
 
     async def take() -> Change:
         while not waiting:
@@ -63,4 +63,4 @@ async def watched(peer: Peer, service: str, since: int = 0) -> Follower:
                 waiting.extend(wire.decode_changes(body).changes)
         return waiting.pop(0)
 
-    return Follower(take, lambda revision: peer.say(wire.SEEN, frame_id, revision))
+    return Follower(take, lambda revision: peer.send_frame(wire.SEEN, frame_id, revision))

@@ -95,9 +95,9 @@ async def test_every_node_has_the_same_history_and_the_same_snapshot_whichever_w
     await until(lambda: len({node.revision for node in nodes}) == 1)
 
     entries = [each for each in nodes[0].catalog.history.entries() if service in each.services()]
-    told = [
+    reported = [
         (kind, by.protocol) for e in entries for name, kind, by, _ in e.changes if name == service
     ]
-    assert told == [("up", "native"), ("down", "http")] * len(cluster.names)
+    assert reported == [("up", "native"), ("down", "http")] * len(cluster.names)
     assert all(abs(each.wall_ms / 1000 - time.time()) < 600 for each in entries)
     assert len({b"".join(node.dump()[1]) for node in nodes}) == 1

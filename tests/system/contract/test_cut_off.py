@@ -112,11 +112,11 @@ async def test_who_hears_no_majority_confirms_no_renewal_at_any_api_and_ends_not
         assert set((await renewed(http, renewals)).values()) == {503}
 
         healing = asyncio.ensure_future(rough.heal())
-        heard: set[int] = set()
-        while not healing.done() or 200 not in heard:
-            heard |= set((await renewed(http, renewals)).values())
+        received: set[int] = set()
+        while not healing.done() or 200 not in received:
+            received |= set((await renewed(http, renewals)).values())
         await healing
-        assert heard <= {200, 503}
+        assert received <= {200, 503}
         assert await lives(rough, name, service) == before
 
 
@@ -138,12 +138,12 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
         read = (await http.get("/v1/catalog/services")).headers
         listed = (await http.get("/api/v1/services")).json()
 
-    said = f"{name} has heard no majority of the members for "
+    message = f"{name} has heard no majority of the members for "
     assert (status["writable"], status["leader"]) == (False, "")
-    assert status["trouble"].startswith(said)
+    assert status["trouble"].startswith(message)
     assert status["age_ms"] > 2_000
     assert ready.status_code == 503
-    assert said in ready.json()["detail"]
+    assert message in ready.json()["detail"]
     assert "waypost_writable 0" in metrics
     assert "waypost_hears_majority 0" in metrics
     assert leader == ""
@@ -153,7 +153,7 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
     assert read["x-consul-knownleader"] == "false"
     if node.peers is not None:
         state = await rough.up[name].registry.cluster(ClusterRequest("status"))
-        assert state.trouble.startswith(said)
+        assert state.trouble.startswith(message)
     with pytest.raises(CutOff, match="ask another node"):
         await node.freshness.require_majority()
 

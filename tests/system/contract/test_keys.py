@@ -157,7 +157,7 @@ async def test_a_renewal_at_whichever_node_is_heard_by_the_one_that_may_end_the_
         assert kept is not None
         held = cluster.up[kept.node].node.owned(session)
         assert held is not None
-        assert held.heard_ns >= before
+        assert held.last_contact_ns >= before
     await keys(cluster, cluster.names[0]).close(holder)
 
 
@@ -166,7 +166,7 @@ async def test_a_renewal_writes_nothing(cluster: Cluster, service: str) -> None:
     node = cluster.up[cluster.names[0]].node
     attachment = node.catalog.sessions.find(f"holder:{holder}")
 
-    for name in cluster.told_by(cluster.names[0]):
+    for name in cluster.drain_scope(cluster.names[0]):
         await cluster.up[name].node.barrier()
         await keys(cluster, name).renew(holder)
 
@@ -217,7 +217,7 @@ async def test_a_holder_whose_node_is_lost_lives_on_elsewhere_or_ends_after_its_
     kept, left = [await opened(rough, lost, TTL_MS) for _ in range(2)]
     for key, holder in ((f"{service}/kept", kept), (f"{service}/left", left)):
         assert await acquired(rough, lost, key, holder)
-    heard = time.monotonic()
+    last_contact = time.monotonic()
     await rough.kill(lost)
 
     async def renew() -> bool:
@@ -229,9 +229,9 @@ async def test_a_holder_whose_node_is_lost_lives_on_elsewhere_or_ends_after_its_
         await eventually(renew)
         await asyncio.sleep(0.1)
         holders = rough.up[other].node.catalog.lock_sessions
-        assert time.monotonic() - heard < 20
+        assert time.monotonic() - last_contact < 20
 
-    assert time.monotonic() - heard >= 2 * TTL_MS / 1_000 - 0.05
+    assert time.monotonic() - last_contact >= 2 * TTL_MS / 1_000 - 0.05
     found = await find(rough, other, f"{service}/left")
     assert found is not None
     assert found.holder == ""

@@ -64,9 +64,9 @@ async def test_a_provider_that_goes_on_talking_outlives_any_number_of_leases(
                 await silent.attach(f"s-{service}-silent", ttl_ms=TTL_MS, grace_ms=GRACE_MS)
                 await silent.register(service, "silent", f"s-{service}-silent")
                 await follower.until("down", "silent")
-            told_of = [c.kind for c in follower.changes if c.record.instance.id == "talks"]
+            changes = [c.kind for c in follower.changes if c.record.instance.id == "talks"]
         await talking.stop()
-        assert told_of == ["up"]
+        assert changes == ["up"]
 
 
 async def test_a_connection_that_breaks_makes_suspect_at_once_and_gone_after_the_grace(
@@ -107,7 +107,7 @@ async def test_a_goodbye_is_the_end_of_all_that_a_session_holds(
             await peer.attach(f"s-{service}", ttl_ms=20_000)
             await peer.register(service, "o1", f"s-{service}")
             await peer.register(service, "o2", f"s-{service}")
-            await peer.hear(wire.OUTCOMES, peer.request(wire.DETACH, f"s-{service}"))
+            await peer.receive(wire.OUTCOMES, peer.request(wire.DETACH, f"s-{service}"))
             await follower.until("down", "o2")
 
         assert sorted(follower.kinds) == ["down", "down", "up", "up"]

@@ -20,8 +20,8 @@ def registering(service: str, instance_id: str, version: str = "1") -> Register:
 
 
 async def write(peer: Peer, number: int, *commands: ClientCommand) -> wire.Outcomes:
-    peer.say(wire.WRITE, number, list(commands))
-    return wire.decode_outcomes(await peer.hear(wire.OUTCOMES, number))
+    peer.send_frame(wire.WRITE, number, list(commands))
+    return wire.decode_outcomes(await peer.receive(wire.OUTCOMES, number))
 
 
 async def test_a_write_that_is_repeated_is_answered_as_the_first_time_and_changes_nothing(
@@ -61,7 +61,7 @@ async def test_a_write_whose_answer_was_lost_is_carried_out_once(
         for turn, each in enumerate(ids):
             here = names[turn % len(names)]
             async with cluster.peer(here, client) as peer:
-                peer.say(wire.WRITE, turn + 2, [Deregister(service, each)])
+                peer.send_frame(wire.WRITE, turn + 2, [Deregister(service, each)])
                 await peer.fence()  # the node has it; whether it has answered, who knows
             async with cluster.peer(cluster.after(here), client) as peer:
                 done = await write(peer, turn + 2, Deregister(service, each))
@@ -120,8 +120,8 @@ async def test_a_write_that_is_too_old_to_be_remembered_is_refused_and_not_repea
         for turn in range(1, 19):
             await write(peer, turn, registering(service, "o1", str(turn)))
     async with cluster.peer(cluster.after(here), client) as peer:
-        peer.say(wire.WRITE, 1, [registering(service, "o1", "1")])
-        outcome = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, 1)).outcomes[0]
+        peer.send_frame(wire.WRITE, 1, [registering(service, "o1", "1")])
+        outcome = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 1)).outcomes[0]
 
     assert not isinstance(outcome, int)
     assert outcome.code == "too-old"

@@ -101,9 +101,9 @@ async def test_no_write_fails_when_the_node_that_leads_is_lost_while_writes_go_o
 
         await follower.until("up", acknowledged[-1])
         assert set(acknowledged) <= set(await rough.reads(lost, service))
-        told_of = [change.record.instance.id for change in follower.changes]
-        assert len(told_of) == len(set(told_of)), "each came up once"
-        assert [each for each in told_of if each in acknowledged] == acknowledged
+        changes = [change.record.instance.id for change in follower.changes]
+        assert len(changes) == len(set(changes)), "each came up once"
+        assert [each for each in changes if each in acknowledged] == acknowledged
 
 
 @on(OF_SEVERAL)

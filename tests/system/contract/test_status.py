@@ -33,22 +33,22 @@ async def test_all_nodes_are_of_one_registry_and_hold_the_same(
         for name in cluster.names:
             await cluster.state(name)
         await until(has_settled)
-        told_by = [cluster.status(name) for name in cluster.names]
+        statuses = [cluster.status(name) for name in cluster.names]
 
-    assert [status.node for status in told_by] == list(cluster.names)
-    assert all(sorted(status.members) == sorted(cluster.names) for status in told_by)
+    assert [status.node for status in statuses] == list(cluster.names)
+    assert all(sorted(status.members) == sorted(cluster.names) for status in statuses)
     same = {
         (each.cluster, each.epoch, each.services, each.instances, each.revision, each.leader)
-        for each in told_by
+        for each in statuses
     }
     assert len(same) == 1
 
 
 @on(ELECTING)
 async def test_one_node_leads_and_all_know_its_name(cluster: Cluster) -> None:
-    told_by = [cluster.status(name) for name in cluster.names]
-    (leader,) = {status.leader for status in told_by}
-    roles = {status.node: status.role for status in told_by}
+    statuses = [cluster.status(name) for name in cluster.names]
+    (leader,) = {status.leader for status in statuses}
+    roles = {status.node: status.role for status in statuses}
     assert roles.pop(leader) == "leader"
     assert set(roles.values()) == {"follower"}
 

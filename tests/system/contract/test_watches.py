@@ -105,7 +105,7 @@ async def test_a_watch_that_nothing_was_missed_by_is_told_so_and_gets_no_snapsho
         registered = await provider.register(service, port=80, id="o1")
         (found,) = (await provider.resolve(service, consistency="linearizable")).records
         frame_id = peer.request(wire.WATCH, wire.Watch(service, found.revision))
-        bookmark = wire.decode_number(await peer.hear(wire.BOOKMARK, frame_id))
+        bookmark = wire.decode_number(await peer.receive(wire.BOOKMARK, frame_id))
         assert bookmark >= found.revision
         await registered.deregister()
 
@@ -130,10 +130,10 @@ async def test_events_over_http_resume_at_another_node_by_their_id(
     query = {"service": service}
     async with cluster.client() as provider:
         async with cluster.http(here) as http, http.stream("GET", "/watch", params=query) as stream:
-            told_here = events(stream)
-            assert (await anext(told_here))[0] == "snapshot"
+            local_events = events(stream)
+            assert (await anext(local_events))[0] == "snapshot"
             await provider.register(service, port=80, id="o1")
-            name, last, change = await anext(told_here)
+            name, last, change = await anext(local_events)
             assert (name, change["kind"]) == ("change", "up")
         await provider.deregister(service, "o1")
 
@@ -142,8 +142,8 @@ async def test_events_over_http_resume_at_another_node_by_their_id(
             cluster.http(there) as http,
             http.stream("GET", "/watch", params=query, headers=resumed) as stream,
         ):
-            told_there = events(stream)
-            name, after, change = await anext(told_there)
+            remote_events = events(stream)
+            name, after, change = await anext(remote_events)
             assert (name, change["kind"]) == ("change", "down")
             assert after > last
 
@@ -204,7 +204,7 @@ async def test_a_node_that_is_behind_tells_a_watcher_nothing_twice(
         async def resume() -> bool:
             async with rough.peer(behind) as peer:
                 frame_id = peer.request(wire.WATCH, wire.Watch(service, last.revision))
-                bookmark = await peer.hear(wire.BOOKMARK, frame_id)
+                bookmark = await peer.receive(wire.BOOKMARK, frame_id)
                 return wire.decode_number(bookmark) >= last.revision
 
         await eventually(resume)

@@ -57,8 +57,8 @@ def objection(before: Scrape, now: Scrape, alert: str, folder: Path) -> str:
     }
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [firing]}
     (folder / "test.yml").write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
-    code, said = subprocess.getstatusoutput(f"promtool test rules {folder}/test.yml")
-    return said if code else ""
+    code, output = subprocess.getstatusoutput(f"promtool test rules {folder}/test.yml")
+    return output if code else ""
 
 
 async def states(
@@ -160,11 +160,11 @@ async def test_each_rule_fires_in_its_state_and_in_no_other(
             async for alert in states(cluster, tmp_path, registry):
                 for _ in range(25):
                     now = scrape(cluster)
-                    said = objection(before if alert else now, now, alert, tmp_path)
+                    output = objection(before if alert else now, now, alert, tmp_path)
                     await asyncio.sleep(0.3)
-                    if not said:
+                    if not output:
                         break
-                assert not said
+                assert not output
                 before = scrape(cluster)
                 fired.add(alert)
                 exported |= {name.partition("{")[0] for name in now}

@@ -21,7 +21,7 @@ from typing import Final
 import msgspec
 
 from tests.system.processes.cluster import ClusterProcesses, Session
-from tests.system.processes.steady_load import SteadyLoad, told
+from tests.system.processes.steady_load import SteadyLoad, describe_verdict
 from waypost._protocol import wire
 from waypost._protocol.commands import Register
 from waypost.model import Instance
@@ -41,7 +41,7 @@ class Calm(msgspec.Struct, frozen=True):
     instances: int
     changes: int
     """Of the leader; there should be none."""
-    said: list[str]
+    output: list[str]
     """By the nodes, about leaders and stalls."""
     sent: int
     failed: int
@@ -58,7 +58,7 @@ async def stay_calm(
         await asyncio.to_thread(cluster.start)
         await cluster.until_members("abc")
         await _fill((await cluster.leader()).address, instances)
-        before = {node.name: len(_said(node.log)) for node in cluster.nodes.values()}
+        before = {node.name: len(_log_lines(node.log)) for node in cluster.nodes.values()}
         leaders = _leaders(cluster)
         with _hogs(hogs):
             load = SteadyLoad(cluster.addresses)
@@ -67,10 +67,10 @@ async def stay_calm(
             await asyncio.sleep(seconds)
             end = load.last_led()
             await load.stop()
-        said = [
+        output = [
             f"{line[:24]} {node.name}:{line[24:]}"
             for node in cluster.nodes.values()
-            for line in _said(node.log)[before[node.name] :]
+            for line in _log_lines(node.log)[before[node.name] :]
         ]
         return Calm(
             engine,
@@ -78,11 +78,11 @@ async def stay_calm(
             hogs,
             instances,
             len(_leaders(cluster) - leaders),
-            sorted(said),
+            sorted(output),
             load.sent,
             len(load.failed),
             round(load.gaps(start, end)[0] / 1e6, 1),
-            told(load.judge()),
+            describe_verdict(load.judge()),
         )
     finally:
         await asyncio.to_thread(cluster.stop)
@@ -99,16 +99,16 @@ async def _fill(address: str, instances: int) -> None:
     session.close()
 
 
-def _said(log: Path) -> list[str]:
+def _log_lines(log: Path) -> list[str]:
     lines = log.read_text(errors="replace").splitlines()
     return [line for line in lines if LEADS in line or "stalled" in line]
 
 
 def _leaders(cluster: ClusterProcesses) -> set[str]:
     """Every leader so far: its epoch, round and name."""
-    lines = [line for node in cluster.nodes.values() for line in _said(node.log)]
-    told = {line.partition(LEADS)[2] for line in lines if line.endswith(" leads")}
-    return {leader for leader in told if not leader.endswith("nobody leads")}
+    lines = [line for node in cluster.nodes.values() for line in _log_lines(node.log)]
+    describe_verdict = {line.partition(LEADS)[2] for line in lines if line.endswith(" leads")}
+    return {leader for leader in describe_verdict if not leader.endswith("nobody leads")}
 
 
 @contextlib.contextmanager

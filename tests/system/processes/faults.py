@@ -34,7 +34,7 @@ import msgspec
 
 from tests.system.processes.cluster import ClusterProcesses, NodeProcess, request
 from tests.system.processes.namespaces import Network, enter
-from tests.system.processes.steady_load import Failed, SteadyLoad, told
+from tests.system.processes.steady_load import Failed, SteadyLoad, describe_verdict
 from waypost._protocol.wire import ClusterRequest
 from waypost.errors import WaypostError
 
@@ -102,7 +102,7 @@ async def run_rounds(
             await load.until_completed(AFTER)
             gaps[fault].append(load.gaps(began - int(BEFORE_S * 5e8), time.monotonic_ns()))
             if gaps[fault][-1][0] > SLOW_NS:
-                _tell_of(cluster, fault, began_s)
+                _print_logs(cluster, fault, began_s)
             await cluster.until_members("abc")
             await asyncio.sleep(SETTLE_S)
         await load.stop()
@@ -114,15 +114,15 @@ async def run_rounds(
             network.close()
 
 
-def _tell_of(cluster: ClusterProcesses, fault: str, since: float) -> None:
+def _print_logs(cluster: ClusterProcesses, fault: str, since: float) -> None:
     """What the nodes said of a round that took long."""
     began = datetime.fromtimestamp(since, UTC).isoformat(timespec="milliseconds")
     lines = [f"{began[:23]}Z --- {fault}"]
     for node in cluster.nodes.values():
-        said = node.log.read_text(errors="replace").splitlines()
+        output = node.log.read_text(errors="replace").splitlines()
         lines += [
             f"{line[:24]} {node.name}:{line[24:]}"
-            for line in said
+            for line in output
             if line[:23] >= began[:23] and "waypost.server: a read is tried" not in line
         ]
     print("\n".join(sorted(lines)), file=sys.stderr)
@@ -207,7 +207,7 @@ def _report(engine: str, load: SteadyLoad, gaps: dict[str, list[tuple[int, int]]
         load.kinds(),
         len(load.failed),
         [_failure(one) for one in load.failed[:10]],
-        told(load.judge()),
+        describe_verdict(load.judge()),
     )
 
 

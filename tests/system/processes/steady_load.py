@@ -238,7 +238,7 @@ def judge(operations: Sequence[Operation], failed: Sequence[Failed]) -> Verdict:
     return SOUND
 
 
-def told(verdict: Verdict) -> str:
+def describe_verdict(verdict: Verdict) -> str:
     """A verdict in words."""
     lines = [verdict.outcome, verdict.why, *map(text, verdict.culprits)]
     return "; ".join(line for line in lines if line)

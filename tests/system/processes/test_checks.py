@@ -107,14 +107,14 @@ async def test_a_ttl_check_is_kept_alive_by_reports_at_any_node(cluster: Cluster
     for api in apis:
         await api.until("jobs", "passing", 1, 10)
     began = time.monotonic()
-    said: set[int] = set()
+    output: set[int] = set()
     turn = 0
     while time.monotonic() - began < 5:
         turn += 1
-        said.add(await apis[turn % 3].report(f"{path}/checks/alive", "passing"))
+        output.add(await apis[turn % 3].report(f"{path}/checks/alive", "passing"))
         assert await apis[turn % 3].healths("jobs") == {"passing": 1}
         await asyncio.sleep(0.1)
-    assert len(said) <= 3, "who owns it was told, and the log was not"
+    assert len(output) <= 3, "who owns it was told, and the log was not"
 
     assert await apis[1].until("jobs", "critical", 1, 10) < 5
     for api in apis:
@@ -130,5 +130,5 @@ def test_no_node_probes_another_machine_than_the_one_that_registered_the_check(
     assert done.stdout, "it ended without a report"
     outcome = msgspec.json.decode(done.stdout, type=Outcome)
     assert outcome.victim_requests == ["/?theirs"], "the nodes reach it, for its own checks alone"
-    refused = {name for name, said in outcome.outputs.items() if "may not connect" in said}
+    refused = {name for name, output in outcome.outputs.items() if "may not connect" in output}
     assert refused == {f"attack-{number}" for number in range(CHECKS_OF_EACH)}

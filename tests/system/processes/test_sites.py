@@ -24,7 +24,7 @@ def test_no_call_fails_when_a_link_is_cut_or_a_site_or_one_of_its_nodes_is_lost(
 
 
 @pytest.mark.parametrize(
-    ("given", "said"),
+    ("given", "output"),
     [
         ("b", "NAME=HOST:PORT"),
         ("dc1=127.0.0.1:1", "--datacenter"),
@@ -34,9 +34,9 @@ def test_no_call_fails_when_a_link_is_cut_or_a_site_or_one_of_its_nodes_is_lost(
         ("b.c=127.0.0.1:1", "--site"),
     ],
 )
-def test_a_wrong_site_is_refused_with_a_remedy(given: str, said: str) -> None:
+def test_a_wrong_site_is_refused_with_a_remedy(given: str, output: str) -> None:
     command = [sys.executable, "-m", "waypost", "serve", "--memory", "--site", given]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
 
-    assert said in done.stderr
+    assert output in done.stderr
     assert "hidden" not in done.stderr

@@ -11,7 +11,7 @@ import pytest
 import waypost
 from tests.server.engine.etcd.servers import EtcdServer
 from tests.system.processes.cluster import ClusterProcesses, request
-from tests.system.processes.steady_load import SteadyLoad, _Client, told
+from tests.system.processes.steady_load import SteadyLoad, _Client, describe_verdict
 from waypost._protocol.wire import ClusterRequest
 
 WATCHED = "watched"
@@ -104,7 +104,7 @@ async def test_a_switch_under_load_fails_no_request_and_loses_and_repeats_no_cha
         assert watched.seen == watched.written
         await load.look_at_all(cluster.addresses)
         verdict = load.judge()
-        assert verdict.is_ok, told(verdict)
+        assert verdict.is_ok, describe_verdict(verdict)
         return pauses
 
     etcd = EtcdServer(tmp_path).start()
@@ -153,7 +153,7 @@ async def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_o
         assert not load.failed, load.failed[:5]
         await load.look_at_all(cluster.addresses)
         verdict = load.judge()
-        assert verdict.is_ok, told(verdict)
+        assert verdict.is_ok, describe_verdict(verdict)
 
     etcd = EtcdServer(tmp_path).start()
     cluster = ClusterProcesses(tmp_path)

@@ -13,14 +13,14 @@ from tests.system.real_clients.over_http import Api
 
 SERVICE = "web"
 FATES = ("ill", "drained", "gone", "well", "late")
-Told = dict[str, str]
+Observations = dict[str, str]
 """The instances that are registered, and their health."""
 
 
 def live_through(
     api: Api,
     places: dict[str, dict[str, Any]],
-    sees: Callable[[Told], None],
+    sees: Callable[[Observations], None],
     kill_the_leader: Callable[[], None],
 ) -> None:
     """Have them come, get ill, be drained, leave and come back, and lose the leader.
@@ -36,13 +36,13 @@ def live_through(
     register(*all_well)
     sees(all_well)
 
-    api.say(SERVICE, "ill", "critical")
-    api.say(SERVICE, "drained", "draining")
+    api.set_health(SERVICE, "ill", "critical")
+    api.set_health(SERVICE, "drained", "draining")
     api.deregister(SERVICE, "gone")
     sees({"ill": "critical", "drained": "draining", "well": "passing"})
 
-    api.say(SERVICE, "ill", "passing")
-    api.say(SERVICE, "drained", "passing")
+    api.set_health(SERVICE, "ill", "passing")
+    api.set_health(SERVICE, "drained", "passing")
     register("gone")
     sees(all_well)
 
@@ -53,9 +53,9 @@ def live_through(
     sees(dict.fromkeys(("ill", "drained", "gone", "late"), "passing"))
 
 
-def usable(told: Told) -> set[str]:
+def usable(observed: Observations) -> set[str]:
     """Whom a consumer should call."""
-    return {each for each, health in told.items() if health == "passing"}
+    return {each for each, health in observed.items() if health == "passing"}
 
 
 def killer(cluster: ClusterProcesses) -> Callable[[], None]:

@@ -39,7 +39,7 @@ class Api:
     def deregister(self, service: str, instance_id: str) -> None:
         self._request("DELETE", f"{service}/instances/{instance_id}", None)
 
-    def say(self, service: str, instance_id: str, health: str) -> None:
+    def set_health(self, service: str, instance_id: str, health: str) -> None:
         self._request("POST", f"{service}/instances/{instance_id}/health", {"health": health})
 
     def instances(self, service: str) -> dict[str, Any]:

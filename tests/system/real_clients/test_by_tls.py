@@ -140,7 +140,7 @@ def test_grpc_has_a_certificate_that_stands_for_its_token(
     command = [sys.executable, str(Path(__file__).parent / "xds/grpc_client.py"), "xds:///web"]
     try:
         with Client(tmp_path / "grpc", command) as client:
-            eventually(lambda: client.say("1") == {"one": 1}, client.log)
+            eventually(lambda: client.command("1") == {"one": 1}, client.log)
     finally:
         provider.stop()
 

@@ -101,11 +101,11 @@ async def test_connections_and_watches_count_by_identity_and_not_by_address(
         assert "--limit connections=N" in (await put(server, pay, "pay/1")).text
         assert (await put(server, orders, "orders/1")).is_success
 
-        await one.hear(wire.SNAPSHOT, one.request(wire.WATCH, wire.Watch("orders")))
+        await one.receive(wire.SNAPSHOT, one.request(wire.WATCH, wire.Watch("orders")))
         assert "watches" in (await two.fault(two.request(wire.WATCH, wire.Watch("orders")))).message
     await until(lambda: not node.node.clients.connections)
     async with connected(node, pay) as again:
-        await again.hear(wire.SNAPSHOT, again.request(wire.WATCH, wire.Watch("orders")))
+        await again.receive(wire.SNAPSHOT, again.request(wire.WATCH, wire.Watch("orders")))
 
 
 @pytest.mark.parametrize("server_options", [{"limits": Limits(connections=2)}])

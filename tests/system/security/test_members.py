@@ -356,7 +356,7 @@ async def test_a_forged_epoch_takes_over_an_open_registry_and_no_secured_one(
             await unauthenticated.frame()
             unauthenticated.raw(encode_frame(MEMBER, 0, encode_message(EpochKnown(forged, True))))
             if is_secured:
-                assert await unauthenticated.hears_the_end()
+                assert await unauthenticated.receives_eof()
                 await allow(world.up["a"], "orders")
             await until(lambda: engine.member_status.epoch.number == (1 if is_secured else 2))
 

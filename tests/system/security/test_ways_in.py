@@ -138,14 +138,16 @@ async def test_a_watch_says_who_made_a_change_to_operators_alone(
     ):
         before = node.node.revision
         for watcher in (pay, ops):
-            watcher.say(wire.WATCH, 7, wire.Watch("orders"))
-            await watcher.hear(wire.SNAPSHOT, 7)
+            watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+            await watcher.receive(wire.SNAPSHOT, 7)
         await orders.register("orders", "o-1")
 
         for watcher, by in ((pay, ""), (ops, "orders")):
-            watcher.say(wire.WATCH, 8, wire.Watch("orders", before))
+            watcher.send_frame(wire.WATCH, 8, wire.Watch("orders", before))
             for watch_id in (7, 8):
-                (change,) = wire.decode_changes(await watcher.hear(wire.CHANGES, watch_id)).changes
+                (change,) = wire.decode_changes(
+                    await watcher.receive(wire.CHANGES, watch_id)
+                ).changes
                 assert change.by == by
 
 

@@ -33,9 +33,9 @@ def demo(context: click.Context) -> int:
     """
     if context.invoked_subcommand is not None:
         return exits.OK
-    from waypost._cli.demo.story import tell
+    from waypost._cli.demo.story import run_story
 
-    return _play(tell)
+    return _play(run_story)
 
 
 @demo.command("cluster")
@@ -47,9 +47,9 @@ def cluster() -> int:
     \b
     Exit codes: 0 every claim was checked and held, 5 one did not.
     """
-    from waypost._cli.demo.cluster_story import tell_of_a_cluster
+    from waypost._cli.demo.cluster_story import run_cluster_story
 
-    return _play(tell_of_a_cluster)
+    return _play(run_cluster_story)
 
 
 @demo.command("console")
@@ -81,7 +81,7 @@ def apis() -> int:
     return _play(run_apis_story)
 
 
-def _play(tell: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -> int:
+def _play(run_story: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -> int:
     import asyncio
     import logging
     import signal
@@ -98,7 +98,7 @@ def _play(tell: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -
         assert task is not None
         for number in (signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-        await tell(screen, processes, directory)
+        await run_story(screen, processes, directory)
 
     with tempfile.TemporaryDirectory(prefix="waypost-demo-") as directory:
         processes = DemoProcesses(directory)

@@ -14,7 +14,7 @@ REPLICAS: Final = ("tools-1", "tools-2")
 PATIENCE_S: Final = 15.0
 
 
-async def tell_of_agents(
+async def run_agents_story(
     screen: DemoScreen, processes: DemoProcesses, native: str, http_address: str
 ) -> None:
     """Raises ``DemoFailure`` or an error of httpx2 if it cannot go on."""
@@ -27,19 +27,19 @@ async def tell_of_agents(
     )
     async with httpx2.AsyncClient(base_url=f"http://{http_address}") as http:
         urls = await _wait_for_urls(http, 2)
-        screen.say(f"GET /v0.1/servers lists {' and '.join(urls)}")
+        screen.narrate(f"GET /v0.1/servers lists {' and '.join(urls)}")
         found = await http.post("/search", json={"query": {"text": "who is it?"}})
         screen.claim("ARD's search finds it, too", len(found.json()["results"]) == 1)
         screen.claim("each URL leads to one replica", await _call_each(urls) == set(REPLICAS))
         processes.kill(first)
-        screen.say(f"kill -9 {first.process.pid}")
+        screen.narrate(f"kill -9 {first.process.pid}")
         urls = await _wait_for_urls(http, 1)
         screen.claim("only the live replica is listed", await _call_each(urls) == {second.name})
-        screen.say(f"kill -9 {second.process.pid}")
+        screen.narrate(f"kill -9 {second.process.pid}")
         began = time.monotonic()
         processes.kill(second)
         await _wait_for_urls(http, 0)
-        screen.say(f"GET /v0.1/servers is empty after {ms_since(began)}")
+        screen.narrate(f"GET /v0.1/servers is empty after {ms_since(began)}")
         screen.measured("an MCP server that is killed: unlisted", ms_since(began))
 
 

@@ -110,8 +110,8 @@ def nacos(address: str, service: str) -> Sees:
     library: Any = importlib.import_module("v2.nacos")
     home = tempfile.mkdtemp()
     config = library.ClientConfigBuilder().server_address(address).log_dir(home).cache_dir(home)
-    told: asyncio.Queue[list[Any]] = asyncio.Queue()
-    request = library.SubscribeServiceParam(service_name=service, subscribe_callback=told.put)
+    updates: asyncio.Queue[list[Any]] = asyncio.Queue()
+    request = library.SubscribeServiceParam(service_name=service, subscribe_callback=updates.put)
     with asyncio.Runner() as runner:
         naming = runner.run(library.NacosNamingService.create_naming_service(config.build()))
         runner.run(naming.subscribe(request))
@@ -119,7 +119,7 @@ def nacos(address: str, service: str) -> Sees:
         while True:
             yield {
                 join_host_port(each.ip, each.port)
-                for each in runner.run(told.get())
+                for each in runner.run(updates.get())
                 if each.healthy
             }
 
@@ -152,11 +152,11 @@ def main(name: str, address: str, service: str) -> None:
     """Tell what one of them sees, until standard input ends."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for who started it
     threading.Thread(target=_end_with_stdin, daemon=True).start()
-    tell = own_stdout()
+    report = own_stdout()
     before: set[str] | None = None
     for sees in CLIENTS[name](address, service):
         if sees != before:
-            tell({"sees": sorted(sees)})
+            report({"sees": sorted(sees)})
             before = sees
 
 
@@ -165,10 +165,10 @@ def own_stdout() -> Callable[[dict[str, Any]], None]:
     out = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
 
-    def tell(what: dict[str, Any]) -> None:
+    def report(what: dict[str, Any]) -> None:
         print(json.dumps(what), file=out, flush=True)
 
-    return tell
+    return report
 
 
 def _got(url: str) -> Iterator[Any]:

@@ -19,7 +19,7 @@ from typing import IO, Any, Final
 import httpx2
 import msgspec
 
-from waypost._cli.demo.agents_story import tell_of_agents
+from waypost._cli.demo.agents_story import run_agents_story
 from waypost._cli.demo.api_clients import WHO
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import SEEN, DemoScreen, ms_since
@@ -162,7 +162,7 @@ class _ApisStory:
         screen.act("1. One registry, all doors open; a real client at each")
         began = time.monotonic()
         registry = await self._processes.start_registry("--xds-port", "0")
-        screen.say(f"process {registry.process.pid}: ready after {ms_since(began)}")
+        screen.narrate(f"process {registry.process.pid}: ready after {ms_since(began)}")
         self._addresses = {api.program: registry.ready[api.opens_at] for api in APIS}
         screen.table(
             ("API", "address", "client here", "learns"),
@@ -203,8 +203,8 @@ class _ApisStory:
         url = f"http://{self._addresses['http']}/v1/health/service/{SERVICE}?passing"
         lines = await self._run("curl", "-s", url)
         if lines is not None:
-            told = "".join(lines)
-            screen.claim("so does curl", all(f'"Port":{each},' in told for each in ports))
+            output = "".join(lines)
+            screen.claim("so does curl", all(f'"Port":{each},' in output for each in ports))
 
     async def change(self) -> None:
         """Whatever changes is seen at every door."""
@@ -241,7 +241,7 @@ class _ApisStory:
             "two that come back",
         )
         addresses = self._addresses["native"], self._addresses["http"]
-        await tell_of_agents(self._screen, self._processes, *addresses)
+        await run_agents_story(self._screen, self._processes, *addresses)
 
     # What an act is made of
 
@@ -315,7 +315,7 @@ class _ApisStory:
         for place in [place for place, whose in self._names.items() if whose == name]:
             del self._names[place]  # it was there in an earlier life
         self._names[f"127.0.0.1:{provider.ready['port']}"] = name
-        self._screen.say(
+        self._screen.narrate(
             f"process {provider.process.pid}: {name} serves gRPC at port "
             f"{provider.ready['port']}, registered {ms_since(began)} after its start"
         )
@@ -332,7 +332,7 @@ class _ApisStory:
 
     async def _post(self, operation: str, body: dict[str, str]) -> float:
         path = f"/api/v1/services/{SERVICE}/instances/{BY_EUREKA}/{operation}"
-        self._screen.say(f"POST {path}")
+        self._screen.narrate(f"POST {path}")
         began = time.monotonic()
         async with httpx2.AsyncClient(timeout=CALL_S_MAX) as http:
             response = await http.post(f"http://{self._addresses['http']}{path}", json=body)
@@ -361,9 +361,9 @@ class _ApisStory:
         )
         out, _ = await process.communicate()
         lines = out.decode().splitlines()
-        self._screen.say(f"$ {program} {' '.join(arguments)}")
+        self._screen.narrate(f"$ {program} {' '.join(arguments)}")
         for line in lines:
-            self._screen.say(f"  {line if len(line) < LINE_MAX else line[:LINE_MAX] + ' …'}")
+            self._screen.narrate(f"  {line if len(line) < LINE_MAX else line[:LINE_MAX] + ' …'}")
         return lines
 
 

@@ -40,7 +40,7 @@ Next:
   waypost doctor                                                     what is not as it should be"""
 
 
-async def tell_of_a_cluster(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
+async def run_cluster_story(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
     """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
     began = time.monotonic()
     addresses = [f"127.0.0.1:{port}" for port in free_ports(4)]
@@ -149,7 +149,7 @@ class _ClusterStory:
         await self._start_member(before.leader)
         await self._until_members("abc")
         shown = ms_since(began)
-        screen.say(f"node {before.leader} is started again, and holds everything after {shown}")
+        screen.narrate(f"node {before.leader} is started again, and holds everything after {shown}")
         screen.measured("a node started again, until it holds everything", shown)
 
     async def _switch(self, engine: str) -> None:
@@ -160,7 +160,7 @@ class _ClusterStory:
         began = time.monotonic()
         state = await request_cluster(self._server, ClusterRequest("switch", engine=engine))
         done = time.monotonic()
-        screen.say(f"decided and at work after {(done - began) * 1000:.0f} ms")
+        screen.narrate(f"decided and at work after {(done - began) * 1000:.0f} ms")
         await asyncio.sleep(WATCHED_S)
         gap_s = writer.longest_gap_s(began)
         screen.claim(
@@ -184,7 +184,7 @@ class _ClusterStory:
         processes.kill(self._members.pop(lost))
         processes.wipe(lost)
         await self._start_member("d", "--join", self._addresses[before.leader], "--learner")
-        screen.say(f"process {self._members['d'].process.pid}: node d follows, without a vote")
+        screen.narrate(f"process {self._members['d'].process.pid}: node d follows, without a vote")
         await self._replace(lost, "d")
         state = await self._until_members("".join(sorted(self._members)))
         shown = ms_since(began)
@@ -291,8 +291,10 @@ class _ClusterStory:
     def _show(self, state: ClusterState) -> None:
         for each in state.members:
             pid = self._members[each.name].process.pid
-            self._screen.say(f"node {each.name} at {each.address} (process {pid})")
-        self._screen.say(f"engine {state.engine}, epoch {state.epoch}, node {state.leader} leads")
+            self._screen.narrate(f"node {each.name} at {each.address} (process {pid})")
+        self._screen.narrate(
+            f"engine {state.engine}, epoch {state.epoch}, node {state.leader} leads"
+        )
 
     def _writes(self) -> str:
         return f"{self._writer.rate(WINDOW_S):.0f} writes/s acknowledged"

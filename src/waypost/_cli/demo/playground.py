@@ -46,7 +46,7 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
         if len(nodes) == len(addresses):
             leader = (await registry.status()).leader
             victims = sorted(nodes, key=lambda name: name != leader)[:count]
-            screen.say(f"kill -9 of {' and '.join(victims)}, for {AWAY_S:g} s")
+            screen.narrate(f"kill -9 of {' and '.join(victims)}, for {AWAY_S:g} s")
             for name in victims:
                 processes.kill(nodes.pop(name))
             await asyncio.sleep(AWAY_S)
@@ -68,9 +68,9 @@ async def run_playground(screen: DemoScreen, processes: DemoProcesses, _director
         }
         threading.Thread(target=page.serve_forever, daemon=True).start()
         stack.callback(page.shutdown)
-        screen.say(f"The console is at http://{page.host}/")
-        screen.say(f"In a terminal: waypost top --server {addresses['a']}")
-        screen.say("Ctrl-C ends it.")
+        screen.narrate(f"The console is at http://{page.host}/")
+        screen.narrate(f"In a terminal: waypost top --server {addresses['a']}")
+        screen.narrate("Ctrl-C ends it.")
 
 
 async def _instance(server: str, service: str, number: int, ms: int) -> None:

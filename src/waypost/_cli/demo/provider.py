@@ -118,8 +118,8 @@ def consul(
         with lock:
             last = health
             agent = client.agent.check
-            tell = agent.ttl_pass if health == "passing" else agent.ttl_fail
-            tell(check_id, notes=f"it reports that it is {health}")
+            send = agent.ttl_pass if health == "passing" else agent.ttl_fail
+            send(check_id, notes=f"it reports that it is {health}")
 
     def repeat() -> None:
         while True:
@@ -160,12 +160,12 @@ REGISTER: Final[dict[str, Callable[..., AbstractContextManager[Report]]]] = {
 def main(protocol: str, api: str, address: str, service: str, name: str, ttl_s: str) -> None:
     """Serve until standard input ends."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the demo
-    tell = own_stdout()
+    send = own_stdout()
     port = SERVE[protocol](name.encode())
     began = time.monotonic()
     more = {"mcp": SERVER} if protocol == "mcp" else {}
     with REGISTER[api](address, service, name, port, int(ttl_s), **more) as report:
-        tell({"event": "registered", "id": name, "port": port, "began": began})
+        send({"event": "registered", "id": name, "port": port, "began": began})
         for line in sys.stdin:
             report(line.strip())
 

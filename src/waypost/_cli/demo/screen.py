@@ -37,7 +37,7 @@ class DemoScreen:
         self._console.print()
         self._console.print(title, style="bold", markup=False)
 
-    def say(self, text: str) -> None:
+    def narrate(self, text: str) -> None:
         """Tell what happens."""
         self._console.print(f"  {text}", markup=False)
 
@@ -77,7 +77,7 @@ class DemoScreen:
         if not self._console.is_terminal:
             while True:
                 await asyncio.sleep(_LINE_S)
-                self.say(f"traffic: {_in_words(traffic)}  {beside()}".rstrip())
+                self.narrate(f"traffic: {_in_words(traffic)}  {beside()}".rstrip())
         with Live(console=self._console, auto_refresh=False, transient=True) as live:
             while True:
                 live.update(_in_bars(traffic, beside()), refresh=True)

@@ -34,7 +34,7 @@ Next:
   waypost --help                               and everything else"""
 
 
-async def tell(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
+async def run_story(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
     """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
     began = time.monotonic()
     story = _Story(screen, processes)
@@ -63,7 +63,7 @@ class _Story:
         self._registry_process = await self._processes.start_registry()
         self.server = self._registry_process.ready["native"]
         ready = ms_since(began)
-        screen.say(
+        screen.narrate(
             f"process {self._registry_process.process.pid}: a registry at {self.server}, "
             f"durable, ready after {ready}"
         )
@@ -116,13 +116,15 @@ class _Story:
         await asyncio.sleep(WATCHED_S)
         meanwhile = traffic.during(killed, noticed)
         failed = sum(bool(sample.error) for sample in meanwhile)
-        screen.say(f"calls meanwhile: {len(meanwhile)}, of which {failed} failed")
+        screen.narrate(f"calls meanwhile: {len(meanwhile)}, of which {failed} failed")
         screen.measured("calls that failed meanwhile (nothing was retried)", str(failed))
         self._claim_no_failure("none after that", noticed)
         shares = traffic.shares_since(noticed)
         screen.claim(f"all traffic is with {other.name}", list(shares) == [other.name])
         await until(lambda: victim.name not in self._known(), "it to be deregistered")
-        screen.say(f"its grace of 2 s over, it was deregistered {s_since(killed)} after its death")
+        screen.narrate(
+            f"its grace of 2 s over, it was deregistered {s_since(killed)} after its death"
+        )
         self._providers = [other]
         began = time.monotonic()
         newcomer = await self._add_provider("hello-3")
@@ -131,7 +133,9 @@ class _Story:
         )
         called = min(s.ended for s in traffic.since(began) if s.instance == newcomer.name)
         shown = f"{(called - began) * 1000:.0f} ms"
-        screen.say(f"{newcomer.name} answers its first call {shown} after its process was started")
+        screen.narrate(
+            f"{newcomer.name} answers its first call {shown} after its process was started"
+        )
         screen.measured("a new provider: from its process's start to its first call", shown)
 
     async def _kill_the_registry(self) -> None:
@@ -166,7 +170,7 @@ class _Story:
         )
         screen.claim(f"the same {len(known)} instances, in the same lives", known == found)
         screen.measured("instances lost by its death", f"{len(known - found)} of {len(known)}")
-        screen.say(
+        screen.narrate(
             f"looking on for longer than a lease ({LEASE_S:g} s): who had not come back goes"
         )
         looked = time.monotonic()
@@ -183,7 +187,7 @@ class _Story:
         port = str(split_host_port(self.server)[1])
         self._registry_process = await self._processes.start_registry("--port", port)
         ready = ms_since(began)
-        screen.say(
+        screen.narrate(
             f"process {self._registry_process.process.pid}: the registry again, after {ready}"
         )
         screen.measured("the registry restarted, its data recovered", ready)
@@ -191,7 +195,7 @@ class _Story:
         await until(lambda: self._service.source == "follower", "the consumer's watch")
         await until_given(self._are_all_connected, "everybody to come back")
         shown = ms_since(began)
-        screen.say(f"{shown} later everybody is connected again")
+        screen.narrate(f"{shown} later everybody is connected again")
         screen.measured("providers and consumer connected again after that", shown)
 
     async def _drain_a_provider(self) -> None:
@@ -229,7 +233,7 @@ class _Story:
             name, "provider", "http", "native", self.server, SERVICE, name, str(LEASE_S)
         )
         self._providers.append(provider)
-        self._screen.say(
+        self._screen.narrate(
             f"process {provider.process.pid}: {name} serves at port {provider.ready['port']}, "
             f"registered {ms_since(began)} after its start"
         )

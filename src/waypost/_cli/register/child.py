@@ -39,7 +39,7 @@ class Program:
         self._reader = reader
         self._writer = writer
         self._goes_on = goes_on
-        self._told_to_end = 0
+        self._stop_signals = 0
         self.ended = asyncio.create_task(self._follow())
         """Done when it has ended; its result is the exit status, or minus a signal."""
 
@@ -69,7 +69,7 @@ class Program:
 
     def end(self, number: int) -> None:
         """Tell it to end, by this signal."""
-        self._told_to_end = number
+        self._stop_signals = number
         self.send(number)
 
     def kill(self) -> None:
@@ -95,8 +95,8 @@ class Program:
             kill_children()
             return -signal.SIGKILL
         status, are_others_left = map(int, ended.split()[1:])
-        if are_others_left and self._told_to_end:
-            self.send(self._told_to_end)  # a shell that ends tells nobody
+        if are_others_left and self._stop_signals:
+            self.send(self._stop_signals)  # a shell that ends tells nobody
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(DESCENDANTS_S):
                     await self._reader.read()
@@ -117,8 +117,8 @@ async def start_program(
     asyncio.get_running_loop().add_signal_handler(signal.SIGCHLD, _reap)
     reader, writer = await asyncio.open_connection(sock=supervisor)
     writer.write(bytes([START]))
-    said, *numbers = (await reader.readline()).split()
-    if said == b"failed":
+    event, *numbers = (await reader.readline()).split()
+    if event == b"failed":
         _ignore_supervisor()
         writer.close()
         number = int(numbers[0])

@@ -27,8 +27,8 @@ class Follower:
         "_round",
         "_state",
         "ballot",
-        "heard",
         "is_synchronised",
+        "last_contact",
         "leader",
         "leader_is_connected",
         "pending_reads",
@@ -39,7 +39,7 @@ class Follower:
         self._state = state
         self.ballot = ballot
         self.leader = leader
-        self.heard: Ns = state.now
+        self.last_contact: Ns = state.now
         """When the leader's last append arrived."""
         self.leader_is_connected = True
         self.is_synchronised = False
@@ -57,11 +57,11 @@ class Follower:
         self._is_probed = False  # The leader is probing for the last common entry.
         self._hint: Index | None = None
 
-    def hear(self, message: Append) -> None:
+    def on_append(self, message: Append) -> None:
         """Process the heartbeat fields of an append. The caller handles the entries."""
         state = self._state
-        state.election_timeout.note_pause(state.now - self.heard, state.now)
-        self.heard = state.now
+        state.election_timeout.note_pause(state.now - self.last_contact, state.now)
+        self.last_contact = state.now
         if message.round >= self._round:
             if message.round > self._round:
                 self._round = message.round

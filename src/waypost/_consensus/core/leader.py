@@ -81,16 +81,16 @@ class Leader:
         return tuple((peer.nid, peer.match) for peer in self._peers.values())
 
     @property
-    def heard(self) -> Ns:
+    def last_contact(self) -> Ns:
         """The last time at which a quorum acknowledged this leader."""
         state = self._state
-        times = [peer.heard for peer in self._peers.values()]
+        times = [peer.last_contact for peer in self._peers.values()]
         return reached([state.now, *times], state.quorum)
 
     @property
     def is_connected(self) -> bool:
         """True if a quorum has responded within the election timeout."""
-        return self._state.now - self.heard < self._state.election_timeout.limit
+        return self._state.now - self.last_contact < self._state.election_timeout.limit
 
     @property
     def committed(self) -> Index:
@@ -108,7 +108,7 @@ class Leader:
         match = peer.match
         peer.echo = ack.sent
         if ack.round:
-            peer.heard = self._state.now
+            peer.last_contact = self._state.now
             if ack.round > peer.acked_round:
                 peer.acked_round = ack.round
                 if ack.round > self._rounds.confirmed:
@@ -159,7 +159,7 @@ class Leader:
             if peer.snapshot and 0 < peer.resume <= now:
                 peer.probe(peer.next)
         self._begin_round()
-        if now - self.heard > state.election_timeout.limit * 3 // 2:  # CheckQuorum
+        if now - self.last_contact > state.election_timeout.limit * 3 // 2:  # CheckQuorum
             return False
         self._handed_over = False  # Resend the Handoff in case it was lost.
         if now >= self.target_until:
@@ -181,7 +181,7 @@ class Leader:
         state = self._state
         grace = state.now - state.settings.election
         for peer in self._peers.values():
-            peer.heard = max(peer.heard, grace)
+            peer.last_contact = max(peer.last_contact, grace)
         self.next_heartbeat = state.now
 
     # Leadership transfer
@@ -195,7 +195,9 @@ class Leader:
 
     def _hand_over_to_anyone(self) -> None:
         if self._peers and not self.target:
-            best = max(self._peers.values(), key=lambda peer: (peer.match, peer.heard, peer.nid))
+            best = max(
+                self._peers.values(), key=lambda peer: (peer.match, peer.last_contact, peer.nid)
+            )
             self.transfer(best.nid)
 
     # Reads

@@ -124,7 +124,7 @@ class PaxosCore(ReplicatedCore):
         state.journal.promise(message.ballot)
         follower = self._follow(message.ballot, src)
         follower.is_synchronised = state.journal.accepted == message.ballot
-        self._heard(follower, message)
+        self._note_leader_contact(follower, message)
         if message.prev > state.commit and not state.log.holds(message.prev, message.prev_ballot):
             follower.reject(message.prev, message.prev_ballot)
             return

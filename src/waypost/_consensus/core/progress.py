@@ -19,10 +19,10 @@ class Progress:
     __slots__ = (
         "acked_round",
         "echo",
-        "heard",
         "is_due",
         "is_paused",
         "is_probing",
+        "last_contact",
         "match",
         "next",
         "nid",
@@ -53,7 +53,7 @@ class Progress:
         self.window_bytes = 0
         self.sent_commit: Index = 0
         self.acked_round = 0
-        self.heard: Ns = now
+        self.last_contact: Ns = now
         """When the last ack of this ballot arrived."""
         self.echo: Ns = 0
         """The latest ``Ack.sent`` received from the peer."""

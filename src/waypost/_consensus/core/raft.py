@@ -53,8 +53,8 @@ class RaftCore(ReplicatedCore):
         journal.hold(src, self._vote(ballot, pre=False, grants=True))
 
     def _vote(self, ballot: Ballot, *, pre: bool, grants: bool) -> Promise:
-        said = ballot if grants else self._state.journal.promised
-        return Promise(said, pre, grants, *self._credentials())
+        ballot_sent = ballot if grants else self._state.journal.promised
+        return Promise(ballot_sent, pre, grants, *self._credentials())
 
     def _credentials(self) -> tuple[Ballot, Index]:
         return self._state.log.last_ballot, self._state.log.last
@@ -81,7 +81,7 @@ class RaftCore(ReplicatedCore):
             state.journal.promise(message.ballot)
         follower = self._follow(message.ballot, src)
         follower.is_synchronised = True
-        self._heard(follower, message)
+        self._note_leader_contact(follower, message)
         # 2. Reply false if log doesn't contain an entry at prevLogIndex whose term matches
         #    prevLogTerm. Committed entries always match, even if they have been compacted.
         if message.prev > state.commit and not state.log.holds(message.prev, message.prev_ballot):

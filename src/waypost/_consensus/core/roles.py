@@ -184,7 +184,7 @@ class Roles(ABC):
         follower = self._follower
         return (
             follower.leader not in (0, src)
-            and state.now - follower.heard < state.election_timeout.limit
+            and state.now - follower.last_contact < state.election_timeout.limit
             and follower.leader_is_connected
         )
 
@@ -347,9 +347,9 @@ class Roles(ABC):
         self._reset_election_timer()
         return follower
 
-    def _heard(self, follower: Follower, message: Append) -> None:
+    def _note_leader_contact(self, follower: Follower, message: Append) -> None:
         """Process an append's heartbeat fields, campaigning early if the leader has no quorum."""
-        follower.hear(message)
+        follower.on_append(message)
         state = self._state
         if not follower.leader_is_connected:
             soon = state.now + int(state.draw() * state.settings.heartbeat)

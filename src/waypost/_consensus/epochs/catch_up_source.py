@@ -30,7 +30,7 @@ class Learner(msgspec.Struct):
     number: int
     """The newest epoch number that the learner reported."""
     has_voted: bool
-    heard: Ns
+    last_contact: Ns
     due: Ns
     """The time at which to respond even if there are no new entries."""
     has_response: bool = False
@@ -74,7 +74,7 @@ class CatchUpSource:
             return  # A newer request has already arrived.
         learner.commit, learner.echo = fetch.commit, fetch.sent
         learner.number, learner.has_voted = fetch.number, fetch.has_voted
-        learner.heard, learner.due, learner.has_response = now, due, False
+        learner.last_contact, learner.due, learner.has_response = now, due, False
         if fetch.commit >= learner.snapshot:
             learner.snapshot = 0
 
@@ -87,7 +87,7 @@ class CatchUpSource:
         self._served = committed = log.handed
         compacted = log.snap.index
         for nid, learner in list(self.learners.items()):
-            if now - learner.heard > self._forget_after and not learner.snapshot:
+            if now - learner.last_contact > self._forget_after and not learner.snapshot:
                 del self.learners[nid]
                 continue
             if learner.commit < compacted and not learner.snapshot:

@@ -88,7 +88,7 @@ class Handover:
         self._base: Seq = 0  # The number of writes before the current core's first write.
         self._durable: Index = boot.snap.index + len(boot.entries)  # Used only without a core.
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
-        self._heard: set[Nid] = set()  # Members that have sent a message in this epoch.
+        self._active_members: set[Nid] = set()  # Members that have sent a message in this epoch.
         self._sealed_by: Epoch | None = None  # The next epoch, once its Seal is delivered.
         self._awaited: Epoch | None = None  # An announced epoch whose Seal has not arrived.
         self.deadline: Ns = FOREVER
@@ -200,10 +200,10 @@ class Handover:
 
     def _wrap(self, messages: Sequence[tuple[Nid, CoreMessage]]) -> tuple[tuple[Nid, InEpoch], ...]:
         """Wrap a core's messages, attaching the epoch for peers that may not have it yet."""
-        epoch, lineage, heard = self.known.started, self.known.lineage, self._heard
+        epoch, lineage, active = self.known.started, self.known.lineage, self._active_members
         return tuple(
             [
-                (nid, InEpoch(lineage, message, None if nid in heard else epoch))
+                (nid, InEpoch(lineage, message, None if nid in active else epoch))
                 for nid, message in messages
             ]
         )
@@ -213,7 +213,7 @@ class Handover:
         epoch, core = self.known.started, self.core
         if core is None or epoch is None or epoch.number != number or src not in epoch.members:
             return
-        self._heard.add(src)
+        self._active_members.add(src)
         core.receive(self._now, src, message)
 
     def snapshot_sent(self, to: Nid, index: Index, *, ok: bool) -> None:
@@ -298,7 +298,7 @@ class Handover:
             self.deadline = self._now + SEAL_TIMEOUT
         return True
 
-    def has_heard_of(self, number: int) -> bool:
+    def knows_epoch(self, number: int) -> bool:
         """Return True if epoch ``number`` is known, even if this node has not moved to it yet."""
         return number <= self.known.number or (
             self._awaited is not None and number <= self._awaited.number
@@ -370,7 +370,7 @@ class Handover:
         self.core = core = self._make_core(epoch, boot, may_lead_first)
         self.learner_log = None
         self._base = self._outbox.seq
-        self._heard.clear()
+        self._active_members.clear()
         if not self.has_space:
             core.set_disk_space(False)
         self.commit = max(self.commit, core.status.commit)

@@ -362,7 +362,7 @@ class Member:
                 f"Node {src} has lineage {lineage:#x}, but this cluster has lineage "
                 f"{self._lineage:#x}. Check that node's address."
             )
-        self._living.heard(now, src)
+        self._living.record_contact(now, src)
         match message:
             case InEpoch():
                 self._on_core_message(src, message)
@@ -392,7 +392,7 @@ class Member:
         """Request or announce the newest epoch if the peer's epoch ``number`` differs."""
         known = self._known.number
         if number > known:
-            if not self._log.has_heard_of(number):
+            if not self._log.knows_epoch(number):
                 self._outbox.send(src, EpochRequest(self._lineage, known))
         elif number < known:
             self._announce_to(src)

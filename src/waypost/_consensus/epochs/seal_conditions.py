@@ -27,19 +27,23 @@ MEMBERS_MAX = 9
 class LivePeers:
     """Tracks which peers have recently sent a message."""
 
-    __slots__ = ("_for", "_heard")
+    __slots__ = ("_for", "_last_contact")
 
     def __init__(self, living_for: Ns) -> None:
         self._for = living_for
-        self._heard: dict[Nid, Ns] = {}  # The time of each peer's last message.
+        self._last_contact: dict[Nid, Ns] = {}  # The time of each peer's last message.
 
-    def heard(self, now: Ns, nid: Nid) -> None:
+    def record_contact(self, now: Ns, nid: Nid) -> None:
         """Record that a message arrived from node ``nid``."""
-        self._heard[nid] = now
+        self._last_contact[nid] = now
 
     def at(self, now: Ns) -> Set[Nid]:
         """Return the nodes that have sent a message recently enough to count as alive."""
-        return {nid for nid, heard in self._heard.items() if now - heard <= self._for}
+        return {
+            nid
+            for nid, last_contact in self._last_contact.items()
+            if now - last_contact <= self._for
+        }
 
 
 def validate_next_epoch(

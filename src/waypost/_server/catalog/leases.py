@@ -89,8 +89,8 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
         for record in records[:granted]:
             remove(catalog, service, record, reason)
         for record in records[granted:]:
-            says_more = record.why and record.why != WHY_CONNECTION_LOST
-            _doubt(catalog, record, True, record.why if says_more else reason, "")
+            has_own_reason = record.why and record.why != WHY_CONNECTION_LOST
+            _doubt(catalog, record, True, record.why if has_own_reason else reason, "")
         evicted += granted
     _close(catalog, session)
     return evicted

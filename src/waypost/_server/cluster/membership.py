@@ -152,7 +152,7 @@ class Membership:
             raise Invalid(f"engine: {none_of(request.engine, ENGINES)}", field="engine")
         if request.engine != epoch.engine:
             settings = {
-                key: told for key, told in request.settings.items() if key in KNOWN_SETTINGS
+                key: value for key, value in request.settings.items() if key in KNOWN_SETTINGS
             }
             await self._change(request.engine, dict(epoch.members), settings)
 
@@ -327,11 +327,13 @@ class Membership:
     def _view(
         self, nid: int, peer: Peer, votes: bool, status: MemberStatus, held: int
     ) -> MemberView:
-        heard_ms = 0
+        last_contact_ms = 0
         if nid != self._me.nid:
-            heard_ns = self._peers.heard_ns(nid)
-            heard_ms = (self._clock() - heard_ns) // 1_000_000 if heard_ns else -1
-        is_away = heard_ms < 0 or heard_ms * 1_000_000 > AWAY_NS
+            last_contact_ns = self._peers.last_contact_ns(nid)
+            last_contact_ms = (
+                (self._clock() - last_contact_ns) // 1_000_000 if last_contact_ns else -1
+            )
+        is_away = last_contact_ms < 0 or last_contact_ms * 1_000_000 > AWAY_NS
         role = "leader" if nid == status.leader else "follower"
         if not votes:
             role = "learner"
@@ -340,7 +342,9 @@ class Membership:
         if is_away:
             role = "away"
         admitted_by = self._security.admitted_by(nid)
-        return MemberView(peer.name, nid, peer.address, role, votes, held, heard_ms, admitted_by)
+        return MemberView(
+            peer.name, nid, peer.address, role, votes, held, last_contact_ms, admitted_by
+        )
 
     # Joining
 
@@ -389,7 +393,7 @@ class Membership:
         return b""
 
     def _is_away(self, nid: int) -> bool:
-        return nid != self._me.nid and self._clock() - self._peers.heard_ns(nid) > AWAY_NS
+        return nid != self._me.nid and self._clock() - self._peers.last_contact_ns(nid) > AWAY_NS
 
 
 def _peer(hello: PeerHello) -> Peer:

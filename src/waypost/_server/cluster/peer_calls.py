@@ -80,7 +80,7 @@ class PeerCalls:
         finally:
             del self._waiting[token]
 
-    def tell(self, nid: int, method: str, body: bytes) -> None:
+    def send_oneway(self, nid: int, method: str, body: bytes) -> None:
         """Call a verb, and do not wait for what comes of it."""
         self._send(nid, CALL, peer_frames.encode(PeerCall(0, method, body)))
 

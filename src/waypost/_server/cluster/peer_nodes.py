@@ -156,7 +156,7 @@ class Cluster:
     def _relay_load(self, reports: list[LoadReport]) -> None:
         body = peer_frames.encode(reports)
         for hello in self.peers.present:
-            self.calls.tell(hello.nid, LOAD, body)
+            self.calls.send_oneway(hello.nid, LOAD, body)
 
     async def _take_load(self, _: int, body: bytes) -> bytes:
         for load in _decode_reports(body):
@@ -193,13 +193,13 @@ class Cluster:
 
     # For the node
 
-    def heard_ns(self, name: str) -> int:
+    def last_contact_ns(self, name: str) -> int:
         """When the node of this name was last heard; 0 if it never was."""
         peers = self.peers
         epoch = self._engine.member_status.epoch
         nids = [nid for nid, peer in epoch.members.items() if peer.name == name]
         nids += [hello.nid for hello in peers.present if hello.name == name]
-        return max((peers.heard_ns(nid) for nid in nids), default=0)
+        return max((peers.last_contact_ns(nid) for nid in nids), default=0)
 
     @property
     def are_reachable(self) -> bool:
@@ -254,7 +254,7 @@ class Cluster:
 
     # For the connections
 
-    def peer_said(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
+    def on_peer_frames(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
         """Handle frames that came together; the log gets all of its messages at once."""
         engine = self._engine
         messages: list[PeerMessage] = []

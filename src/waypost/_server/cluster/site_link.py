@@ -142,12 +142,12 @@ class SiteLink:
     # Whether the link is up
 
     async def _notice_silence(self) -> None:
-        heard_at, ticks = 0.0, 0
+        last_contact_at, ticks = 0.0, 0
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
             connection, ticks = self._channel.connection, ticks + 1
-            if connection is not None and connection.heard_at > heard_at:
-                heard_at, ticks = connection.heard_at, 0
+            if connection is not None and connection.last_contact_at > last_contact_at:
+                last_contact_at, ticks = connection.last_contact_at, 0
             elif connection is None and (why := self._channel.why_unreachable):
                 self._set_trouble(why)
             elif ticks >= SILENT_TICKS:
@@ -174,7 +174,9 @@ class SiteLink:
         # A node that is more recent than the copy, and still behind, was restored from a backup.
         if not self._watch_id and not (is_behind and current_at_s < self._changed_at_s):
             self._watch_id, self._watched_at_s = connection.next_id(), current_at_s
-            connection.say(wire.WATCH, self._watch_id, wire.encode(wire.Watch("", partial=True)))
+            connection.send_frame(
+                wire.WATCH, self._watch_id, wire.encode(wire.Watch("", partial=True))
+            )
         if status.age_ms > CUT_OFF_MS:
             self._set_trouble(f"its node {status.node} has lost the majority there")
             self._channel.leave()
@@ -262,7 +264,7 @@ class SiteLink:
             self._watch_id = 0
             self._set_trouble(str(error_of(wire.decode_fault(body))))
         seen = wire.SEEN, watch_id, wire.encode(self.site.revision)
-        self._loop.call_later(CONFIRM_AFTER_S, connection.say, *seen)
+        self._loop.call_later(CONFIRM_AFTER_S, connection.send_frame, *seen)
 
     def _note(self, updates: Updates, record: Record, *, is_gone: bool = False) -> None:
         try:
@@ -278,7 +280,7 @@ class SiteLink:
         site, cluster = self.site, connection.welcome.cluster
         updates, self._parts = self._parts, {}
         if why := self._why_duplicate(site, cluster):
-            connection.say(wire.UNWATCH, self._watch_id)
+            connection.send_frame(wire.UNWATCH, self._watch_id)
             self._watch_id = _REFUSED
             self._set_trouble(why)
             return

@@ -177,12 +177,12 @@ class MemberEngine:
     def append(self, payload: bytes, token: int) -> None:
         """Propose one entry."""
         if self._can_take(token):
-            self._tell(self._member.append, payload, token)
+            self._feed(self._member.append, payload, token)
 
     def barrier(self, token: int) -> None:
         """Call ``caught_up(token)`` once everything that is committed by now has been applied."""
         if self._can_take(token):
-            self._tell(self._member.read, token)
+            self._feed(self._member.read, token)
 
     def _can_take(self, token: int) -> bool:
         if self._failure is not None:
@@ -198,7 +198,7 @@ class MemberEngine:
         future: asyncio.Future[None] = self._loop.create_future()
         self._changes[token] = future
         try:
-            self._tell(self._member.change, engine, members, first_leader, settings, token)
+            self._feed(self._member.change, engine, members, first_leader, settings, token)
             await future
         finally:
             self._changes.pop(token, None)
@@ -210,11 +210,11 @@ class MemberEngine:
 
     def transfer(self, to: int) -> None:
         """Hand leadership over to this node, if this one leads."""
-        self._tell(self._member.transfer, to)
+        self._feed(self._member.transfer, to)
 
     def begin_epoch(self, epoch: Epoch) -> None:
         """Start with this epoch, which was just founded or which another node has reported."""
-        self._tell(self._member.begin_epoch, epoch)
+        self._feed(self._member.begin_epoch, epoch)
 
     async def stop(self) -> None:
         """Finish the writes that are on their way to the disk, and close the log."""
@@ -243,7 +243,7 @@ class MemberEngine:
     def external_log_changed(self) -> None:
         """The core has heard from the external log: perform what follows from it."""
         if not self._is_stopping:
-            self._tell(self._member.external_log_changed)
+            self._feed(self._member.external_log_changed)
 
     async def stage(self, snap: Snap, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a state that the external log holds; ``snapshot_staged`` must follow."""
@@ -254,7 +254,7 @@ class MemberEngine:
     def receive(self, src: int, messages: list[PeerMessage]) -> None:
         """Handle messages of another node that came together."""
         if not self._is_stopping:
-            self._tell(self._receive_all, src, messages)
+            self._feed(self._receive_all, src, messages)
 
     def _receive_all(self, now: int, src: int, messages: list[PeerMessage]) -> None:
         receive = self._member.receive
@@ -264,31 +264,31 @@ class MemberEngine:
     def peer_connected(self, nid: int) -> None:
         """Messages can now be sent to this node."""
         if not self._is_stopping:
-            self._tell(self._member.peer_connected, nid)
+            self._feed(self._member.peer_connected, nid)
 
     def peer_ended(self, nid: int) -> None:
         """The process of this node seems to have ended."""
         if not self._is_stopping:
             self.trace.peer_ended(nid, self._driver.status)
-            self._tell(self._member.peer_ended, nid)
+            self._feed(self._member.peer_ended, nid)
 
     def snapshot_sent(self, nid: int, index: int, ok: bool) -> None:
         """A snapshot has arrived at another node, or could not be sent."""
         if not self._is_stopping:
-            self._tell(self._member.snapshot_sent, nid, index, ok=ok)
+            self._feed(self._member.snapshot_sent, nid, index, ok=ok)
 
     def snapshot_staged(self, src: int, snap: Snap, epoch: Epoch) -> None:
         """A snapshot from another node has arrived and is durable."""
         if not self._is_stopping:
-            self._tell(self._member.snapshot_staged, src, snap, epoch)
+            self._feed(self._member.snapshot_staged, src, snap, epoch)
 
     def _tick(self) -> None:
         if not self._is_stopping:
-            self._tell(self._member.tick)
+            self._feed(self._member.tick)
 
     # Inputs of the driver
 
-    def _tell(
+    def _feed(
         self, method: "Callable[Concatenate[int, P], None]", *args: P.args, **options: P.kwargs
     ) -> None:
         """Give the member an input and perform its steps; an unexpected error stops the node."""
@@ -333,7 +333,7 @@ class MemberEngine:
         if self._failure is not None:
             return  # the clients were told that the outcome is unknown
         self._writes_under_way -= writes
-        self._tell(self._member.persisted, seq)
+        self._feed(self._member.persisted, seq)
 
     def _on_space(self, has_space: bool) -> None:
         if has_space != self._writable:
@@ -441,7 +441,7 @@ class MemberEngine:
             self.fail(error)
             return
         self._sink.restored(catalog)
-        self._tell(self._driver.loaded, catalog.revision)
+        self._feed(self._driver.loaded, catalog.revision)
 
 
 def _log_role_change(before: MemberStatus, now: MemberStatus, *, all_append: bool) -> None:

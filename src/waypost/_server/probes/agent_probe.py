@@ -31,31 +31,31 @@ _A2A_ERROR: Final = re.compile(
 _SESSION: Final = re.compile(r"[!-~]{1,1024}")
 
 
-def judge(check: Check, code: int, body: str, session: str, said: str) -> ProbeResult:
+def judge(check: Check, code: int, body: str, session: str, text: str) -> ProbeResult:
     """``said`` describes the request and its status."""
     method = check.headers.get("mcp-method")
     if check.method == "DELETE":
-        return ProbeResult("passing", f"{said}, after an older MCP server answered 'initialize'")
+        return ProbeResult("passing", f"{text}, after an older MCP server answered 'initialize'")
     if code in (401, 403):
-        return ProbeResult("warning", f"{said}: it needs a token: give the check its header")
+        return ProbeResult("warning", f"{text}: it needs a token: give the check its header")
     if code == 421:
         return ProbeResult(
-            "warning", f"{said}: it refuses its address as Host: add that to allowed_hosts"
+            "warning", f"{text}: it refuses its address as Host: add that to allowed_hosts"
         )
     has_result = code == 200 and '"result"' in body and _RESULT.search(body)
     if has_result and _SESSION.fullmatch(session):
         headers = check.headers | {SESSION_HEADER: session}
         return ProbeResult(
-            "passing", said, elsewhere=replace(check, method="DELETE", headers=headers, body="")
+            "passing", text, elsewhere=replace(check, method="DELETE", headers=headers, body="")
         )
     # Only the present version of MCP answers an unknown method with 404.
     lacks_discover = method == "server/discover" and code == 404 and _NO_SUCH_METHOD.search(body)
     if has_result or lacks_discover or (_MCP_ERROR if method else _A2A_ERROR).search(body):
-        return ProbeResult("passing", said)
+        return ProbeResult("passing", text)
     older = None
     if method == "server/discover" and code < 500:
         headers = check.headers | {"mcp-method": "initialize"}
         headers.pop("mcp-protocol-version", None)
         older = replace(check, headers=headers, body=_INITIALIZE)
-    output = f"{said}: that is no answer of {'MCP' if method else 'A2A'}. Output: {body}"
+    output = f"{text}: that is no answer of {'MCP' if method else 'A2A'}. Output: {body}"
     return ProbeResult("critical", output, elsewhere=older)

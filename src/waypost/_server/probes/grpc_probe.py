@@ -23,7 +23,7 @@ _DATA, _HEADERS, _RST_STREAM, _SETTINGS, _GOAWAY = 0, 1, 3, 4, 7
 _END_STREAM, _END_HEADERS, _PADDED = 1, 4, 8
 _STREAM: Final = 1
 _SERVING: Final = 1
-_SAID: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
+_STATUS_NAMES: Final = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
 
 
 def request_of(check: Check) -> bytes:
@@ -111,9 +111,9 @@ class GrpcResponseReader:
 
     def _read(self, message: bytes) -> ProbeResult:
         number = message[1] if len(message) >= 2 and message[0] == 0x08 else 0
-        said = _SAID.get(number, str(number))
+        status_name = _STATUS_NAMES.get(number, str(number))
         status: CheckStatus = "passing" if number == _SERVING else "critical"
-        return ProbeResult(status, f"gRPC check {self._check.target}: {said}")
+        return ProbeResult(status, f"gRPC check {self._check.target}: {status_name}")
 
     def _wrong(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"gRPC check {self._check.target}: {why}")

@@ -168,15 +168,15 @@ class HttpResponseReader:
 
     def _found(self) -> ProbeResult:
         output = self._body.decode("utf-8", "replace")
-        said = f"{shown(self._check)}: {self._code} {self._reason[:200].decode('latin-1').strip()}"
+        text = f"{shown(self._check)}: {self._code} {self._reason[:200].decode('latin-1').strip()}"
         if protocol_of(self._check) and not self._location:
-            return judge(self._check, self._code, output, self._session, said)
+            return judge(self._check, self._code, output, self._session, text)
         elsewhere = None
         if self._location:
-            said += f" Location: {_without_password(self._location)[:500]}"
+            text += f" Location: {_without_password(self._location)[:500]}"
             if self._check.follow_redirects:
                 elsewhere = _redirected(self._check, self._code, self._location)
-        return ProbeResult(status_of(self._code), f"{said} Output: {output}", elsewhere=elsewhere)
+        return ProbeResult(status_of(self._code), f"{text} Output: {output}", elsewhere=elsewhere)
 
     def _wrong(self, why: str) -> ProbeResult:
         return ProbeResult("critical", f"{shown(self._check)}: {why}")

@@ -56,12 +56,12 @@ class Probes:
         except TimeoutError:
             return ProbeResult("critical", f"{_head(check)}: timed out after {timeout_s:g} s", True)
         except NotDialled as error:
-            said, is_busy = f"{_head(check)}: {error}", error.is_busy
-            return ProbeResult("critical", said, is_forbidden=not is_busy, is_busy=is_busy)
+            output, is_busy = f"{_head(check)}: {error}", error.is_busy
+            return ProbeResult("critical", output, is_forbidden=not is_busy, is_busy=is_busy)
         except (OSError, ValueError) as error:  # such as a label that IDNA does not allow
             is_refused = isinstance(error, ConnectionRefusedError)
-            said = f"{_head(check)}: {_words(error)}"
-            return ProbeResult("critical", said, is_refused=is_refused)
+            output = f"{_head(check)}: {_words(error)}"
+            return ProbeResult("critical", output, is_refused=is_refused)
 
     async def _run(self, check: Check) -> ProbeResult:
         if self._scripts is None:

@@ -46,7 +46,7 @@ TICK_S: Final = 0.25
 SCAN_S_MIN: Final = 0.002
 SCAN_SHARE: Final = 20
 """Between two scans, this many times the duration of a scan must pass."""
-HEARD_NS: Final = 2_000_000_000
+CONTACT_TIMEOUT_NS: Final = 2_000_000_000
 """A member that was silent for longer loses its share of the checks."""
 SLOTS: Final = (2_048, 512)
 """Probes at once in each lane; fewer if the process may open only few files."""
@@ -156,7 +156,9 @@ class CheckRunner:
             return members or (node.name,)
         now = node.clock()
         return tuple(
-            name for name in members if name == node.name or now - peers.heard_ns(name) < HEARD_NS
+            name
+            for name in members
+            if name == node.name or now - peers.last_contact_ns(name) < CONTACT_TIMEOUT_NS
         )
 
     def _scan(self, *, is_first: bool = False) -> None:

@@ -77,8 +77,8 @@ async def _followed(check: Check, process: "subprocess.Popen[bytes]") -> ProbeRe
         await output.closed()
         cast("IO[bytes]", process.stdout).close()
     if code is None:
-        said = f"{name}: timed out after {timeout_s:g} s\n{output.text}"
-        return ProbeResult("critical", said, True)
+        text = f"{name}: timed out after {timeout_s:g} s\n{output.text}"
+        return ProbeResult("critical", text, True)
     return ProbeResult(_STATUSES.get(code, "critical"), output.text or f"{name}: exit code {code}")
 
 

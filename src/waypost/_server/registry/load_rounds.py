@@ -89,14 +89,14 @@ class LoadRounds:
 
     def _end_round(self) -> None:
         self._relay()
-        frames = len(self._reporters) + sum(map(self._tell, list(self._services)))
+        frames = len(self._reporters) + sum(map(self._publish, list(self._services)))
         self._reporters.clear()
         self.round_s = min(max(frames / FRAMES_PER_S, self.round_s * 0.9, REPORT_S), ROUND_S_MAX)
         self._timer = None
         if self._services:
             self._begin_round()
 
-    def _tell(self, service: ServiceName) -> float:
+    def _publish(self, service: ServiceName) -> float:
         """Tell the weights unless they were even and still are; returns the work, in frames."""
         reports = self._services[service]
         weights, frames = reports.take(), len(reports) / _INSTANCES_PER_FRAME

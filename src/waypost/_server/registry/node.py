@@ -189,7 +189,7 @@ class Node:
         if applied.attributed and self.audit_trail is not None:
             self.audit_trail.applied(index, applied)
         if applied.has_new_access:
-            self._tell_of_new_access()
+            self._notify_access_change()
 
     def refused(self, token: int, error: WaypostError, *, is_certain: bool = False) -> None:
         """A write or a read failed; unless ``is_certain``, the write may still be applied."""
@@ -225,11 +225,11 @@ class Node:
         before, self.catalog = self.catalog, catalog
         self.replica.catalog = catalog
         self.observers.restored(before, catalog)
-        self._tell_of_new_access()
+        self._notify_access_change()
         self._liveness.reconcile(self.clock())
         self.settled()
 
-    def _tell_of_new_access(self) -> None:
+    def _notify_access_change(self) -> None:
         for listener in self.on_new_access:
             listener()
 
@@ -332,9 +332,9 @@ class Node:
         """The time of this node's clock."""
         return self.clock()
 
-    def heard_ns(self, name: str) -> int:
+    def last_contact_ns(self, name: str) -> int:
         """When this node last heard another one; 0 if it never did."""
-        return 0 if self.peers is None else self.peers.heard_ns(name)
+        return 0 if self.peers is None else self.peers.last_contact_ns(name)
 
     def move_clients(self) -> None:
         """Tell the clients of this node to move to another one."""
@@ -364,8 +364,10 @@ class Node:
             if self.peers is not None and self.peers.removal:
                 return False, f"{self.peers.removal}: stop it, and erase its data directory"
             silence = self.freshness.describe_silence()
-            unheard = "" if self.catalog.mode == "open" else ", revoked tokens may still read"
-            return False, f"{silence}: writes fail{unheard}, and reads may be out of date"
+            stale_access_note = (
+                "" if self.catalog.mode == "open" else ", revoked tokens may still read"
+            )
+            return False, f"{silence}: writes fail{stale_access_note}, and reads may be out of date"
         status = self._engine.status
         if not status.leader and status.role != "member":  # on an etcd every node writes
             return False, "no leader"

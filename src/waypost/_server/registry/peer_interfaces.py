@@ -93,7 +93,7 @@ class PeerNodes(Protocol):
         """The members and learners, as this node knows them without asking."""
         ...
 
-    def heard_ns(self, name: str) -> int:
+    def last_contact_ns(self, name: str) -> int:
         """When the node of this name was last heard; 0 if it never was."""
         ...
 

@@ -59,7 +59,7 @@ class Side(ABC):
         for entry in entries:
             found.setdefault(entry.instance.service, {})[entry.key] = entry
         before, self.services, self.is_current = self.services, found, True
-        self._tell([name for name in before | found if before.get(name) != found.get(name)])
+        self._notify([name for name in before | found if before.get(name) != found.get(name)])
 
     def show(self, old: Iterable[SideEntry], new: Iterable[SideEntry]) -> None:
         """Replace some entries by others."""
@@ -75,13 +75,13 @@ class Side(ABC):
         for name, entries in touched.items():
             if not entries:
                 del self.services[name]
-        self._tell(touched)
+        self._notify(touched)
 
     def reading(self, what: str) -> "_Reading":
         """Leave out one entry that cannot be read, so that it does not stop all others."""
         return _Reading(self.unreadable, what)
 
-    def _tell(self, names: Iterable[ServiceName]) -> None:
+    def _notify(self, names: Iterable[ServiceName]) -> None:
         for listener in self.listeners:
             listener(names)
 

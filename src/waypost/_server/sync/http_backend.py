@@ -70,11 +70,11 @@ class HttpSide(SingleWrites):
 def refusal(method: str, path: str, status: int, body: bytes | bytearray) -> WaypostError:
     """The error for an answer that is no success."""
     text = body[:200].decode(errors="replace").strip()
-    said = f"{method} {path} was answered with {status} {text}"
+    message = f"{method} {path} was answered with {status} {text}"
     if status == 401 or (status == 403 and method == "GET"):
-        return Unauthenticated(f"{said}: check the token file")
+        return Unauthenticated(f"{message}: check the token file")
     # Consul and Nacos refuse an invalid instance with 500, too.
-    return Unavailable(said) if status == 429 or status > 500 else Rejected(said)
+    return Unavailable(message) if status == 429 or status > 500 else Rejected(message)
 
 
 async def paced(read: Callable[[], Awaitable[object]]) -> None:

@@ -253,7 +253,7 @@ async def _carry_out(reconciler: Reconciler, steps: list[SyncStep], target: Side
     puts = [step for step in steps if step.copy]
     removals = [step for step in steps if step.action == "remove"]
     refused: list[SyncStep] = []
-    done, told_s = Counter[str](), time.monotonic()
+    done, reported_s = Counter[str](), time.monotonic()
     for group in (puts, removals):  # in this order, a service is never empty in between
         for start in range(0, len(group), STEPS_PER_WRITE):
             batch = group[start : start + STEPS_PER_WRITE]
@@ -266,8 +266,8 @@ async def _carry_out(reconciler: Reconciler, steps: list[SyncStep], target: Side
                 else:
                     done[step.action] += 1
                     log.debug("%s: %s", target.name, step)
-            if now_s - told_s > PROGRESS_S:
-                told_s = now_s
+            if now_s - reported_s > PROGRESS_S:
+                reported_s = now_s
                 log.info("%s: %d of %d written", target.name, done.total(), len(puts + removals))
     if done:
         counts = done["add"], done["update"], done["remove"]

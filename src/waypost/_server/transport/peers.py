@@ -68,7 +68,7 @@ class PeerListener(Protocol):
         """Raise ``Invalid`` unless the owner of a key may speak as this node."""
         ...
 
-    def peer_said(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
+    def on_peer_frames(self, src: int, frames: list[tuple[int, int, bytes]]) -> None:
         """Frames have arrived together, in this order."""
         ...
 
@@ -114,7 +114,7 @@ class Peers:
         self._draw = draw
         self._links: dict[int, PeerLink] = {}
         self._inbound: dict[int, _Inbound] = {}
-        self._heard_ns: dict[int, int] = {}
+        self._last_contact_ns: dict[int, int] = {}
         self._wanted: dict[int, str] = {}
         self._unfinished_bytes = 0
         self._refused = ""
@@ -198,9 +198,9 @@ class Peers:
         is_plain = self.takes_plain and inbound is not None and not inbound.proof.key
         return {} if is_plain else self.keys.dials
 
-    def heard_ns(self, nid: int) -> int:
+    def last_contact_ns(self, nid: int) -> int:
         """Return when a peer was last heard from, by this node's clock; 0 if never."""
-        return self._heard_ns.get(nid, 0)
+        return self._last_contact_ns.get(nid, 0)
 
     def hello_of(self, nid: int) -> PeerHello | None:
         """Return how a peer has introduced itself, if it is connected."""
@@ -260,7 +260,7 @@ class Peers:
             before.abort()
         inbound = _Inbound(self, hello, proof, transport)
         self._inbound[hello.nid] = inbound
-        self._heard_ns[hello.nid] = self._clock()
+        self._last_contact_ns[hello.nid] = self._clock()
         transport.set_protocol(inbound)
         transport.write(encode_frame(PEER_WELCOME, 0, peer_frames.encode(self.me)))
         self._update_links()
@@ -304,7 +304,7 @@ class Peers:
         is_second = hello.nid == self.me.nid or (
             before is not None
             and before.hello.nonce != hello.nonce
-            and self._clock() - self._heard_ns[hello.nid] < 2 * PING_S * 1e9
+            and self._clock() - self._last_contact_ns[hello.nid] < 2 * PING_S * 1e9
         )
         if is_second:
             raise Invalid(
@@ -315,12 +315,12 @@ class Peers:
 
     # Called by the connections
 
-    def heard(self, inbound: "_Inbound", frames: list[tuple[int, int, bytes]]) -> None:
+    def on_frames(self, inbound: "_Inbound", frames: list[tuple[int, int, bytes]]) -> None:
         """Pass on the frames of one chunk."""
-        self._heard_ns[inbound.hello.nid] = self._clock()
+        self._last_contact_ns[inbound.hello.nid] = self._clock()
         if len(frames) == 1 and frames[0][0] == peer_frames.PEER_PING:
             return
-        self._listener.peer_said(inbound.hello.nid, frames)
+        self._listener.on_peer_frames(inbound.hello.nid, frames)
 
     def keeps_unfinished(self, more: int) -> None:
         """Count what the connections keep of frames that are not complete yet."""
@@ -364,7 +364,7 @@ class Peers:
         for link in self._links.values():
             link.ping()
         for nid, inbound in self._inbound.items():
-            if now - self._heard_ns[nid] > DEAD_S * 1e9:
+            if now - self._last_contact_ns[nid] > DEAD_S * 1e9:
                 inbound.abort()
                 if nid in self._links:
                     self._links[nid].abort()
@@ -563,7 +563,7 @@ class _Inbound(asyncio.Protocol):
             if self._reader.unfinished_bytes != self.unfinished_bytes:
                 self._keep_unfinished(self._reader.unfinished_bytes)
             if frames:
-                self._peers.heard(self, frames)
+                self._peers.on_frames(self, frames)
         except (ProtocolViolation, msgspec.MsgspecError, UnicodeDecodeError) as error:
             log.error("peer %s does not speak the protocol: %s", self.hello.name, error)
             self._transport.abort()

@@ -163,17 +163,17 @@ class _SyncChannel(NamedChannel, grpc.Channel):
 
     def subscribe(self, callback: _OnState, try_to_connect: bool = False) -> None:  # noqa: ARG002
         self._subscribed += (callback,)
-        threading.Thread(target=self._tell_states, args=(callback,), daemon=True).start()
+        threading.Thread(target=self._notify_states, args=(callback,), daemon=True).start()
 
     def unsubscribe(self, callback: _OnState) -> None:
         self._subscribed = tuple(each for each in self._subscribed if each != callback)
 
-    def _tell_states(self, callback: _OnState) -> None:
+    def _notify_states(self, callback: _OnState) -> None:
         self.router.find(self.host)
-        told = None
+        reported = None
         while callback in self._subscribed and not self.is_closed:
-            if (state := self.get_state()) != told:
-                callback(told := state)
+            if (state := self.get_state()) != reported:
+                callback(reported := state)
             time.sleep(LOOK_S)
 
     def close(self) -> None:

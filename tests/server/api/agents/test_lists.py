@@ -70,9 +70,11 @@ async def test_who_does_not_answer_the_protocol_is_not_listed_and_why_says_so(
     scenario: Scene, status: int, why: str
 ) -> None:
     replica = await scenario.add(to_checks=http_response("hello", status))
-    said = f"not listed until it answers a call of MCP ({why})"
+    message = f"not listed until it answers a call of MCP ({why})"
 
-    await until(lambda: said in scenario.registry.unfiltered.record("clock", str(replica.port)).why)
+    await until(
+        lambda: message in scenario.registry.unfiltered.record("clock", str(replica.port)).why
+    )
     assert await scenario.listed(updated_since=EVER) == []
     await scenario.request(f"{CLOCK}/server-card", 404)
 

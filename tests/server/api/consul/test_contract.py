@@ -477,7 +477,7 @@ async def test_a_drain_is_shown_as_maintenance_and_ended_like_it(server: Mounted
 def test_a_leader_that_stood_still_tells_how_old_its_state_may_be() -> None:
     stood_still = SimpleNamespace(source="leader", leader="a", age_ms=4_000)
 
-    told = dict(read_headers(cast("ReadView", stood_still), 7))
+    reported = dict(read_headers(cast("ReadView", stood_still), 7))
 
-    assert told[b"x-consul-lastcontact"] == b"4000"
-    assert told[b"x-consul-effective-consistency"] == b"stale"
+    assert reported[b"x-consul-lastcontact"] == b"4000"
+    assert reported[b"x-consul-effective-consistency"] == b"stale"

@@ -11,7 +11,7 @@ async def put(server: Mounted, path: str, body: object, status: int = 200) -> st
     return (await server.request(path, status, method="PUT", json=body)).text
 
 
-def told(shown: dict[str, object]) -> dict[str, object]:
+def portable_fields(shown: dict[str, object]) -> dict[str, object]:
     """Without what is each registry's own."""
     return {name: value for name, value in shown.items() if name not in INDEXES}
 
@@ -40,9 +40,9 @@ async def test_a_catalog_can_be_copied_from_what_health_service_shows(server: Mo
         for each in (await server.request("/v1/health/service/books")).json()
     }
     for name in ("m5", "m6"):
-        assert told(found[name]["Service"]) == told(entry["Service"])
-        assert [told(check) for check in found[name]["Checks"]] == [
-            told(check) | {"Node": name} for check in entry["Checks"]
+        assert portable_fields(found[name]["Service"]) == portable_fields(entry["Service"])
+        assert [portable_fields(check) for check in found[name]["Checks"]] == [
+            portable_fields(check) | {"Node": name} for check in entry["Checks"]
         ]
 
 

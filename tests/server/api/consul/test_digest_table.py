@@ -22,11 +22,11 @@ async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_tol
     await server.register(passed, "i", tags=("new",))
     await asyncio.gather(*(server.register(n, "i", tags=("x",)) for n in names if n != passed))
     await refreshing
-    told = table.index()
+    reported = table.index()
     assert table.rows[passed] == (passed, ())
-    assert told < (server.registry.unfiltered.catalog.service_revision(passed) or 0)
+    assert reported < (server.registry.unfiltered.catalog.service_revision(passed) or 0)
 
     await table.refresh()
 
-    assert table.has_changed(told)
+    assert table.has_changed(reported)
     assert table.rows[passed] == (passed, ("new",))

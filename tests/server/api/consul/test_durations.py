@@ -76,8 +76,8 @@ def test_datacenter_goes_before_dc() -> None:
 )
 async def test_every_field_takes_every_form(server: Mounted, given: str | float) -> None:
     probed = {"CheckID": "probed", "TCP": "127.0.0.1:1", "Interval": given, "Timeout": given}
-    told = {"CheckID": "told", "TTL": given, "DeregisterCriticalServiceAfter": given}
-    body = {"Name": "web", "Port": 80, "Checks": [probed, told]}
+    reported = {"CheckID": "told", "TTL": given, "DeregisterCriticalServiceAfter": given}
+    body = {"Name": "web", "Port": 80, "Checks": [probed, reported]}
     await server.request("/v1/agent/service/register", method="PUT", json=body)
     session = {"LockDelay": given, "TTL": given if isinstance(given, str) else f"{given:.0f}ns"}
     await server.request("/v1/session/create", method="PUT", json=session)

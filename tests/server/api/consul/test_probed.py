@@ -93,7 +93,7 @@ async def test_a_script_is_run_where_the_node_was_told_to(server: Mounted) -> No
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])
 async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None:
-    for check, says in (
+    for check, message in (
         ({"Args": ["true"]}, "Interval must be > 0"),
         ({"Args": [""], "Interval": "1s"}, "check.args"),
         ({"Args": ["x"] * 65, "Interval": "1s"}, "check.args: 65 given"),
@@ -102,7 +102,7 @@ async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None
     ):
         body = {"Name": "job", "Check": check}
         response = await server.request(REGISTER, 400, method="PUT", json=body)
-        assert says in response.text
+        assert message in response.text
 
 
 @pytest.mark.parametrize("server_options", [{"check_scripts": True}])

@@ -31,7 +31,7 @@ class AsgiClient:
         host: str = "10.0.0.9",
         headers: dict[str, str] | None = None,
     ) -> tuple[int, bytes]:
-        told: list[Any] = []
+        reported: list[Any] = []
         messages = [{"type": "http.request", "body": body, "more_body": False}]
 
         async def receive() -> Any:
@@ -40,7 +40,7 @@ class AsgiClient:
             return messages.pop()
 
         async def send(message: Any) -> None:
-            told.append(message)
+            reported.append(message)
 
         scope = {
             "type": "http",
@@ -52,7 +52,7 @@ class AsgiClient:
             "client": (host, 50_000),
         }
         await self.api(scope, receive, send)
-        return told[0]["status"], told[1]["body"]
+        return reported[0]["status"], reported[1]["body"]
 
 
 @contextlib.asynccontextmanager
@@ -71,8 +71,8 @@ async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() 
         for host in ("10.0.0.9", "127.0.0.1", "::1", "::ffff:10.0.0.7", "2001:db8::1"):
             assert await client.request("PUT", path, body=body, host=host) == (200, b"")
         await client.request("PUT", path, body=body, headers={"x-waypost-node": "m1"})
-        _, told = await client.request("GET", "/v1/health/service/web")
-        nodes = {each["Node"]["Node"]: each["Node"]["Address"] for each in json.loads(told)}
+        _, reported = await client.request("GET", "/v1/health/service/web")
+        nodes = {each["Node"]["Node"]: each["Node"]["Address"] for each in json.loads(reported)}
         assert nodes == {
             "10.0.0.9": "10.0.0.9",
             "local": "10.0.0.1",
@@ -80,10 +80,10 @@ async def test_the_node_is_the_callers_address_this_server_or_as_it_is_called() 
             "2001:db8::1": "2001:db8::1",
             "m1": "10.0.0.9",
         }
-        _, told = await client.request("GET", "/v1/agent/services", host="127.0.0.2")
-        assert list(json.loads(told)) == ["web"]
-        _, told = await client.request("GET", "/v1/agent/services", host="10.0.0.8")
-        assert json.loads(told) == {}
+        _, reported = await client.request("GET", "/v1/agent/services", host="127.0.0.2")
+        assert list(json.loads(reported)) == ["web"]
+        _, reported = await client.request("GET", "/v1/agent/services", host="10.0.0.8")
+        assert json.loads(reported) == {}
 
 
 _PATHS = sorted({operation.path for operation in ROUTES})
@@ -132,13 +132,13 @@ async def test_whatever_is_asked_is_answered_and_no_mistake_of_ours(
     async with api() as client, asyncio.timeout(60):
         for method, path, rest, query, body in requests:
             request = "/v1/" + path.replace("{rest}", rest)
-            status, told = await client.request(method, request, query=query, body=body)
+            status, reported = await client.request(method, request, query=query, body=body)
             assert 200 <= status < 600
-            assert not told.startswith(b"internal error"), (method, request, query, body)
+            assert not reported.startswith(b"internal error"), (method, request, query, body)
 
 
 async def test_a_body_nested_without_end_is_refused() -> None:
     async with api() as client:
         for body in (b"[" * 100_000, b'{"Check":' * 100_000, b'{"Meta":{"a":1}}'):
-            status, told = await client.request("PUT", "/v1/agent/service/register", body=body)
-            assert status == 400, told
+            status, reported = await client.request("PUT", "/v1/agent/service/register", body=body)
+            assert status == 400, reported

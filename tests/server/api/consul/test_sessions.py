@@ -102,7 +102,7 @@ async def test_a_lock_delay_may_be_said_in_every_way(
 
 
 async def test_what_cannot_be_is_refused(server: Mounted) -> None:
-    for fields, status, says in (
+    for fields, status, message in (
         ({"Behavior": "keep"}, 500, "Invalid Behavior setting 'keep'"),
         ({"TTL": "5s"}, 500, "must be between [10s=24h0m0s]"),
         ({"TTL": "25h"}, 500, "must be between [10s=24h0m0s]"),
@@ -112,7 +112,7 @@ async def test_what_cannot_be_is_refused(server: Mounted) -> None:
         ({"Name": "n" * 3000}, 500, "2048"),
     ):
         response = await server.request("/v1/session/create", status, method="PUT", json=fields)
-        assert says in response.text
+        assert message in response.text
     await server.request("/v1/session/create", 400, method="PUT", content=b"{")
     assert (await server.request("/v1/session/list")).json() == []
 
@@ -169,14 +169,14 @@ async def test_a_renewal_touches_neither_the_log_nor_an_index(server: Mounted) -
     node = server.server.node
     held = node.sessions.find(session_of(one))
     assert held is not None
-    heard_ns = held.heard_ns
+    last_contact_ns = held.last_contact_ns
 
     response = await server.request(f"/v1/session/renew/{one}", method="PUT")
 
     assert response.json() == [await info(server, one)]
     assert "x-consul-index" not in response.headers
     assert server.registry.unfiltered.revision == revision
-    assert held.heard_ns > heard_ns
+    assert held.last_contact_ns > last_contact_ns
 
 
 async def test_a_session_that_is_not_renewed_ends_after_twice_its_ttl_and_not_before(
@@ -188,12 +188,12 @@ async def test_a_session_that_is_not_renewed_ends_after_twice_its_ttl_and_not_be
     held = node.sessions.find(session_of(one))
     assert held is not None
 
-    node.sessions.tick(held.heard_ns + 19_900_000_000)
+    node.sessions.tick(held.last_contact_ns + 19_900_000_000)
     assert await info(server, one)
     await server.request(f"/v1/session/renew/{one}", method="PUT")
-    node.sessions.tick(held.heard_ns + 19_900_000_000)
+    node.sessions.tick(held.last_contact_ns + 19_900_000_000)
     assert await info(server, one)
-    node.sessions.tick(held.heard_ns + 20_000_000_001)
+    node.sessions.tick(held.last_contact_ns + 20_000_000_001)
     while (await server.request(f"/v1/session/info/{one}")).json():
         pass
 

@@ -70,19 +70,33 @@ async def test_a_node_its_service_their_checks_and_a_key_come_in_one_entry(serve
         "CreateIndex": index,
         "ModifyIndex": index,
     }
-    told = made_service["Service"]
-    assert (told["ID"], told["Service"], told["Port"], told["Tags"], told["Meta"]) == (
+    reported = made_service["Service"]
+    assert (
+        reported["ID"],
+        reported["Service"],
+        reported["Port"],
+        reported["Tags"],
+        reported["Meta"],
+    ) == (
         "web-1",
         "web",
         80,
         ["v1"],
         {"a": "b"},
     )
-    assert (told["Address"], told["ModifyIndex"]) == ("", index)
-    told = made_check["Check"]
-    assert (told["Node"], told["CheckID"], told["Name"]) == ("m1", "http", "HTTP")
-    assert (told["ServiceID"], told["ServiceName"], told["ServiceTags"]) == ("web-1", "web", ["v1"])
-    assert (told["Status"], told["Notes"], told["ModifyIndex"]) == ("passing", "n", index)
+    assert (reported["Address"], reported["ModifyIndex"]) == ("", index)
+    reported = made_check["Check"]
+    assert (reported["Node"], reported["CheckID"], reported["Name"]) == ("m1", "http", "HTTP")
+    assert (reported["ServiceID"], reported["ServiceName"], reported["ServiceTags"]) == (
+        "web-1",
+        "web",
+        ["v1"],
+    )
+    assert (reported["Status"], reported["Notes"], reported["ModifyIndex"]) == (
+        "passing",
+        "n",
+        index,
+    )
     assert (disk["Check"]["ServiceID"], disk["Check"]["Output"]) == ("", "12% used")
     assert made_key["KV"]["Key"] == "web/deployed"
     (entry,) = (await server.request("/v1/health/service/web?passing")).json()
@@ -245,8 +259,8 @@ async def test_it_sees_what_an_agent_registered_and_leaves_its_checks_to_it(
         method="PUT",
         json={"Name": "up", "ServiceID": "web-1", "TTL": "30s"},
     )
-    told = check("set", "m1", "up", ServiceID="web-1", Status="passing", Output="by hand")
-    assert (await transact(server, told))["Results"][0]["Check"]["Definition"] == {"TTL": "30s"}
+    reported = check("set", "m1", "up", ServiceID="web-1", Status="passing", Output="by hand")
+    assert (await transact(server, reported))["Results"][0]["Check"]["Definition"] == {"TTL": "30s"}
     await server.request("/v1/agent/check/fail/up?node=m1", method="PUT")
 
 
@@ -333,9 +347,9 @@ async def test_what_is_no_operation_is_named_with_its_number(server: Mounted) ->
         (check("set", "", "up"), "Must provide node"),
         (check("set", "m1", "up", Status="great"), "Bad check status"),
     ):
-        ((number, told),) = await refused(server, fine, wrong)
+        ((number, reported),) = await refused(server, fine, wrong)
         assert number == 1
-        assert what in told, told
+        assert what in reported, reported
     assert server.registry.unfiltered.catalog.nodes.entries == {}
 
 

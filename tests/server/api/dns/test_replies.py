@@ -6,7 +6,7 @@ import pytest
 from dnslib import DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.server.api.dns.world import DnsApi, code, instance, told
+from tests.server.api.dns.world import DnsApi, answer_texts, code, instance
 
 from waypost._server.api.dns import replies
 from waypost._server.api.dns.replies import put_in_order
@@ -36,25 +36,25 @@ def test_a_change_is_seen_by_the_next_query_and_by_nobody_else_s() -> None:
 
     api.known.drop("web", "i0001")
 
-    assert told(api.query("web.service.waypost")) == ["10.0.0.0"]
-    assert told(api.query("other.service.waypost")) == told(first[1])
+    assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.0"]
+    assert answer_texts(api.query("other.service.waypost")) == answer_texts(first[1])
 
     api.known.drop("web", "i0000")
     assert code(api.query("web.service.waypost")) == "NXDOMAIN"
     api.known.put(instance("web", "back", "10.0.0.9"))
-    assert told(api.query("web.service.waypost")) == ["10.0.0.9"]
+    assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.9"]
 
 
 def test_a_service_that_takes_a_tag_s_name_is_seen_by_the_next_query() -> None:
     api = DnsApi()
     api.known.put(instance("team", "t", "10.0.0.1", tags=("orders",)))
-    assert told(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
+    assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
 
     api.known.put(instance("team/orders", "o", "10.0.0.2"))
-    assert told(api.query("orders.team.service.waypost")) == ["10.0.0.2"]
+    assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.2"]
 
     api.known.drop("team/orders", "o")
-    assert told(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
+    assert answer_texts(api.query("orders.team.service.waypost")) == ["10.0.0.1"]
 
 
 @given(count=st.integers(0, 120), payload=st.integers(0, 2000), kind=st.sampled_from(["A", "SRV"]))
@@ -148,7 +148,7 @@ def test_the_first_of_very_many_are_drawn_by_weight_too() -> None:
     for _ in range(800):
         reply = api.query("web.service.waypost")
         assert reply.header.tc
-        assert len(set(told(reply))) == len(reply.rr) > 25
+        assert len(set(answer_texts(reply))) == len(reply.rr) > 25
         firsts[str(reply.rr[0].rdata)[:5]] += 1
 
     assert firsts["10.1."] / 800 == pytest.approx(0.75, abs=0.1)

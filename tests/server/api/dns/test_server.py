@@ -13,7 +13,7 @@ from dnslib import QTYPE, RCODE, RR, A, DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.server.api.dns.serving import frame, read_reply, serving
-from tests.server.api.dns.world import code, told
+from tests.server.api.dns.world import answer_texts, code
 
 from waypost._protocol.health_checks import NodeEntry
 from waypost._server.api.dns import connection
@@ -58,11 +58,11 @@ async def test_a_reply_leaves_from_the_address_that_was_asked() -> None:
         for host in ("127.0.0.1", "127.0.0.77"):
             # A connected socket takes nothing from any other address.
             world.address = (host, world.address[1])
-            assert told(await world.query("web.service.waypost")) == ["10.0.0.1"]
-        assert told(await world.query("ns.waypost")) == []
+            assert answer_texts(await world.query("web.service.waypost")) == ["10.0.0.1"]
+        assert answer_texts(await world.query("ns.waypost")) == []
     async with serving(host="::1") as world:
         world.family = socket.AF_INET6
-        assert told(await world.query("ns.waypost", "AAAA")) == ["::1"]
+        assert answer_texts(await world.query("ns.waypost", "AAAA")) == ["::1"]
     async with serving(host="::") as world:
         world.family = socket.AF_INET6
         world.address = ("::1", world.address[1])
@@ -74,9 +74,9 @@ async def test_many_queries_on_one_connection_are_all_answered_however_they_are_
         await world.register("web", "a", "10.0.0.1")
         reader, writer = await asyncio.open_connection(*world.address)
         queries = [DNSRecord.question("web.service.waypost") for _ in range(5)]
-        said = b"".join(frame(bytes(query.pack())) for query in queries)
-        for at in range(0, len(said), 7):
-            writer.write(said[at : at + 7])
+        data = b"".join(frame(bytes(query.pack())) for query in queries)
+        for at in range(0, len(data), 7):
+            writer.write(data[at : at + 7])
             await writer.drain()
             await asyncio.sleep(0)
         ids = [(await read_reply(reader)).header.id for _ in queries]
@@ -90,9 +90,9 @@ async def test_a_connection_that_sends_no_dns_or_nothing_is_closed(
     monkeypatch.setattr(connection, "IDLE_S", 0.1)
 
     async with serving() as world:
-        for said in (b"\x00\x01x", b"", b"\x00\x40half"):
+        for data in (b"\x00\x01x", b"", b"\x00\x40half"):
             reader, writer = await asyncio.open_connection(*world.address)
-            writer.write(said)
+            writer.write(data)
             with contextlib.suppress(ConnectionError):
                 assert await reader.read() == b""
             writer.close()
@@ -106,7 +106,7 @@ async def test_connections_beyond_the_limit_are_sent_away(monkeypatch: pytest.Mo
         kept = [await asyncio.open_connection(*world.address) for _ in range(2)]
         for reader, writer in kept:
             writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
-            assert told(await read_reply(reader)) == ["10.0.0.1"]
+            assert answer_texts(await read_reply(reader)) == ["10.0.0.1"]
         reader, writer = await asyncio.open_connection(*world.address)
         with contextlib.suppress(ConnectionError):
             assert await reader.read() == b""
@@ -173,22 +173,22 @@ async def test_nodes_and_addresses_are_found_in_the_registry() -> None:
     async with serving() as world:
         await world.register("web", "a", "10.0.0.1", node="Rack-1")
         await world.register("team/orders", "b", "10.0.0.1", node="Rack-1")
-        assert told(await world.query("rack-1.node.waypost")) == ["10.0.0.1"]
-        assert told(await world.query("1.0.0.10.in-addr.arpa", "PTR")) == [
+        assert answer_texts(await world.query("rack-1.node.waypost")) == ["10.0.0.1"]
+        assert answer_texts(await world.query("1.0.0.10.in-addr.arpa", "PTR")) == [
             "orders.team.service.dc1.consul.",
             "web.service.dc1.consul.",
         ]
 
         await world.registry.put_node(NodeEntry("Rack-1", "10.0.9.9", meta={"room": "b"}))
-        assert told(await world.query("rack-1.node.waypost")) == ["10.0.9.9"]
-        assert told(await world.query("rack-1.node.waypost", "TXT")) == ['"room=b"']
+        assert answer_texts(await world.query("rack-1.node.waypost")) == ["10.0.9.9"]
+        assert answer_texts(await world.query("rack-1.node.waypost", "TXT")) == ['"room=b"']
 
         await world.register("web", "a", "10.0.0.2", node="Rack-1")
         await world.register("new", "n", "10.0.0.3")
-        assert told(await world.query("2.0.0.10.in-addr.arpa", "PTR")) == [
+        assert answer_texts(await world.query("2.0.0.10.in-addr.arpa", "PTR")) == [
             "web.service.dc1.consul."
         ]
-        assert told(await world.query("3.0.0.10.in-addr.arpa", "PTR")) == [
+        assert answer_texts(await world.query("3.0.0.10.in-addr.arpa", "PTR")) == [
             "new.service.dc1.consul."
         ]
         await world.registry.set_health("team/orders", "b", "critical")
@@ -246,7 +246,7 @@ async def test_other_names_are_asked_of_others_if_we_are_told_to_and_ours_never(
         serving(dns=DnsSettings(forward=(address,))) as world,
     ):
         reply = await world.query("example.org")
-        assert (told(reply), reply.header.ra, reply.header.aa) == (["192.0.2.1"], 1, 0)
+        assert (answer_texts(reply), reply.header.ra, reply.header.aa) == (["192.0.2.1"], 1, 0)
         assert code(await world.query("nobody.service.waypost")) == "NXDOMAIN"
         assert other.requests == ["example.org."]
         forwarded = {each.name: each.samples for each in world.registry.metrics()}
@@ -268,7 +268,7 @@ async def test_an_answer_that_was_not_asked_for_is_none_and_the_next_server_is_a
         serving(dns=DnsSettings(forward=(first, second))) as world,
         serving(dns=DnsSettings(forward=(first,))) as other,
     ):
-        assert told(await world.query("example.org")) == ["192.0.2.1"]
+        assert answer_texts(await world.query("example.org")) == ["192.0.2.1"]
         assert code(await other.query("example.org")) == "SERVFAIL"
         assert len(liar.requests) == 2
 
@@ -301,8 +301,11 @@ async def test_the_next_server_is_asked_when_one_cannot_say(failure: str) -> Non
         await world.register("ext", "a", "www.example.org")
         await other.register("ext", "a", "www.example.org")
 
-        assert told(await world.query("example.org")) == ["192.0.2.1"]
-        assert told(await world.query("ext.service.waypost")) == ["192.0.2.1", "www.example.org."]
+        assert answer_texts(await world.query("example.org")) == ["192.0.2.1"]
+        assert answer_texts(await world.query("ext.service.waypost")) == [
+            "192.0.2.1",
+            "www.example.org.",
+        ]
         assert code(await other.query("example.org")) == failure.replace("referral", "NOERROR")
         assert code(await other.query("ext.service.waypost")) == "SERVFAIL"
         assert len(failing.requests) == 4
@@ -393,17 +396,17 @@ async def test_an_alias_is_followed_for_those_who_have_nobody_else_to_ask() -> N
 
         reply = await world.query("ext.service.waypost")
         assert next(str(each.rdata) for each in reply.rr) == "www.example.org."
-        assert (told(reply), code(reply)) == (chain, "NOERROR")
+        assert (answer_texts(reply), code(reply)) == (chain, "NOERROR")
         assert {str(each.rname) for each in reply.rr[1:]} == {
             "www.example.org.",
             "edge.example.org.",
         }
         reader, writer = await asyncio.open_connection(*world.address)
         writer.write(frame(bytes(DNSRecord.question("own.service.waypost").pack())))
-        assert told(await read_reply(reader)) == ["ext.service.waypost."]
+        assert answer_texts(await read_reply(reader)) == ["ext.service.waypost."]
         writer.close()
         assert other.requests == ["www.example.org."]
-        assert told(await alone.query("ext.service.waypost")) == ["www.example.org."]
+        assert answer_texts(await alone.query("ext.service.waypost")) == ["www.example.org."]
 
 
 @given(st.binary(max_size=120), st.integers(0, 3))
@@ -450,10 +453,10 @@ async def test_the_registry_is_found_by_its_own_name_and_its_node_by_its_own_add
         port = world.native_address.rpartition(":")[2]
         await world.register("box", "b", "172.17.0.2", node=name)
 
-        assert told(await world.query("consul.service.consul")) == ["127.0.0.1"]
-        (place,) = told(await world.query("consul.service.dc1.consul", "SRV"))
+        assert answer_texts(await world.query("consul.service.consul")) == ["127.0.0.1"]
+        (place,) = answer_texts(await world.query("consul.service.dc1.consul", "SRV"))
         assert place.split()[2] == port
-        assert told(await world.query(f"{name}.node.consul")) == ["127.0.0.1"]
-        assert told(await world.query("1.0.0.127.in-addr.arpa", "PTR")) == [
+        assert answer_texts(await world.query(f"{name}.node.consul")) == ["127.0.0.1"]
+        assert answer_texts(await world.query("1.0.0.127.in-addr.arpa", "PTR")) == [
             f"{name}.node.dc1.consul."
         ]

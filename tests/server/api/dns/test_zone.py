@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 from dnslib import QTYPE
-from tests.server.api.dns.world import DnsApi, code, instance, told
+from tests.server.api.dns.world import DnsApi, answer_texts, code, instance
 
 from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Health
@@ -32,27 +32,27 @@ def api() -> DnsApi:
     ],
 )
 def test_a_service_is_found_under_each_of_its_names(api: DnsApi, name: str) -> None:
-    assert told(api.query(name)) == ["10.0.0.1", "10.0.0.2"]
+    assert answer_texts(api.query(name)) == ["10.0.0.1", "10.0.0.2"]
 
 
 @pytest.mark.parametrize(
     "name", ["v1.web.service.waypost", "blue.web.service.waypost", "_web._v1.service.waypost"]
 )
 def test_a_tag_narrows_it_down_whatever_its_case(api: DnsApi, name: str) -> None:
-    assert told(api.query(name)) == ["10.0.0.1"]
+    assert answer_texts(api.query(name)) == ["10.0.0.1"]
 
 
 def test_a_namespaced_service_is_meant_before_a_tag(api: DnsApi) -> None:
     api.known.put(instance("team-a", "t", "10.0.1.1", tags=("orders", "blue.orders")))
 
-    assert told(api.query("orders.team-a.service.waypost")) == ["10.0.1.1"]
+    assert answer_texts(api.query("orders.team-a.service.waypost")) == ["10.0.1.1"]
 
     api.known.put(instance("team-a/orders", "o", "10.0.1.2", tags=("blue",)))
 
-    assert told(api.query("orders.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(api.query("blue.orders.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(api.query("_orders._tcp.team-a.service.waypost")) == ["10.0.1.2"]
-    assert told(api.query("team-a.service.waypost")) == ["10.0.1.1"]
+    assert answer_texts(api.query("orders.team-a.service.waypost")) == ["10.0.1.2"]
+    assert answer_texts(api.query("blue.orders.team-a.service.waypost")) == ["10.0.1.2"]
+    assert answer_texts(api.query("_orders._tcp.team-a.service.waypost")) == ["10.0.1.2"]
+    assert answer_texts(api.query("team-a.service.waypost")) == ["10.0.1.1"]
 
 
 def test_srv_tells_ports_and_weights_and_its_targets_resolve(api: DnsApi) -> None:
@@ -60,7 +60,7 @@ def test_srv_tells_ports_and_weights_and_its_targets_resolve(api: DnsApi) -> Non
 
     reply = api.query("web.service.consul", "SRV", edns=1232)
 
-    assert told(reply) == [
+    assert answer_texts(reply) == [
         "1 1792 8003 00000000000000000000000000000001.addr.consul.",
         "1 256 8001 0a000001.addr.consul.",
         "1 256 8002 0a000002.addr.consul.",
@@ -69,7 +69,7 @@ def test_srv_tells_ports_and_weights_and_its_targets_resolve(api: DnsApi) -> Non
     for record in reply.rr:
         target = str(record.rdata.target)
         kind = "AAAA" if ":" in beside[target] else "A"
-        assert told(api.query(target, kind)) == [beside[target]]
+        assert answer_texts(api.query(target, kind)) == [beside[target]]
 
 
 def test_weights_with_fractions_keep_their_proportions(api: DnsApi) -> None:
@@ -90,8 +90,10 @@ def test_haproxy_which_divides_weights_by_256_sees_their_ratio(
     for port, weight in enumerate(declared, 1):
         api.known.put(instance("mix", f"m{port}", weight=weight, port=port))
 
-    told = {r.rdata.port: r.rdata.weight for r in api.query("mix.service.waypost", "SRV").rr}
-    read = [-(-told[port] // 256) for port in range(1, len(declared) + 1)]
+    answer_texts = {
+        r.rdata.port: r.rdata.weight for r in api.query("mix.service.waypost", "SRV").rr
+    }
+    read = [-(-answer_texts[port] // 256) for port in range(1, len(declared) + 1)]
 
     assert [each / read[0] for each in read] == pytest.approx(
         [each / declared[0] for each in declared], rel=0.02
@@ -109,7 +111,7 @@ def test_weights_that_are_all_the_same_are_told_as_they_are(api: DnsApi) -> None
 def test_what_nobody_should_use_is_left_out(api: DnsApi, health: Health) -> None:
     api.known.put(instance("web", "b", "10.0.0.2"), health)
 
-    assert told(api.query("web.service.waypost")) == ["10.0.0.1"]
+    assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.1"]
 
     api.known.put(instance("web", "a", "10.0.0.1"), health)
 
@@ -122,11 +124,11 @@ def test_a_weight_of_nothing_and_a_suspect_are_left_out_and_a_suspect_is_the_las
     api.known.put(instance("web", "a", "10.0.0.1", weight=0))
     api.known.put(instance("web", "c", "10.0.0.3"), suspect=True)
 
-    assert told(api.query("web.service.waypost")) == ["10.0.0.2"]
+    assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.2"]
 
     api.known.drop("web", "b")
 
-    assert told(api.query("web.service.waypost")) == ["10.0.0.3"]
+    assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.3"]
 
 
 def test_one_that_warns_stays_with_the_least_weight(api: DnsApi) -> None:
@@ -189,11 +191,13 @@ def test_a_host_name_is_an_alias_and_only_one_is_told(api: DnsApi) -> None:
     api.known.put(instance("ext", "a", "one.example"))
     api.known.put(instance("ext", "b", "two.example", weight=3))
 
-    seen = Counter(told(api.query("ext.service.waypost", kind))[0] for kind in ["A", "AAAA"] * 200)
+    seen = Counter(
+        answer_texts(api.query("ext.service.waypost", kind))[0] for kind in ["A", "AAAA"] * 200
+    )
 
     assert set(seen) == {"one.example.", "two.example."}
     assert seen["two.example."] > seen["one.example."]
-    assert told(api.query("ext.service.waypost", "SRV")) == [
+    assert answer_texts(api.query("ext.service.waypost", "SRV")) == [
         "1 256 80 one.example.",
         "1 768 80 two.example.",
     ]
@@ -205,29 +209,29 @@ def test_addresses_go_before_aliases_and_localhost_is_an_address(api: DnsApi) ->
     api.known.put(instance("mixed", "b", "localhost"))
     api.known.put(instance("mixed", "c", "fe80::1%eth0"))
 
-    assert told(api.query("mixed.service.waypost")) == ["127.0.0.1"]
+    assert answer_texts(api.query("mixed.service.waypost")) == ["127.0.0.1"]
     assert api.query("mixed.service.waypost", "AAAA").rr == []
 
 
 def test_an_address_of_several_instances_is_told_once(api: DnsApi) -> None:
     api.known.put(instance("web", "c", "10.0.0.2", port=9000))
 
-    assert told(api.query("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
+    assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
     srv = api.query("web.service.waypost", "SRV", edns=1232)
     assert len(srv.rr) == 3
     assert len([each for each in srv.ar if each.rtype == QTYPE.A]) == 2
 
 
 def test_any_is_answered_with_the_addresses(api: DnsApi) -> None:
-    assert told(api.query("web.service.waypost", "ANY")) == ["10.0.0.1", "10.0.0.2"]
+    assert answer_texts(api.query("web.service.waypost", "ANY")) == ["10.0.0.1", "10.0.0.2"]
 
 
 def test_the_domain_has_a_name_server_that_resolves(api: DnsApi) -> None:
     reply = api.query("waypost", "NS")
 
-    assert told(reply) == ["ns.waypost."]
+    assert answer_texts(reply) == ["ns.waypost."]
     assert [str(each.rdata) for each in reply.ar] == ["127.0.0.1"]
-    assert told(api.query("ns.waypost")) == ["127.0.0.1"]
+    assert answer_texts(api.query("ns.waypost")) == ["127.0.0.1"]
     assert api.query("consul", "SOA").rr[0].rdata.times[0] == api.known.revision
 
 
@@ -236,13 +240,13 @@ def test_a_node_and_an_address_are_found_backwards_and_forwards(api: DnsApi) -> 
     api.known.meta["db.east"] = {"rack": "7", "note": "x" * 300}
     api.known.addresses[b"\x0a\0\0\1"] = ["web", "team-a/orders"]
 
-    assert told(api.query("db.east.node.waypost")) == ["10.9.0.1"]
-    assert told(api.query("db.east.node.dc1.consul", "AAAA")) == ["::9"]
-    assert told(api.query("db.east.node.waypost", "TXT")) == [
+    assert answer_texts(api.query("db.east.node.waypost")) == ["10.9.0.1"]
+    assert answer_texts(api.query("db.east.node.dc1.consul", "AAAA")) == ["::9"]
+    assert answer_texts(api.query("db.east.node.waypost", "TXT")) == [
         f'"note={"x" * 250}","{"x" * 50}"',
         '"rack=7"',
     ]
-    assert told(api.query("1.0.0.10.in-addr.arpa", "PTR")) == [
+    assert answer_texts(api.query("1.0.0.10.in-addr.arpa", "PTR")) == [
         "orders.team-a.service.dc1.consul.",
         "web.service.dc1.consul.",
     ]
@@ -266,7 +270,7 @@ def test_a_node_that_heard_nothing_for_long_tells_what_it_knows_and_denies_nothi
 
     api.known.age_ms = 60_000
 
-    assert told(api.query("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
+    assert answer_texts(api.query("web.service.waypost")) == ["10.0.0.1", "10.0.0.2"]
     assert code(api.query("nobody.service.waypost")) == "SERVFAIL"
 
     api.known.age_ms = 0
@@ -280,12 +284,14 @@ def test_domain_and_datacenter_have_the_names_that_they_were_given() -> None:
     api.known.addresses[b"\x0a\0\0\1"] = ["web"]
 
     for name in ("web.service.sd.example.org", "web.service.eu1.sd.example.org"):
-        assert told(api.query(name)) == ["10.0.0.1"]
-        (place,) = told(api.query(name, "SRV"))
-        assert told(api.query(place.split()[-1])) == ["10.0.0.1"]
-    assert told(api.query("web.service.eu1.consul")) == ["10.0.0.1"]
-    assert told(api.query("1.0.0.10.in-addr.arpa", "PTR")) == ["web.service.eu1.sd.example.org."]
+        assert answer_texts(api.query(name)) == ["10.0.0.1"]
+        (place,) = answer_texts(api.query(name, "SRV"))
+        assert answer_texts(api.query(place.split()[-1])) == ["10.0.0.1"]
+    assert answer_texts(api.query("web.service.eu1.consul")) == ["10.0.0.1"]
+    assert answer_texts(api.query("1.0.0.10.in-addr.arpa", "PTR")) == [
+        "web.service.eu1.sd.example.org."
+    ]
     assert code(api.query("nobody.service.sd.example.org")) == "NXDOMAIN"
     assert code(api.query("web.service.dc1.consul")) == "NXDOMAIN"
     assert api.query("web.service.example.org").header.rcode
-    assert told(api.query("sd.example.org", "NS")) == ["ns.sd.example.org."]
+    assert answer_texts(api.query("sd.example.org", "NS")) == ["ns.sd.example.org."]

@@ -96,7 +96,7 @@ class DnsApi:
         return self.replies.refuse(data, reply) if isinstance(reply, Question) else reply
 
 
-def told(reply: DNSRecord) -> list[str]:
+def answer_texts(reply: DNSRecord) -> list[str]:
     """What the answers say, sorted."""
     return sorted(str(record.rdata) for record in reply.rr)
 

@@ -508,7 +508,7 @@ FILE = b'<!DOCTYPE x [<!ENTITY a SYSTEM "file:///etc/passwd">]><instance><app>&a
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("body", "message"),
     [
         (b"", "body: is required"),
         (b"  \n", "body: is required"),
@@ -554,16 +554,16 @@ FILE = b'<!DOCTYPE x [<!ENTITY a SYSTEM "file:///etc/passwd">]><instance><app>&a
     ],
 )
 async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
-    server: Mounted, body: bytes, said: str
+    server: Mounted, body: bytes, message: str
 ) -> None:
     response = await server.request("/eureka/apps/ORDERS", 400, method="POST", content=body)
 
-    assert said in response.text
+    assert message in response.text
     assert (await applications(server))["application"] == []
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "status", "said"),
+    ("method", "path", "status", "message"),
     [
         ("PUT", "apps/MY%0AAPP/x", 400, "app"),
         ("GET", "apps/A%09B", 400, "app"),
@@ -579,13 +579,13 @@ async def test_a_registration_that_makes_no_sense_is_refused_with_the_reason(
     ],
 )
 async def test_what_cannot_be_asked_is_refused_with_the_reason(
-    server: Mounted, method: str, path: str, status: int, said: str
+    server: Mounted, method: str, path: str, status: int, message: str
 ) -> None:
     await register(server)
 
     response = await server.request(f"/eureka/{path}", status, method=method)
 
-    assert said in response.text
+    assert message in response.text
 
 
 async def test_a_page_of_another_site_changes_nothing(server: Mounted) -> None:

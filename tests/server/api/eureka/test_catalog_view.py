@@ -59,7 +59,9 @@ async def test_a_list_that_was_kept_up_to_date_is_the_same_as_a_new_one(
         form = chance.choice(FORMS)
         for what in ("all", "delta"):
             new = CatalogView(server.registry.unfiltered)
-            assert await kept.told(what, form, gzip=False) == await new.told(what, form, gzip=False)
+            assert await kept.encoded(what, form, gzip=False) == await new.encoded(
+                what, form, gzip=False
+            )
 
 
 async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
@@ -75,7 +77,7 @@ async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
 
     changing = asyncio.create_task(change_all())
     while not changing.done():
-        found = json.loads(b"".join(await view.told("all", "json", gzip=False)))["applications"]
+        found = json.loads(b"".join(await view.encoded("all", "json", gzip=False)))["applications"]
         counts = Counter(one["status"] for app in found["application"] for one in app["instance"])
         code = "".join(f"{status}_{counts[status]}_" for status in sorted(counts))
         assert found["apps__hashcode"] == code
@@ -91,13 +93,13 @@ async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
     view = CatalogView(server.registry.unfiltered)
     for _ in range(20):
         await change(server, chance)
-    mine = by_id(json.loads(b"".join(await view.told("all", "json", gzip=False))))
+    mine = by_id(json.loads(b"".join(await view.encoded("all", "json", gzip=False))))
     catalog = server.registry.unfiltered.catalog
     for _ in range(60):
         # What came before is older than the deltas' window.
         catalog.now_ms += WINDOW_MS + 1
         await change(server, chance)
-        delta = json.loads(b"".join(await view.told("delta", "json", gzip=False)))
+        delta = json.loads(b"".join(await view.encoded("delta", "json", gzip=False)))
         for app in delta["applications"]["application"]:
             for one in app["instance"]:
                 key = app["name"], one["instanceId"]
@@ -106,7 +108,7 @@ async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
                     mine.pop(key, None)
                 else:
                     mine[key] = one
-        full = json.loads(b"".join(await view.told("all", "json", gzip=False)))
+        full = json.loads(b"".join(await view.encoded("all", "json", gzip=False)))
         assert mine == by_id(full)
         code = delta["applications"]["apps__hashcode"]
         assert code == full["applications"]["apps__hashcode"]

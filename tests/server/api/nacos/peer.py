@@ -43,7 +43,7 @@ class Peer(asyncio.Protocol):
         await peer.request("ServerCheckRequest")
         if sets_up:
             peer.stream = peer.open(STREAM)
-            peer.tell("ConnectionSetupRequest")
+            peer.send_oneway("ConnectionSetupRequest")
         return peer
 
     def open(self, path: str) -> int:
@@ -55,7 +55,7 @@ class Peer(asyncio.Protocol):
         self.http2.send_data(stream, data, end_stream=ends)
         self.transport.write(self.http2.data_to_send())
 
-    def tell(self, kind: str, **body: Any) -> None:
+    def send_oneway(self, kind: str, **body: Any) -> None:
         self.send(self.stream, framed(payload(kind, body)))
 
     async def call(self, data: bytes) -> dict[str, Any]:
@@ -95,7 +95,7 @@ class Peer(asyncio.Protocol):
         return push
 
     def acknowledge(self, push: dict[str, Any]) -> None:
-        self.tell(push["kind"].replace("Request", "Response"), requestId=push["requestId"])
+        self.send_oneway(push["kind"].replace("Request", "Response"), requestId=push["requestId"])
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport

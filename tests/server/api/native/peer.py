@@ -44,21 +44,21 @@ class Peer:
     def raw(self, *chunks: bytes) -> None:
         self._writer.write(b"".join(chunks))
 
-    def say(self, kind: int, frame_id: int, body: object = None) -> None:
+    def send_frame(self, kind: int, frame_id: int, body: object = None) -> None:
         self.raw(encode_frame(kind, frame_id, b"" if body is None else wire.encode(body)))
 
     async def hello(self, client: str = "", *, token: str = "") -> wire.Welcome:
-        self.say(wire.HELLO, 1, wire.Hello(1, "a test", client, token))
-        return wire.decode_welcome(await self.hear(wire.WELCOME, 1))
+        self.send_frame(wire.HELLO, 1, wire.Hello(1, "a test", client, token))
+        return wire.decode_welcome(await self.receive(wire.WELCOME, 1))
 
     def request(self, kind: int, body: object = None) -> int:
         self._last_id += 1
-        self.say(kind, self._last_id, body)
+        self.send_frame(kind, self._last_id, body)
         return self._last_id
 
     async def write(self, *commands: ClientCommand) -> wire.Outcomes:
         frame_id = self.request(wire.WRITE, list(commands))
-        return wire.decode_outcomes(await self.hear(wire.OUTCOMES, frame_id))
+        return wire.decode_outcomes(await self.receive(wire.OUTCOMES, frame_id))
 
     async def register(self, service: str, instance_id: str, session: str = "", **more: Any) -> int:
         """Register, and return the incarnation."""
@@ -68,11 +68,11 @@ class Peer:
     async def attach(self, session: str, *, ttl_ms: int = 9_000, grace_ms: int = 2_000) -> int:
         """Attach a session, and return its attachment."""
         frame_id = self.request(wire.ATTACH, wire.AttachSession(session, ttl_ms, grace_ms))
-        return number(wire.decode_outcomes(await self.hear(wire.OUTCOMES, frame_id)).outcomes[0])
+        return number(wire.decode_outcomes(await self.receive(wire.OUTCOMES, frame_id)).outcomes[0])
 
     async def resolve(self, service: str) -> wire.Resolved:
         frame_id = self.request(wire.RESOLVE, wire.Resolve(service))
-        return wire.decode_resolved(await self.hear(wire.RESOLVED, frame_id))
+        return wire.decode_resolved(await self.receive(wire.RESOLVED, frame_id))
 
     async def fence(self) -> list[Frame]:
         """Return what the node had said before it took what was said until now."""
@@ -97,28 +97,30 @@ class Peer:
                 if not self.is_polite or kind not in (wire.PING, wire.GOING):
                     return kind, frame_id, body
                 if kind == wire.PING:
-                    self.say(wire.PONG, frame_id)
+                    self.send_frame(wire.PONG, frame_id)
 
     async def some_bytes(self) -> bytes:
         """Read a little, and look at none of it."""
         async with asyncio.timeout(PATIENCE_S):
             return await self._reader.read(1 << 16)
 
-    async def hear(self, kind: int, frame_id: int) -> bytes:
+    async def receive(self, kind: int, frame_id: int) -> bytes:
         """The body of the next frame, which must be this one.
 
         A refusal raises what a client would raise for it.
         """
-        heard, heard_id, body = await self.frame()
-        if heard == wire.FAULT != kind:
+        received, received_id, body = await self.frame()
+        if received == wire.FAULT != kind:
             raise error_of(wire.decode_fault(body))
-        assert (heard, heard_id) == (kind, frame_id), f"heard {heard} {heard_id}: {body[:200]!r}"
+        assert (received, received_id) == (kind, frame_id), (
+            f"heard {received} {received_id}: {body[:200]!r}"
+        )
         return body
 
     async def fault(self, frame_id: int) -> wire.Fault:
-        return wire.decode_fault(await self.hear(wire.FAULT, frame_id))
+        return wire.decode_fault(await self.receive(wire.FAULT, frame_id))
 
-    async def hears_the_end(self) -> bool:
+    async def receives_eof(self) -> bool:
         """Whether the node closes without another word."""
         try:
             await self.frame()

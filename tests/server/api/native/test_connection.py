@@ -46,21 +46,21 @@ async def fill(peer: Peer, instances: int, generation: int = 0) -> int:
 
 async def test_frames_arrive_whole_however_the_network_cuts_them(world: World) -> None:
     peer = await world.connect(hello=False)
-    said = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
-    said += encode_frame(wire.WRITE, 2, wire.encode([big(1)]))
-    said += encode_frame(wire.PING, 3)
+    data = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
+    data += encode_frame(wire.WRITE, 2, wire.encode([big(1)]))
+    data += encode_frame(wire.PING, 3)
 
     at = 0
     draw = random.Random(7)
-    while at < len(said):
+    while at < len(data):
         step = draw.randint(1, 40)
-        peer.raw(said[at : at + step])
+        peer.raw(data[at : at + step])
         at += step
         await asyncio.sleep(0)
 
-    await peer.hear(wire.WELCOME, 1)
-    heard = [(await peer.frame())[:2] for _ in range(2)]
-    assert sorted(heard) == [(wire.PONG, 3), (wire.OUTCOMES, 2)]
+    await peer.receive(wire.WELCOME, 1)
+    received = [(await peer.frame())[:2] for _ in range(2)]
+    assert sorted(received) == [(wire.PONG, 3), (wire.OUTCOMES, 2)]
 
 
 @pytest.mark.parametrize("length", [0, 4, wire.REQUEST_BYTES_MAX + 1, 2**32 - 1])
@@ -74,7 +74,7 @@ async def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connectio
     fault = await peer.fault(0)
     assert fault.code == "protocol-violation"
     assert f"frame length {length} is outside 5 to {wire.REQUEST_BYTES_MAX}" in fault.message
-    assert await peer.hears_the_end()
+    assert await peer.receives_eof()
 
 
 async def test_who_has_not_greeted_makes_the_node_keep_little(world: World) -> None:
@@ -85,7 +85,7 @@ async def test_who_has_not_greeted_makes_the_node_keep_little(world: World) -> N
     unauthenticated.raw(unfinished)
 
     assert "send HELLO first" in (await unauthenticated.fault(0)).message
-    assert await unauthenticated.hears_the_end()
+    assert await unauthenticated.receives_eof()
     greeted.raw(b"\0")
     assert (await greeted.fault(1)).code == "invalid"
 
@@ -96,13 +96,13 @@ async def test_who_only_talks_is_dropped_when_it_should_have_greeted(world: Worl
 
     reader = world.connection._reader
 
-    for said in range(wire.DEADLINE_MS // 1000 + 1):
-        unauthenticated.raw(hello[said : said + 1])
-        while reader.unfinished_bytes <= said:
+    for data in range(wire.DEADLINE_MS // 1000 + 1):
+        unauthenticated.raw(hello[data : data + 1])
+        while reader.unfinished_bytes <= data:
             await asyncio.sleep(0)
         await world.advance(1, look=True)
 
-    assert await unauthenticated.hears_the_end()
+    assert await unauthenticated.receives_eof()
 
 
 async def test_a_frame_as_large_as_allowed_is_taken(world: World) -> None:
@@ -123,7 +123,7 @@ async def test_a_client_that_is_hung_up_on_and_stays_is_dropped_soon(world: Worl
     peer.raw(bytes(9))
 
     assert (await peer.fault(0)).code == "protocol-violation"
-    peer.say(wire.WRITE, 7, [big(1)])  # it is not listened to any more
+    peer.send_frame(wire.WRITE, 7, [big(1)])  # it is not listened to any more
     await until(lambda: not world.server.connections, LINGER_S + 5)
     assert world.node.revision == 0
 
@@ -159,7 +159,7 @@ async def test_answers_to_writes_under_way_are_not_waited_for_by_the_log(world: 
     peer, other = await world.connect(), await world.connect()
 
     for n in range(100):
-        peer.say(wire.WRITE, n, [big(n)])
+        peer.send_frame(wire.WRITE, n, [big(n)])
     peer.close()
 
     await until(lambda: len(world.server.connections) == 1)
@@ -200,8 +200,8 @@ async def test_a_client_that_reads_again_gets_every_answer_in_order(world: World
     await until(lambda: any(c.is_slow for c in world.server.connections))
 
     for request in frame_ids[:-1]:
-        await peer.hear(wire.RESOLVED, request)
-    await peer.hear(wire.PONG, frame_ids[-1])
+        await peer.receive(wire.RESOLVED, request)
+    await peer.receive(wire.PONG, frame_ids[-1])
 
 
 async def test_a_write_is_answered_though_thousands_are_sent_without_waiting(
@@ -215,7 +215,7 @@ async def test_a_write_is_answered_though_thousands_are_sent_without_waiting(
     )
 
     for n in range(count):
-        number(wire.decode_outcomes(await peer.hear(wire.OUTCOMES, n + 10)).outcomes[0])
+        number(wire.decode_outcomes(await peer.receive(wire.OUTCOMES, n + 10)).outcomes[0])
     assert world.record("orders", f"o-{(count - 1) % 50}").instance.version == f"{count - 1}"
 
 
@@ -238,8 +238,8 @@ async def test_what_waited_for_writes_is_answered_as_of_after_them(world: World)
     world.gate.release()
 
     for n in range(writes):
-        await peer.hear(wire.OUTCOMES, n + 10)
-    resolved = wire.decode_resolved(await peer.hear(wire.RESOLVED, 9))
+        await peer.receive(wire.OUTCOMES, n + 10)
+    resolved = wire.decode_resolved(await peer.receive(wire.RESOLVED, 9))
     assert resolved.records == [world.record("orders", "o-1")]
 
 
@@ -250,8 +250,8 @@ async def test_many_watches_of_a_client_that_does_not_read_wait_for_one_another(
     peer = await world.connect(receive_bytes=65_536)
     watches = range(1_000, 1_030)
     for watch in watches:
-        peer.say(wire.WATCH, watch, wire.Watch("orders"))
-        await peer.hear(wire.SNAPSHOT, watch)
+        peer.send_frame(wire.WATCH, watch, wire.Watch("orders"))
+        await peer.receive(wire.SNAPSHOT, watch)
     for generation in range(3):
         await fill(writer, 400, generation)
     (slow,) = [c for c in world.server.connections if c.is_slow]
@@ -274,14 +274,14 @@ async def test_a_watcher_that_does_not_read_costs_little_and_then_gets_the_lates
     writer, quick = await world.connect(), await world.connect()
     slow = await world.connect(receive_bytes=4_096)
     for watcher in (slow, quick):
-        watcher.say(wire.WATCH, 7, wire.Watch("orders"))
-        await watcher.hear(wire.SNAPSHOT, 7)
+        watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+        await watcher.receive(wire.SNAPSHOT, 7)
     seen: list[tuple[int, str]] = []
 
     async def write(generation: int) -> None:
         revision = await fill(writer, 400, generation)
         while not seen or seen[-1][0] < revision:
-            changes = wire.decode_changes(await quick.hear(wire.CHANGES, 7))
+            changes = wire.decode_changes(await quick.receive(wire.CHANGES, 7))
             seen.extend((c.revision, c.record.instance.id) for c in changes.changes)
 
     await write(0)
@@ -324,7 +324,7 @@ async def test_a_client_that_is_reading_a_large_answer_is_not_taken_for_dead(
     peer = await world.connect(receive_bytes=65_536)
     await peer.attach("s", ttl_ms=6_000, grace_ms=0)
     await peer.register("slow-link", "l-1", "s")
-    peer.say(wire.WATCH, 7, wire.Watch("orders"))
+    peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await until(lambda: any(c.is_slow for c in world.server.connections))
 
     got = 0
@@ -344,7 +344,7 @@ async def test_a_client_that_stopped_reading_altogether_is_dropped_by_its_silenc
     other = await world.connect()
     await fill(other, 4_000)
     peer = await world.connect(receive_bytes=4_096)
-    peer.say(wire.WATCH, 7, wire.Watch("orders"))
+    peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await until(lambda: any(c.is_slow for c in world.server.connections))
 
     for _ in range(8):

@@ -163,15 +163,15 @@ def odd_bodies(draw: random.Random) -> bytes:
 # How they say it
 
 
-async def play(world: World, seed: float, say: Callable[[random.Random], bytes]) -> None:
+async def play(world: World, seed: float, make_input: Callable[[random.Random], bytes]) -> None:
     """Say something in pieces, read or do not read, and leave in one way or another."""
     draw = random.Random(seed)
-    said = say(draw)
+    data = make_input(draw)
     peer = await world.connect(hello=False, receive_bytes=draw.choice([0, 4_096]))
     at = 0
-    while at < len(said):
-        step = draw.choice([1, 2, 9, 100, len(said)])
-        peer.raw(said[at : at + step])
+    while at < len(data):
+        step = draw.choice([1, 2, 9, 100, len(data)])
+        peer.raw(data[at : at + step])
         at += step
         if draw.random() < 0.2:
             await asyncio.sleep(0)
@@ -219,7 +219,7 @@ async def leave_nothing(world: World, good: Peer) -> None:
     assert world.trouble == []
 
 
-SAID: dict[str, Callable[[random.Random], bytes]] = {
+INPUTS: dict[str, Callable[[random.Random], bytes]] = {
     "random bytes": random_bytes,
     "mutated conversations": mutated,
     "odd bodies": odd_bodies,
@@ -229,16 +229,16 @@ SAID: dict[str, Callable[[random.Random], bytes]] = {
 @pytest.mark.parametrize(
     "loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )
-@pytest.mark.parametrize("say", SAID.values(), ids=SAID)
+@pytest.mark.parametrize("make_input", INPUTS.values(), ids=INPUTS)
 @pytest.mark.parametrize("seed", range(2))
 async def test_whatever_a_client_says_the_others_are_served(
-    seed: int, say: Callable[[random.Random], bytes]
+    seed: int, make_input: Callable[[random.Random], bytes]
 ) -> None:
     draw = random.Random(seed)
     async with opened() as world, asyncio.timeout(100):
         good = await world.connect()
         for n in range(40):
-            hostile = [play(world, draw.random(), say) for _ in range(3)]
+            hostile = [play(world, draw.random(), make_input) for _ in range(3)]
             await asyncio.gather(serve_on(world, good, n), *hostile)
             await world.advance(draw.choice([0.1, 1, 4]), look=True)
             await good.fence()
@@ -277,26 +277,26 @@ bodies = st.binary(max_size=40) | st.recursive(
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from([*REQUESTS, wire.WELCOME, 255]), bodies), max_size=12))
 async def test_every_request_has_one_answer_and_it_is_of_its_kind(
-    said: list[tuple[int, bytes]],
+    data: list[tuple[int, bytes]],
 ) -> None:
     async with opened() as world:
         peer = await world.connect()
-        for n, (kind, body) in enumerate(said, start=1_000):
+        for n, (kind, body) in enumerate(data, start=1_000):
             peer.raw(encode_frame(kind, n, body))
-            heard: list[int] = []
+            received: list[int] = []
             if kind not in WITHOUT_RESPONSE:
-                while not heard:
-                    heard_kind, heard_id, _ = await peer.frame()
-                    if (heard_kind, heard_id) == (wire.FAULT, 0):
+                while not received:
+                    received_kind, received_id, _ = await peer.frame()
+                    if (received_kind, received_id) == (wire.FAULT, 0):
                         assert kind == wire.HELLO
-                        assert await peer.hears_the_end()
+                        assert await peer.receives_eof()
                         return
-                    if heard_id == n:
-                        heard.append(heard_kind)
-            heard += [kind for kind, frame_id, _ in await peer.fence() if frame_id == n]
+                    if received_id == n:
+                        received.append(received_kind)
+            received += [kind for kind, frame_id, _ in await peer.fence() if frame_id == n]
             allowed = RESPONSES.get(kind, set()) | {wire.FAULT}
-            assert len(heard) <= 1 if kind in WITHOUT_RESPONSE else len(heard) == 1
-            assert set(heard) <= allowed
+            assert len(received) <= 1 if kind in WITHOUT_RESPONSE else len(received) == 1
+            assert set(received) <= allowed
 
 
 async def test_hostile_clients_leave_no_memory_behind() -> None:
@@ -307,7 +307,7 @@ async def test_hostile_clients_leave_no_memory_behind() -> None:
         for _ in range(3):
             draw = random.Random(3)  # the same each time
             for n in range(30):
-                hostile = [play(world, draw.random(), say) for say in SAID.values()]
+                hostile = [play(world, draw.random(), make_input) for make_input in INPUTS.values()]
                 await asyncio.gather(serve_on(world, good, n), *hostile)
                 await world.advance(1, look=True)
                 await good.fence()

@@ -39,29 +39,29 @@ async def test_a_hello_is_answered_with_the_version_the_node_and_the_data_set(wo
 async def test_a_first_frame_that_is_no_hello_ends_the_connection(world: World) -> None:
     peer = await world.connect(hello=False)
 
-    peer.say(wire.RESOLVE, 7, wire.Resolve("orders"))
+    peer.send_frame(wire.RESOLVE, 7, wire.Resolve("orders"))
 
     assert (await peer.fault(0)).code == "protocol-violation"
-    assert await peer.hears_the_end()
+    assert await peer.receives_eof()
 
 
 async def test_a_write_before_the_hello_is_not_carried_out(world: World) -> None:
     peer = await world.connect(hello=False)
 
-    peer.say(wire.WRITE, 7, [Reg(ORDERS)])
+    peer.send_frame(wire.WRITE, 7, [Reg(ORDERS)])
 
     assert (await peer.fault(0)).message == "the first frame must be HELLO: send it, then ask"
-    assert await peer.hears_the_end()
+    assert await peer.receives_eof()
     assert world.node.revision == 0
 
 
 async def test_a_version_that_cannot_be_ends_the_connection(world: World) -> None:
     peer = await world.connect(hello=False)
 
-    peer.say(wire.HELLO, 1, wire.Hello(0))
+    peer.send_frame(wire.HELLO, 1, wire.Hello(0))
 
     assert "this node speaks 1 to 1" in (await peer.fault(0)).message
-    assert await peer.hears_the_end()
+    assert await peer.receives_eof()
 
 
 async def test_a_client_from_the_future_is_answered_in_the_version_of_the_node(
@@ -69,15 +69,15 @@ async def test_a_client_from_the_future_is_answered_in_the_version_of_the_node(
 ) -> None:
     peer = await world.connect(hello=False)
 
-    peer.say(wire.HELLO, 1, [99, "waypost-next", "a field of version 99"])
+    peer.send_frame(wire.HELLO, 1, [99, "waypost-next", "a field of version 99"])
 
-    assert wire.decode_welcome(await peer.hear(wire.WELCOME, 1)).version == 1
+    assert wire.decode_welcome(await peer.receive(wire.WELCOME, 1)).version == 1
 
 
 async def test_a_hello_that_cannot_be_read_may_be_sent_again(world: World) -> None:
     peer = await world.connect(hello=False)
 
-    peer.say(wire.HELLO, 1, ["one"])
+    peer.send_frame(wire.HELLO, 1, ["one"])
 
     assert (await peer.fault(1)).code == "invalid"
     await peer.hello()
@@ -91,7 +91,7 @@ async def test_a_kind_that_does_not_exist_is_refused_and_the_connection_stays_us
 ) -> None:
     peer = await world.connect()
 
-    peer.say(200, 7)
+    peer.send_frame(200, 7)
 
     fault = await peer.fault(7)
     assert (fault.code, fault.field) == ("invalid", "kind")
@@ -103,7 +103,7 @@ async def test_an_answer_sent_as_a_request_is_refused(world: World) -> None:
     peer = await world.connect()
 
     for kind in (wire.WELCOME, wire.OUTCOMES, wire.SNAPSHOT, wire.FAULT):
-        peer.say(kind, 7)
+        peer.send_frame(kind, 7)
         assert (await peer.fault(7)).field == "kind"
 
 
@@ -131,8 +131,8 @@ async def test_a_body_that_cannot_be_read_is_refused_and_the_connection_stays_us
 
     peer.raw(encode_frame(kind, 7, body))
 
-    heard, _, response = await peer.frame()
-    assert heard == wire.FAULT
+    received, _, response = await peer.frame()
+    assert received == wire.FAULT
     fault = wire.decode_fault(response)
     assert fault.code == "invalid"
     assert fault.field
@@ -170,7 +170,7 @@ async def test_fields_that_a_newer_client_adds_do_not_reach_the_log(world: World
     instance = b"\x9e" + fields + deep
     peer.raw(encode_frame(wire.WRITE, 7, b"\x91\x95\x01" + instance + b"\xa0\xa7passing\xa0"))
 
-    outcomes = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, 7))
+    outcomes = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7))
 
     assert number(outcomes.outcomes[0]) == 1
     assert world.record("orders", "o-1").instance.host == "10.0.0.1"
@@ -185,7 +185,7 @@ async def test_fields_with_a_default_may_be_left_out_and_an_integer_be_a_float(
 
     frame_id = peer.request(wire.WRITE, [[1, ["orders", "o-1", "10.0.0.1", 8080, 3]]])
 
-    await peer.hear(wire.OUTCOMES, frame_id)
+    await peer.receive(wire.OUTCOMES, frame_id)
     instance = world.record("orders", "o-1").instance
     assert (instance.weight, type(instance.weight), instance.tags) == (3.0, float, ())
 
@@ -207,14 +207,14 @@ async def test_a_check_is_put_and_reported_like_any_other_write(world: World) ->
         ],
     )
 
-    outcomes = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, frame_id)).outcomes
+    outcomes = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, frame_id)).outcomes
     assert outcomes[1:3] == [0, 0]
     assert isinstance(outcomes[3], Refused)
     assert world.record("orders", "o-1").health == "warning"
 
     wrong = PutCheck("orders", "o-1", "", msgspec.structs.replace(check, target="file:///etc"))
     frame_id = peer.request(wire.WRITE, [wrong])
-    fault = wire.decode_fault(await peer.hear(wire.FAULT, frame_id))
+    fault = wire.decode_fault(await peer.receive(wire.FAULT, frame_id))
     assert (fault.code, fault.field) == ("invalid", "check.target")
 
 
@@ -227,7 +227,7 @@ async def test_a_registration_with_checks_is_taken_whole_or_not_at_all(world: Wo
         (RegisterChecked(Reg(ORDERS, "elsewhere"), (check,)), "session"),
         (RegisterChecked(Reg(msgspec.structs.replace(ORDERS, port=0)), (check,)), "port"),
     ):
-        fault = wire.decode_fault(await peer.hear(wire.FAULT, peer.request(wire.WRITE, [wrong])))
+        fault = wire.decode_fault(await peer.receive(wire.FAULT, peer.request(wire.WRITE, [wrong])))
         assert (fault.code, fault.field) == ("invalid", field)
 
     (life,) = (await peer.write(RegisterChecked(Reg(ORDERS), (check,)))).outcomes
@@ -235,7 +235,7 @@ async def test_a_registration_with_checks_is_taken_whole_or_not_at_all(world: Wo
     assert life == world.record("orders", "o-1").instance.incarnation
     assert world.record("orders", "o-1").why == "check 'tcp' is critical"
     frame_id = peer.request(wire.CHECKS, "orders")
-    checked = wire.decode_checked(await peer.hear(wire.CHECKED, frame_id))
+    checked = wire.decode_checked(await peer.receive(wire.CHECKED, frame_id))
     kept = msgspec.structs.replace(check, registered_from="127.0.0.1")
     assert [(state.id, state.check) for state in checked.checks] == [("o-1", kept)]
     assert checked.count == 1
@@ -277,7 +277,7 @@ async def test_nothing_of_a_faulty_write_is_carried_out(
 ) -> None:
     peer = await world.connect()
 
-    peer.say(wire.WRITE, 7, commands)
+    peer.send_frame(wire.WRITE, 7, commands)
 
     fault = await peer.fault(7)
     assert (fault.code, fault.field) == ("invalid", field)
@@ -305,15 +305,15 @@ async def test_requests_that_are_sent_without_waiting_are_carried_out_in_order(
 ) -> None:
     peer = await world.connect(hello=False)
 
-    peer.say(wire.HELLO, 1, wire.Hello(1))
-    peer.say(wire.ATTACH, 2, wire.AttachSession("s", 9_000, 0))
-    peer.say(wire.WRITE, 3, [Reg(ORDERS, "s")])
-    peer.say(wire.WRITE, 4, [SetHealth("orders", "o-1", "critical")])
-    peer.say(wire.WRITE, 5, [Deregister("orders", "o-1")])
+    peer.send_frame(wire.HELLO, 1, wire.Hello(1))
+    peer.send_frame(wire.ATTACH, 2, wire.AttachSession("s", 9_000, 0))
+    peer.send_frame(wire.WRITE, 3, [Reg(ORDERS, "s")])
+    peer.send_frame(wire.WRITE, 4, [SetHealth("orders", "o-1", "critical")])
+    peer.send_frame(wire.WRITE, 5, [Deregister("orders", "o-1")])
 
-    await peer.hear(wire.WELCOME, 1)
+    await peer.receive(wire.WELCOME, 1)
     for request in (2, 3, 4, 5):
-        response = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, request))
+        response = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, request))
         number(response.outcomes[0])
     assert world.find("orders", "o-1") is None
 
@@ -321,14 +321,14 @@ async def test_requests_that_are_sent_without_waiting_are_carried_out_in_order(
 async def test_an_id_may_be_used_again_and_even_twice_at_once(world: World) -> None:
     peer = await world.connect()
 
-    peer.say(wire.WRITE, 7, [Reg(ORDERS)])
-    peer.say(wire.ATTACH, 7, wire.AttachSession("s", 9_000, 0))
-    peer.say(wire.WRITE, 7, [Reg(ORDERS, "s")])
-    peer.say(wire.DETACH, 7, "s")
+    peer.send_frame(wire.WRITE, 7, [Reg(ORDERS)])
+    peer.send_frame(wire.ATTACH, 7, wire.AttachSession("s", 9_000, 0))
+    peer.send_frame(wire.WRITE, 7, [Reg(ORDERS, "s")])
+    peer.send_frame(wire.DETACH, 7, "s")
 
     refused = await peer.fault(7)  # detached before the attachment was answered
     assert "only the session attached" in refused.message
-    responses = [wire.decode_outcomes(await peer.hear(wire.OUTCOMES, 7)) for _ in range(3)]
+    responses = [wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7)) for _ in range(3)]
     assert [number(a.outcomes[0]) for a in responses] == [1, 2, 3]
     # The attachment is the one that the ATTACH yielded: with it, and no other, the lease ends.
     await world.advance(9)
@@ -385,7 +385,7 @@ async def test_every_condition_of_a_query_must_hold(world: World) -> None:
     query = Query(tags=("blue", "new"), zone="x", meta={"team": "red"})
     frame_id = peer.request(wire.RESOLVE, wire.Resolve("orders", query))
 
-    response = wire.decode_resolved(await peer.hear(wire.RESOLVED, frame_id))
+    response = wire.decode_resolved(await peer.receive(wire.RESOLVED, frame_id))
     assert [r.instance.id for r in response.records] == ["a"]
 
 
@@ -405,7 +405,7 @@ async def test_a_linearizable_resolve_sees_every_write_that_was_answered(world: 
         await writer.register("orders", f"o-{n}")
         request = wire.Resolve("orders", consistency="linearizable", max_stale_ms=0)
         requested = reader.request(wire.RESOLVE, request)
-        response = wire.decode_resolved(await reader.hear(wire.RESOLVED, requested))
+        response = wire.decode_resolved(await reader.receive(wire.RESOLVED, requested))
 
         assert len(response.records) == n + 1
 
@@ -418,7 +418,7 @@ async def test_a_list_tells_each_service_in_numbers(world: World) -> None:
 
     frame_id = peer.request(wire.LIST)
 
-    services = wire.decode_services(await peer.hear(wire.SERVICES, frame_id))
+    services = wire.decode_services(await peer.receive(wire.SERVICES, frame_id))
     assert [(s.service, s.instances, s.pickable, s.revision) for s in services.services] == [
         ("invoices", 1, 1, 3),
         ("orders", 2, 1, 2),
@@ -429,12 +429,12 @@ async def test_a_status_counts_what_there_is(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s")
     await peer.register("orders", "o-1", "s")
-    peer.say(wire.WATCH, 7, wire.Watch("orders"))
-    await peer.hear(wire.SNAPSHOT, 7)
+    peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await peer.receive(wire.SNAPSHOT, 7)
 
     frame_id = peer.request(wire.STATUS)
 
-    status = wire.decode_status(await peer.hear(wire.STATE, frame_id))
+    status = wire.decode_status(await peer.receive(wire.STATE, frame_id))
     assert (status.instances, status.sessions, status.connections, status.watchers) == (1, 1, 1, 1)
     assert (status.cluster, status.durable, status.writable) == (CLUSTER, False, True)
 
@@ -442,9 +442,9 @@ async def test_a_status_counts_what_there_is(world: World) -> None:
 async def test_a_ping_is_answered_with_its_id(world: World) -> None:
     peer = await world.connect()
 
-    peer.say(wire.PING, 4_294_967_295)
+    peer.send_frame(wire.PING, 4_294_967_295)
 
-    assert await peer.hear(wire.PONG, 4_294_967_295) == b""
+    assert await peer.receive(wire.PONG, 4_294_967_295) == b""
 
 
 # What takes a while
@@ -458,7 +458,7 @@ async def test_an_instance_that_listens_is_verified(world: World) -> None:
 
     frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
 
-    verified = wire.decode_verified(await peer.hear(wire.VERIFIED, frame_id))
+    verified = wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
     assert verified == wire.Verified(True, "", "127.0.0.1")
     listener.close()
 
@@ -469,7 +469,7 @@ async def test_an_instance_that_does_not_listen_is_told_with_its_remedy(world: W
 
     frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
 
-    verified = wire.decode_verified(await peer.hear(wire.VERIFIED, frame_id))
+    verified = wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id))
     assert not verified.reachable
     assert "127.0.0.1:1: " in verified.why
     assert "is it listening" in verified.why
@@ -483,7 +483,7 @@ async def test_no_advertised_host_is_too_odd_to_verify(world: World, host: str) 
 
     frame_id = peer.request(wire.VERIFY, wire.Verify("orders", "o-1"))
 
-    assert not wire.decode_verified(await peer.hear(wire.VERIFIED, frame_id)).reachable
+    assert not wire.decode_verified(await peer.receive(wire.VERIFIED, frame_id)).reachable
 
 
 async def test_what_is_not_registered_cannot_be_verified_or_drained(world: World) -> None:
@@ -513,11 +513,11 @@ async def test_a_drain_may_not_wait_for_ever(world: World) -> None:
 async def test_a_connection_has_a_bounded_number_of_slow_requests(world: World) -> None:
     peer, watcher = await world.connect(), await world.connect()
     await peer.register("orders", "o-1")
-    watcher.say(wire.WATCH, 7, wire.Watch("orders"))
-    await watcher.hear(wire.SNAPSHOT, 7)
+    watcher.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await watcher.receive(wire.SNAPSHOT, 7)
 
     for n in range(300):
-        peer.say(wire.DRAIN, 1_000 + n, wire.Drain("orders", "o-1", 60_000))
+        peer.send_frame(wire.DRAIN, 1_000 + n, wire.Drain("orders", "o-1", 60_000))
 
     refused = [await peer.frame() for _ in range(300 - 256)]
     assert {wire.decode_fault(body).code for _, _, body in refused} == {"overloaded"}
@@ -527,12 +527,12 @@ async def test_a_connection_has_a_bounded_number_of_slow_requests(world: World) 
 async def test_a_client_that_asks_and_leaves_at_once_leaves_no_work_behind(world: World) -> None:
     peer, other = await world.connect(), await world.connect()
     await other.register("orders", "o-1")
-    other.say(wire.WATCH, 7, wire.Watch("orders"))
-    await other.hear(wire.SNAPSHOT, 7)
+    other.send_frame(wire.WATCH, 7, wire.Watch("orders"))
+    await other.receive(wire.SNAPSHOT, 7)
     before = asyncio.all_tasks()
 
     for n in range(10):
-        peer.say(wire.DRAIN, 100 + n, wire.Drain("orders", "o-1", 60_000))
+        peer.send_frame(wire.DRAIN, 100 + n, wire.Drain("orders", "o-1", 60_000))
     await until(lambda: len(asyncio.all_tasks()) == len(before) + 10)
     peer.abort()
 
@@ -560,13 +560,13 @@ async def test_a_write_that_comes_again_on_another_connection_is_carried_out_onc
     for peer in (one, two):
         await peer.hello(client="c1")
     register = [Reg(ORDERS), Deregister("orders", "o-9")]
-    one.say(wire.WRITE, 7, register)
-    first = await one.hear(wire.OUTCOMES, 7)
+    one.send_frame(wire.WRITE, 7, register)
+    first = await one.receive(wire.OUTCOMES, 7)
     await one.register("others", "x")
 
-    two.say(wire.WRITE, 7, register)
+    two.send_frame(wire.WRITE, 7, register)
 
-    assert await two.hear(wire.OUTCOMES, 7) == first
+    assert await two.receive(wire.OUTCOMES, 7) == first
     assert world.record("orders", "o-1").revision == wire.decode_outcomes(first).revision
 
 
@@ -576,8 +576,8 @@ async def test_the_same_id_is_another_write_if_it_comes_from_another_client(worl
 
     revisions = []
     for peer in (one, two, two):
-        peer.say(wire.WRITE, 7, [Reg(ORDERS)])
-        outcomes = wire.decode_outcomes(await peer.hear(wire.OUTCOMES, 7))
+        peer.send_frame(wire.WRITE, 7, [Reg(ORDERS)])
+        outcomes = wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 7))
         revisions.append(outcomes.revision)
 
     assert revisions == [1, 2, 3]
@@ -587,7 +587,7 @@ async def test_a_write_of_a_client_that_names_itself_needs_an_id(world: World) -
     peer = await world.connect(hello=False)
     await peer.hello(client="c1")
 
-    peer.say(wire.WRITE, 0, [Reg(ORDERS)])
+    peer.send_frame(wire.WRITE, 0, [Reg(ORDERS)])
 
     assert (await peer.fault(0)).field == "id"
     assert world.node.revision == 0
@@ -596,7 +596,7 @@ async def test_a_write_of_a_client_that_names_itself_needs_an_id(world: World) -
 async def test_a_client_with_too_long_a_name_is_hung_up_on(world: World) -> None:
     peer = await world.connect(hello=False)
 
-    peer.say(wire.HELLO, 1, wire.Hello(1, "", "x" * (wire.CLIENT_CHARS_MAX + 1)))
+    peer.send_frame(wire.HELLO, 1, wire.Hello(1, "", "x" * (wire.CLIENT_CHARS_MAX + 1)))
 
     assert (await peer.fault(0)).code == "protocol-violation"
 

@@ -32,7 +32,7 @@ class Holder:
         self, operation: wire.AccessOperation, name: str = "", **more: Any
     ) -> wire.AccessState:
         frame_id = self.peer.request(wire.ACCESS, wire.AccessRequest(operation, name, **more))
-        return wire.decode_access_state(await self.peer.hear(wire.ALLOWED, frame_id))
+        return wire.decode_access_state(await self.peer.receive(wire.ALLOWED, frame_id))
 
     async def allow(self, name: str, grants: Grants | None = None, **more: Any) -> Peer:
         """Let somebody in, and connect as him."""
@@ -51,7 +51,7 @@ async def administer(world: World, *, enforces: bool = True) -> Holder:
     admin = Holder(world, await first.allow("ann", Grants(admin=True)))
     if enforces:
         await admin.request("enforce")
-        assert wire.decode_fault(await first.peer.hear(wire.FAULT, 0)).code == "unauthenticated"
+        assert wire.decode_fault(await first.peer.receive(wire.FAULT, 0)).code == "unauthenticated"
     return admin
 
 
@@ -110,7 +110,7 @@ async def test_whoever_lists_the_services_gets_those_that_he_may_see(world: Worl
     pay = await admin.allow("pay", ALONE)
     await pay.register("pay", "p-1")
 
-    listed = wire.decode_services(await pay.hear(wire.SERVICES, pay.request(wire.LIST)))
+    listed = wire.decode_services(await pay.receive(wire.SERVICES, pay.request(wire.LIST)))
 
     assert [each.service for each in listed.services] == ["pay"]
 
@@ -176,7 +176,7 @@ async def test_a_write_that_is_under_way_when_its_identity_is_revoked_is_refused
 
     world.gate.release()
 
-    await admin.peer.hear(wire.ALLOWED, revoking)
+    await admin.peer.receive(wire.ALLOWED, revoking)
     assert world.find("orders", "o-1") is None
 
 
@@ -195,10 +195,10 @@ async def test_a_write_that_is_under_way_when_its_identity_gets_another_token_su
 
     world.gate.release()
 
-    await admin.peer.hear(wire.ALLOWED, rotating)
-    first = wire.decode_outcomes(await orders.hear(wire.OUTCOMES, frame_id))
-    orders.say(wire.WRITE, frame_id, [Register(ORDERS)])
-    assert wire.decode_outcomes(await orders.hear(wire.OUTCOMES, frame_id)) == first
+    await admin.peer.receive(wire.ALLOWED, rotating)
+    first = wire.decode_outcomes(await orders.receive(wire.OUTCOMES, frame_id))
+    orders.send_frame(wire.WRITE, frame_id, [Register(ORDERS)])
+    assert wire.decode_outcomes(await orders.receive(wire.OUTCOMES, frame_id)) == first
     assert number(first.outcomes[0]) == world.record("orders", "o-1").instance.incarnation
 
 
@@ -212,7 +212,7 @@ async def test_to_know_the_id_of_a_session_or_of_a_client_is_of_no_use(world: Wo
     shown = (await thief.resolve("orders")).records[0].session
 
     await thief.attach("s")
-    await thief.hear(wire.OUTCOMES, thief.request(wire.DETACH, "s"))
+    await thief.receive(wire.OUTCOMES, thief.request(wire.DETACH, "s"))
     await thief.fault(thief.request(wire.ATTACH, wire.AttachSession(shown, 1_000, 0)))
 
     assert world.record("orders", "o-1").session == shown
@@ -279,7 +279,7 @@ async def test_what_is_watched_ends_when_it_may_not_be_seen_any_more(world: Worl
     admin = await administer(world)
     pay = await admin.allow("pay")
     watch = pay.request(wire.WATCH, wire.Watch("orders"))
-    await pay.hear(wire.SNAPSHOT, watch)
+    await pay.receive(wire.SNAPSHOT, watch)
 
     await admin.request("allow", "pay", grants=ALONE, replaces=True)
 

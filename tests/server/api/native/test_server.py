@@ -39,8 +39,8 @@ async def test_a_stop_tells_every_client_to_go_and_then_closes(world: World) -> 
     stopping = asyncio.ensure_future(world.server.stop())
 
     for peer in peers:
-        assert await peer.hear(wire.GOING, 0) == b""
-        assert await peer.hears_the_end()
+        assert await peer.receive(wire.GOING, 0) == b""
+        assert await peer.receives_eof()
     await stopping
 
 
@@ -66,7 +66,7 @@ async def test_a_stop_waits_for_clients_that_are_on_their_way_to_another_node(
     peer = await world.connect()
 
     stopping = asyncio.ensure_future(world.server.stop())
-    await peer.hear(wire.GOING, 0)
+    await peer.receive(wire.GOING, 0)
     await asyncio.sleep(0.6)  # it attaches its session elsewhere, where many others do the same
 
     assert await peer.register("orders", "o-1") == 1
@@ -80,13 +80,13 @@ async def test_a_stop_sends_clients_away_one_after_the_other(world: World) -> No
         await world.connect()
 
     stopping = asyncio.ensure_future(world.server.stop())
-    await until(lambda: any(each.is_told_to_go for each in world.server.connections))
-    told = [each for each in world.server.connections if each.is_told_to_go]
-    assert len(told) == LEAVING_MAX
+    await until(lambda: any(each.is_going_away for each in world.server.connections))
+    received = [each for each in world.server.connections if each.is_going_away]
+    assert len(received) == LEAVING_MAX
 
-    told[0].abort()
-    await until(lambda: told[0] not in world.server.connections)
-    assert sum(each.is_told_to_go for each in world.server.connections) == LEAVING_MAX
+    received[0].abort()
+    await until(lambda: received[0] not in world.server.connections)
+    assert sum(each.is_going_away for each in world.server.connections) == LEAVING_MAX
     for peer in world.peers:
         peer.close()
     await stopping
@@ -98,8 +98,8 @@ async def test_a_stop_ends_though_a_client_does_not_go(world: World) -> None:
 
     await world.server.stop()
 
-    await peer.hear(wire.GOING, 0)
-    assert await peer.hears_the_end()
+    await peer.receive(wire.GOING, 0)
+    assert await peer.receives_eof()
 
 
 async def test_clients_that_are_too_many_are_told_once_where_there_are_fewer(world: World) -> None:
@@ -108,8 +108,8 @@ async def test_clients_that_are_too_many_are_told_once_where_there_are_fewer(wor
     world.server.spread_clients(["10.0.0.7:8300"] * 2)
     world.server.spread_clients(["10.0.0.7:8300"] * 2)
 
-    told = [wire.decode_text(await peer.hear(wire.GOING, 0)) for peer in peers]
-    assert told == ["10.0.0.7:8300"] * 2
+    received = [wire.decode_text(await peer.receive(wire.GOING, 0)) for peer in peers]
+    assert received == ["10.0.0.7:8300"] * 2
     assert all([await peer.register("orders", "o-1") for peer in peers])
 
 
@@ -117,17 +117,17 @@ async def test_no_more_clients_are_sent_away_while_as_many_are_still_leaving(wor
     for _ in range(3):
         await world.connect()
 
-    def told() -> int:
-        return sum(each.is_told_to_go for each in world.server.connections)
+    def received() -> int:
+        return sum(each.is_going_away for each in world.server.connections)
 
     for _ in range(3):
         world.server.spread_clients(["10.0.0.7:8300"])
-    assert told() == 1
+    assert received() == 1
 
-    next(each for each in world.server.connections if each.is_told_to_go).abort()
+    next(each for each in world.server.connections if each.is_going_away).abort()
     await until(lambda: len(world.server.connections) == 2)
     world.server.spread_clients(["10.0.0.7:8300"])
-    assert told() == 1
+    assert received() == 1
 
 
 async def test_a_client_for_which_no_file_is_left_is_told_to_ask_another_node(world: World) -> None:
@@ -135,14 +135,14 @@ async def test_a_client_for_which_no_file_is_left_is_told_to_ask_another_node(wo
     world.node.files.max = 0
 
     late, silent = [await world.connect(hello=False) for _ in range(2)]
-    late.say(wire.HELLO, 1, wire.Hello(1, "a test", ""))
+    late.send_frame(wire.HELLO, 1, wire.Hello(1, "a test", ""))
     await world.idle()
     await world.advance(1, look=True)
 
     for peer in (late, silent):
-        fault = wire.decode_fault(await peer.hear(wire.FAULT, 0))
+        fault = wire.decode_fault(await peer.receive(wire.FAULT, 0))
         assert (fault.code, "ask another" in fault.message) == ("overloaded", True)
-        assert await peer.hears_the_end()
+        assert await peer.receives_eof()
     assert await before.register("orders", "o-1") == 1
 
 
@@ -151,16 +151,16 @@ async def test_another_node_is_let_in_when_no_file_is_left_for_clients(world: Wo
     world.node.files.max = 0
 
     peer = await world.connect(hello=False)
-    peer.say(BOOTSTRAP, 1)
+    peer.send_frame(BOOTSTRAP, 1)
 
-    assert await peer.hear(BOOTSTRAP_RESPONSE, 1) == b"a beginning"
+    assert await peer.receive(BOOTSTRAP_RESPONSE, 1) == b"a beginning"
 
 
 async def test_a_client_is_answered_between_the_news_and_the_end(world: World) -> None:
     peer = await world.connect()
 
     stopping = asyncio.ensure_future(world.server.stop())
-    await peer.hear(wire.GOING, 0)
+    await peer.receive(wire.GOING, 0)
 
     assert await peer.register("orders", "o-1") == 1
     await stopping
@@ -170,7 +170,7 @@ async def test_a_stop_is_over_as_soon_as_everybody_has_left(world: World) -> Non
     peer = await world.connect()
 
     stopping = asyncio.ensure_future(world.server.stop())
-    await peer.hear(wire.GOING, 0)
+    await peer.receive(wire.GOING, 0)
     peer.close()
 
     async with asyncio.timeout(5):
@@ -182,7 +182,7 @@ async def test_a_stop_does_not_wait_for_a_client_that_does_not_read(world: World
     other = await world.connect()
     await fill(other, 2_000)
     peer = await world.connect(receive_bytes=4_096)
-    peer.say(wire.WATCH, 7, wire.Watch("orders"))
+    peer.send_frame(wire.WATCH, 7, wire.Watch("orders"))
     await until(lambda: any(c.is_slow for c in world.server.connections))
 
     async with asyncio.timeout(5):
@@ -214,7 +214,7 @@ async def test_a_silent_client_is_noticed_by_the_api_itself() -> None:
         peer = await world.connect()
         world.now_ns += int(2.5e9)
 
-        assert await peer.hear(wire.PING, 0) == b""
+        assert await peer.receive(wire.PING, 0) == b""
 
 
 async def test_a_loop_that_stood_still_closes_nobody(world: World) -> None:

@@ -58,11 +58,11 @@ async def test_a_second_session_is_refused_while_the_first_is_being_attached(
 ) -> None:
     peer = await world.connect()
 
-    peer.say(wire.ATTACH, 7, wire.AttachSession("mine", 1_000, 0))
-    peer.say(wire.ATTACH, 8, wire.AttachSession("another", 1_000, 0))
+    peer.send_frame(wire.ATTACH, 7, wire.AttachSession("mine", 1_000, 0))
+    peer.send_frame(wire.ATTACH, 8, wire.AttachSession("another", 1_000, 0))
 
     assert (await peer.fault(8)).field == "session"
-    await peer.hear(wire.OUTCOMES, 7)
+    await peer.receive(wire.OUTCOMES, 7)
 
 
 async def test_a_session_attached_again_on_its_connection_has_the_new_lease(world: World) -> None:
@@ -118,7 +118,7 @@ async def test_a_clean_detach_deregisters_at_once(world: World) -> None:
 
     frame_id = peer.request(wire.DETACH, "s")
 
-    await peer.hear(wire.OUTCOMES, frame_id)
+    await peer.receive(wire.OUTCOMES, frame_id)
     assert world.find("orders", "o-1") is None
     assert len(world.node.sessions) == 0
 
@@ -126,7 +126,7 @@ async def test_a_clean_detach_deregisters_at_once(world: World) -> None:
 async def test_a_connection_may_attach_another_session_after_a_detach(world: World) -> None:
     peer = await world.connect()
     await peer.attach("first")
-    await peer.hear(wire.OUTCOMES, peer.request(wire.DETACH, "first"))
+    await peer.receive(wire.OUTCOMES, peer.request(wire.DETACH, "first"))
 
     await peer.attach("second")
 
@@ -200,7 +200,7 @@ async def test_an_attach_tells_what_the_session_holds(world: World) -> None:
     await old.register("orders", "o-2")
 
     request = new.request(wire.ATTACH, wire.AttachSession("s", 9_000, 2_000))
-    attached = wire.decode_attached(await new.hear(wire.OUTCOMES, request))
+    attached = wire.decode_attached(await new.receive(wire.OUTCOMES, request))
 
     assert attached.holds == [wire.Holding("orders", "o-1", life)]
     assert attached.revision == world.node.revision
@@ -213,7 +213,7 @@ async def test_a_session_moves_to_the_connection_that_attached_it_last(world: Wo
 
     await new.attach("s")
 
-    assert wire.decode_text(await old.hear(wire.MOVED, 0)) == "s"
+    assert wire.decode_text(await old.receive(wire.MOVED, 0)) == "s"
     request = old.request(wire.WRITE, [Register(ORDERS, "s")])
     assert (await old.fault(request)).field == "session"
     request = old.request(wire.DETACH, "s")
@@ -229,13 +229,13 @@ async def test_who_loses_its_session_to_another_node_is_told_however_much_was_re
 ) -> None:
     peer = await world.connect()
     batch = [Register(Instance("bulk", f"b-{number}", "10.0.0.9", 80)) for number in range(50)]
-    await peer.hear(wire.OUTCOMES, peer.request(wire.WRITE, batch))
+    await peer.receive(wire.OUTCOMES, peer.request(wire.WRITE, batch))
     await peer.attach("s")
 
     await NodeRegistry(world.node).write([Attach("s", "another-node", 9_000, 2_000)])
     await world.advance(1)
 
-    assert wire.decode_text(await peer.hear(wire.MOVED, 0)) == "s"
+    assert wire.decode_text(await peer.receive(wire.MOVED, 0)) == "s"
     assert world.node.sessions.find("s") is None
 
 
@@ -248,8 +248,8 @@ async def test_who_loses_an_instance_to_a_newer_session_is_told_and_touches_it_n
     await new.attach("newer")
     second = await new.register("orders", "o-1", "newer")
 
-    told = wire.decode_holding(await old.hear(wire.SUPERSEDED, 0))
-    assert told == wire.Holding("orders", "o-1", second)
+    received = wire.decode_holding(await old.receive(wire.SUPERSEDED, 0))
+    assert received == wire.Holding("orders", "o-1", second)
 
     request = old.request(wire.DRAIN, wire.Drain("orders", "o-1", 0, first))
     assert (await old.fault(request)).code == "superseded"
@@ -282,8 +282,8 @@ async def test_a_connection_that_breaks_while_it_attaches_leaves_nothing_behind(
     peer = await world.connect()
     world.gate.hold()
 
-    peer.say(wire.ATTACH, 7, wire.AttachSession("s", 9_000, 2_000))
-    peer.say(wire.WRITE, 8, [Register(ORDERS, "s")])
+    peer.send_frame(wire.ATTACH, 7, wire.AttachSession("s", 9_000, 2_000))
+    peer.send_frame(wire.WRITE, 8, [Register(ORDERS, "s")])
     await peer.fence()
     peer.close()
     await until(lambda: not world.server.connections)
@@ -303,9 +303,9 @@ async def test_a_silent_session_is_pinged_and_expires_after_its_lease(world: Wor
     await peer.register("orders", "o-1", "s")
 
     await world.advance(3)
-    await peer.hear(wire.PING, 0)
+    await peer.receive(wire.PING, 0)
     await world.advance(3)
-    await peer.hear(wire.PING, 0)
+    await peer.receive(wire.PING, 0)
     await world.advance(2.9)
     assert usable(world) == ["o-1"]
     await world.advance(0.1)
@@ -347,11 +347,13 @@ async def test_a_client_that_answers_pings_keeps_its_session_without_a_timer(
 
     for _ in range(10):
         await world.advance(3, look=True)
-        heard = world.connection.heard_ns
+        last_contact = world.connection.last_contact_ns
         kind, ping_id, _ = await peer.frame()
         assert kind == wire.PING
-        peer.say(wire.PONG, ping_id)
-        await until(lambda heard=heard: world.connection.heard_ns > heard)  # type: ignore[misc]
+        peer.send_frame(wire.PONG, ping_id)
+        await until(
+            lambda last_contact=last_contact: world.connection.last_contact_ns > last_contact
+        )  # type: ignore[misc]
         while (await peer.fence()) != []:
             pass
 
@@ -367,18 +369,18 @@ async def test_who_lost_its_session_by_silence_is_told_and_closed(world: World) 
 
     assert (await peer.frame())[0] == wire.PING
     assert (await peer.fault(0)).code == "unknown-session"
-    assert await peer.hears_the_end()
+    assert await peer.receives_eof()
 
 
 async def test_a_registration_for_a_session_that_ended_is_refused(world: World) -> None:
     peer = await world.connect()
     await peer.attach("s")
 
-    peer.say(wire.DETACH, 7, "s")
-    peer.say(wire.WRITE, 8, [Register(ORDERS, "s")])
+    peer.send_frame(wire.DETACH, 7, "s")
+    peer.send_frame(wire.WRITE, 8, [Register(ORDERS, "s")])
 
-    await peer.hear(wire.OUTCOMES, 7)
-    refused = refusal(wire.decode_outcomes(await peer.hear(wire.OUTCOMES, 8)))
+    await peer.receive(wire.OUTCOMES, 7)
+    refused = refusal(wire.decode_outcomes(await peer.receive(wire.OUTCOMES, 8)))
     assert refused.code == "unknown-session"
 
 
@@ -388,12 +390,12 @@ async def test_a_silent_connection_without_a_session_is_pinged_and_then_closed(
     silent, greeted_not = await world.connect(), await world.connect(hello=False)
 
     await world.advance(2.1, look=True)
-    await silent.hear(wire.PING, 0)
+    await silent.receive(wire.PING, 0)
     await world.advance(3, look=True)
 
     for peer in (silent, greeted_not):
         with contextlib.suppress(ConnectionResetError):
-            assert await peer.hears_the_end()
+            assert await peer.receives_eof()
 
 
 async def test_a_connection_that_answers_is_never_closed_for_silence(world: World) -> None:
@@ -402,7 +404,7 @@ async def test_a_connection_that_answers_is_never_closed_for_silence(world: Worl
     for _ in range(10):
         await world.advance(4, look=True)
         assert (await peer.frame())[0] == wire.PING
-        peer.say(wire.PONG, 0)
+        peer.send_frame(wire.PONG, 0)
         await peer.fence()
 
     assert len(world.server.connections) == 1

@@ -89,7 +89,7 @@ async def test_every_condition_must_hold_and_services_may_be_several(server: Mou
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "status", "said"),
+    ("method", "path", "status", "message"),
     [
         ("GET", "/prometheus/sd?srevice=orders", 400, "srevice"),
         ("GET", "/prometheus/sd?service=or%0Aders", 400, "service name"),
@@ -102,11 +102,11 @@ async def test_every_condition_must_hold_and_services_may_be_several(server: Mou
     ],
 )
 async def test_what_cannot_be_answered_is_refused_with_the_reason(
-    server: Mounted, method: str, path: str, status: int, said: str
+    server: Mounted, method: str, path: str, status: int, message: str
 ) -> None:
     response = await server.request(path, status, method=method)
 
-    assert said in response.text
+    assert message in response.text
     assert response.headers["content-type"].startswith("text/plain")
 
 

@@ -92,5 +92,7 @@ def test_every_error_is_told_with_its_status(kind: type[errors.WaypostError]) ->
     problem = problem_of(error)
 
     rows = re.findall(r"^\| (`[^|]*`) \| (\d+) \|", PAGE, re.MULTILINE)
-    told = {code.strip("` "): int(status) for codes, status in rows for code in codes.split(",")}
-    assert told[problem.code] == problem.status
+    documented = {
+        code.strip("` "): int(status) for codes, status in rows for code in codes.split(",")
+    }
+    assert documented[problem.code] == problem.status

@@ -331,15 +331,15 @@ async def test_a_deadline_has_limits(world: World, deadline: float) -> None:
 # Sizes and speeds
 
 
-@pytest.mark.parametrize("told", [True, False])
+@pytest.mark.parametrize("reported", [True, False])
 async def test_a_body_has_a_limit_whether_its_length_is_told_or_not(
-    world: World, told: bool
+    world: World, reported: bool
 ) -> None:
     async def chunks() -> Any:
         for _ in range(40):
             yield b" " * 65_536
 
-    content = b" " * (requests.BODY_BYTES_MAX + 1) if told else chunks()
+    content = b" " * (requests.BODY_BYTES_MAX + 1) if reported else chunks()
     response = await world.request("PUT", WEB_1, 413, content=content)
 
     assert response.json()["field"] == "body"

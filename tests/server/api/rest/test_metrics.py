@@ -113,8 +113,8 @@ async def test_the_node_and_the_api_are_counted(world: World) -> None:
 
     assert response.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
     assert families["waypost_instances"].samples == {("waypost_instances", frozenset()): 1}
-    told = {metric.name for metric in world.registry.metrics()}
-    assert told <= families.keys()
+    reported = {metric.name for metric in world.registry.metrics()}
+    assert reported <= families.keys()
     counted = {
         tuple(dict(labels)[key] for key in ("route", "method", "status")): value
         for (_, labels), value in families["waypost_http_requests_total"].samples.items()

@@ -15,7 +15,7 @@ WEB_1 = of("web") + "/instances/web-1"
 
 
 async def test_what_is_said_of_an_instance_is_resolved(world: World) -> None:
-    said = {
+    output = {
         "host": "127.0.0.1",
         "port": world.port,
         "weight": 2.5,
@@ -26,7 +26,7 @@ async def test_what_is_said_of_an_instance_is_resolved(world: World) -> None:
         "ports": {"metrics": 9100},
     }
 
-    registered = await world.put(WEB_1, {**said, "health": "warning", "why": "new"}, 201)
+    registered = await world.put(WEB_1, {**output, "health": "warning", "why": "new"}, 201)
     response = await world.get(of("web"))
 
     (instance,) = response.pop("instances")
@@ -38,7 +38,7 @@ async def test_what_is_said_of_an_instance_is_resolved(world: World) -> None:
     }
     assert instance.pop("since_ms") > 0
     assert instance == {
-        **said,
+        **output,
         "id": "web-1",
         "service": "web",
         "incarnation": registered["incarnation"],
@@ -158,11 +158,11 @@ async def test_a_silent_address_does_not_keep_a_registration_waiting(world: Worl
 async def test_a_renewal_keeps_the_lease(world: World) -> None:
     await world.put(WEB_1, {"host": "127.1.0.1", "port": 1})
     (held,) = world.node.sessions
-    before = held.heard_ns
+    before = held.last_contact_ns
 
     renewed = await world.post(WEB_1 + "/renew", status=200)
 
-    assert held.heard_ns > before
+    assert held.last_contact_ns > before
     assert renewed == {"revision": world.node.revision}
 
 
@@ -259,7 +259,7 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "body", "says"),
+    ("method", "path", "body", "message"),
     [
         ("GET", of("web") + "?health=pasing", None, "did you mean 'passing'?"),
         ("GET", of("web") + "?helth=passing", None, "did you mean 'health'?"),
@@ -291,9 +291,9 @@ async def test_an_older_life_of_an_instance_is_refused(world: World) -> None:
     ],
 )
 async def test_a_wrong_word_is_answered_with_those_that_are_allowed(
-    world: World, method: str, path: str, body: object, says: str
+    world: World, method: str, path: str, body: object, message: str
 ) -> None:
-    assert says in (await world.request(method, path, 400, json=body)).json()["detail"]
+    assert message in (await world.request(method, path, 400, json=body)).json()["detail"]
 
 
 async def test_every_service_is_listed_in_numbers(world: World) -> None:

@@ -24,14 +24,14 @@ def described() -> dict[str, Any]:
 
     These are the target of each kind of check, the descriptions of agents, and the known sites.
     """
-    told: dict[str, Any] = msgspec.json.decode(document(OPERATIONS))
+    schema: dict[str, Any] = msgspec.json.decode(document(OPERATIONS))
     for body in ("Registration", "RegisterItem"):
         for field in ("checks", "mcp", "a2a"):
-            del told["components"]["schemas"][body]["properties"][field]
+            del schema["components"]["schemas"][body]["properties"][field]
     for path in ("/api/v1/services", "/api/v1/services/{service}"):
-        parameters = told["paths"][path]["get"]["parameters"]
+        parameters = schema["paths"][path]["get"]["parameters"]
         parameters[:] = [each for each in parameters if each["name"] != "site"]
-    return told
+    return schema
 
 
 # An event stream has no end, so nothing here would ever have read it.

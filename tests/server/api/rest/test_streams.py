@@ -164,8 +164,8 @@ async def test_several_services_share_one_stream_and_one_order(world: World) -> 
         changes = await take(events, 8)
 
     assert sorted(i["service"] for i in snapshot.data["instances"]) == ["a", "b"]
-    told = [(event.data["instance"]["service"], event.data["kind"]) for event in changes]
-    assert told == [
+    received = [(event.data["instance"]["service"], event.data["kind"]) for event in changes]
+    assert received == [
         (service, kind) for service in ("b", "a", "team/c", "b") for kind in ("up", "down")
     ]
     ids = [int(event.id) for event in changes]
@@ -353,13 +353,13 @@ async def test_many_streams_are_told_the_same(world: World) -> None:
         for name in "ab":
             await world.register("web", name)
             await world.register("other", name)
-        told = [await take(events, 2) for events in alone]
-        told_all = [await take(events, 4) for events in everything]
-        told_some = [await take(events, 2) for events in some]
+        received = [await take(events, 2) for events in alone]
+        all_events = [await take(events, 4) for events in everything]
+        some_events = [await take(events, 2) for events in some]
 
-    assert all(each == told[0] for each in (*told, *told_some))
-    assert all(each == told_all[0] for each in told_all)
-    assert told_all[0][::2] == told[0]
+    assert all(each == received[0] for each in (*received, *some_events))
+    assert all(each == all_events[0] for each in all_events)
+    assert all_events[0][::2] == received[0]
 
 
 def is_lagging(world: World) -> bool:

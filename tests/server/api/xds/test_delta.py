@@ -9,7 +9,7 @@ from waypost._server.api.xds.resources import CDS, EDS, Kind
 class Stream(DeltaStream):
     """A stream whose client takes everything."""
 
-    def told(self, kind: Kind, request: DeltaRequest) -> tuple[list[str], list[str]] | None:
+    def respond_to(self, kind: Kind, request: DeltaRequest) -> tuple[list[str], list[str]] | None:
         """What a request is answered with: the resources, and what is gone."""
         self.receive(request)
         response = self.take()
@@ -24,54 +24,54 @@ def test_one_that_comes_back_is_told_what_differs() -> None:
     stream = Stream(World("same", "newer", "new"))
     versions = {"same": "only", "newer": "old", "gone": "only"}
 
-    told = stream.told(CDS, DeltaRequest(CDS, initial=versions))
+    received = stream.respond_to(CDS, DeltaRequest(CDS, initial=versions))
 
-    assert told is not None
-    assert (sorted(told[0]), told[1]) == (["new", "newer"], ["gone"])
+    assert received is not None
+    assert (sorted(received[0]), received[1]) == (["new", "newer"], ["gone"])
 
 
 def test_one_that_comes_back_and_knows_everything_is_told_so_once() -> None:
     stream = Stream(World("same"))
 
-    assert stream.told(CDS, DeltaRequest(CDS, initial={"same": "only"})) == ([], [])
+    assert stream.respond_to(CDS, DeltaRequest(CDS, initial={"same": "only"})) == ([], [])
 
 
 def test_what_is_asked_for_twice_is_told_twice() -> None:
     stream = Stream(World("orders"))
 
     for _ in range(2):
-        assert stream.told(EDS, DeltaRequest(EDS, ("orders",))) == (["orders"], [])
+        assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders",))) == (["orders"], [])
 
 
 def test_what_is_left_and_asked_for_at_once_is_asked_for() -> None:
     world = World("orders")
     stream = Stream(world)
-    stream.told(EDS, DeltaRequest(EDS, ("orders",)))
+    stream.respond_to(EDS, DeltaRequest(EDS, ("orders",)))
 
-    assert stream.told(EDS, DeltaRequest(EDS, ("orders",), ("orders",))) == (["orders"], [])
+    assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders",), ("orders",))) == (["orders"], [])
     world.services["orders"] = 2
     assert stream.touch(["orders"])
 
 
 def test_what_is_left_by_name_and_kept_by_a_wildcard_is_told_again() -> None:
     stream = Stream(World("orders", "billing"))
-    stream.told(CDS, DeltaRequest(CDS, ("*", "orders")))
+    stream.respond_to(CDS, DeltaRequest(CDS, ("*", "orders")))
 
-    assert stream.told(CDS, DeltaRequest(CDS, unsubscribe=("orders",))) == (["orders"], [])
+    assert stream.respond_to(CDS, DeltaRequest(CDS, unsubscribe=("orders",))) == (["orders"], [])
 
 
 def test_what_was_left_by_name_and_no_wildcard_stands_for_is_said_to_be_gone() -> None:
     stream = Stream(World("orders"))
-    stream.told(CDS, DeltaRequest(CDS, ("*", "billing")))
+    stream.respond_to(CDS, DeltaRequest(CDS, ("*", "billing")))
 
-    assert stream.told(CDS, DeltaRequest(CDS, unsubscribe=("billing",))) == ([], ["billing"])
+    assert stream.respond_to(CDS, DeltaRequest(CDS, unsubscribe=("billing",))) == ([], ["billing"])
 
 
 def test_what_can_be_no_service_is_said_to_be_gone_once() -> None:
     stream = Stream(World())
 
-    assert stream.told(EDS, DeltaRequest(EDS, ("orders:http",))) == ([], ["orders:http"])
-    assert stream.told(EDS, DeltaRequest(EDS, ("orders",))) == (["orders"], [])
+    assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders:http",))) == ([], ["orders:http"])
+    assert stream.respond_to(EDS, DeltaRequest(EDS, ("orders",))) == (["orders"], [])
 
 
 def test_a_wildcard_that_is_asked_for_again_is_told_again() -> None:
@@ -79,42 +79,42 @@ def test_a_wildcard_that_is_asked_for_again_is_told_again() -> None:
     stream = Stream(world)
 
     for _ in range(3):
-        assert stream.told(CDS, DeltaRequest(CDS, ("*",))) == (["orders", "billing"], [])
+        assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",))) == (["orders", "billing"], [])
     del world.services["billing"]
-    assert stream.told(CDS, DeltaRequest(CDS, ("*",))) == (["orders"], ["billing"])
+    assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",))) == (["orders"], ["billing"])
 
 
 def test_a_wildcard_that_was_never_named_is_told_again_when_it_is() -> None:
     stream = Stream(World("orders"))
-    stream.told(CDS, DeltaRequest(CDS))
+    stream.respond_to(CDS, DeltaRequest(CDS))
 
-    assert stream.told(CDS, DeltaRequest(CDS, ("*",))) == (["orders"], [])
+    assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",))) == (["orders"], [])
 
 
 def test_a_wildcard_beside_names_is_told_again_with_them() -> None:
     stream = Stream(World("orders", "billing"))
-    stream.told(CDS, DeltaRequest(CDS, ("*", "orders:80")))
+    stream.respond_to(CDS, DeltaRequest(CDS, ("*", "orders:80")))
 
-    told = stream.told(CDS, DeltaRequest(CDS, ("*",)))
+    received = stream.respond_to(CDS, DeltaRequest(CDS, ("*",)))
 
-    assert told is not None
-    assert (sorted(told[0]), told[1]) == (["billing", "orders", "orders:80"], [])
+    assert received is not None
+    assert (sorted(received[0]), received[1]) == (["billing", "orders", "orders:80"], [])
 
 
 def test_a_wildcard_that_was_left_and_is_asked_for_again_is_told_whole() -> None:
     stream = Stream(World("orders", "billing"))
-    stream.told(CDS, DeltaRequest(CDS, ("*", "orders")))
-    assert stream.told(CDS, DeltaRequest(CDS, unsubscribe=("*",))) is None
+    stream.respond_to(CDS, DeltaRequest(CDS, ("*", "orders")))
+    assert stream.respond_to(CDS, DeltaRequest(CDS, unsubscribe=("*",))) is None
     assert not stream.touch(["billing"])
 
-    told = stream.told(CDS, DeltaRequest(CDS, ("*",)))
+    received = stream.respond_to(CDS, DeltaRequest(CDS, ("*",)))
 
-    assert told is not None
-    assert (sorted(told[0]), told[1]) == (["billing", "orders"], [])
+    assert received is not None
+    assert (sorted(received[0]), received[1]) == (["billing", "orders"], [])
 
 
 def test_one_that_left_and_asks_for_the_wildcard_at_once_is_told_whole() -> None:
     stream = Stream(World("orders"))
-    stream.told(CDS, DeltaRequest(CDS, ("*",)))
+    stream.respond_to(CDS, DeltaRequest(CDS, ("*",)))
 
-    assert stream.told(CDS, DeltaRequest(CDS, ("*",), ("*",))) == (["orders"], [])
+    assert stream.respond_to(CDS, DeltaRequest(CDS, ("*",), ("*",))) == (["orders"], [])

@@ -26,9 +26,9 @@ def test_each_health_is_told_in_the_words_of_xds() -> None:
         record("g", "10.0.0.7", suspect=True),
     ]
 
-    told = {endpoint.host: endpoint.health for endpoint in endpoints_of(records)}
+    received = {endpoint.host: endpoint.health for endpoint in endpoints_of(records)}
 
-    assert told == {
+    assert received == {
         "10.0.0.1": HEALTHY,
         "10.0.0.2": HEALTHY,
         "10.0.0.3": UNHEALTHY,
@@ -67,9 +67,9 @@ def test_the_commonest_weight_of_a_zone_keeps_its_name() -> None:
         record("d", "10.0.0.4", weight=2, zone="south"),
     ]
 
-    told = [(each.zone, each.sub_zone, each.weight) for each in localities_of(records)]
+    received = [(each.zone, each.sub_zone, each.weight) for each in localities_of(records)]
 
-    assert told == [("north", "weight-1", 1), ("north", "", 10), ("south", "", 2)]
+    assert received == [("north", "weight-1", 1), ("north", "", 10), ("south", "", 2)]
 
 
 def test_an_unknown_weight_is_the_mean_and_fractions_keep_their_ratio() -> None:
@@ -106,16 +106,16 @@ def test_what_is_told_can_be_taken_by_every_client(
 ) -> None:
     localities = localities_of(records)
 
-    told = [endpoint for locality in localities for endpoint in locality.endpoints]
-    addresses = [(endpoint.host, endpoint.port) for endpoint in told]
+    received = [endpoint for locality in localities for endpoint in locality.endpoints]
+    addresses = [(endpoint.host, endpoint.port) for endpoint in received]
     assert len(set(addresses)) == len(addresses)
     keys = [(locality.zone, locality.sub_zone) for locality in localities]
     assert len(set(keys)) == len(keys)
     assert all(locality.weight >= 1 for locality in localities)
-    assert all(endpoint.weight >= 1 for endpoint in told)
+    assert all(endpoint.weight >= 1 for endpoint in received)
     assert sum(locality.weight for locality in localities) < 2**32
     usable = {(numeric(r.instance.host), r.instance.port) for r in resolvable(records)}
-    healthy = {(e.host, e.port) for e in told if e.health == HEALTHY}
+    healthy = {(e.host, e.port) for e in received if e.health == HEALTHY}
     assert healthy == {(host, port) for host, port in usable if host}
 
     shuffled = chance.sample(records, len(records))

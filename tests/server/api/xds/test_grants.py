@@ -37,7 +37,7 @@ def code_of(stream: Stream) -> grpc.StatusCode:
     """How a stream ended."""
     with pytest.raises(grpc.RpcError):
         while True:
-            stream.hear()
+            stream.receive()
     found: grpc.StatusCode = stream.call.code()
     stream.end()
     return found
@@ -59,12 +59,12 @@ def test_a_client_is_told_the_services_that_its_token_may_see(
     stream = Stream(registry, WHOLE, metadata)
 
     stream.request(CDS)
-    assert clusters(stream.hear()) == ["pay"]
+    assert clusters(stream.receive()) == ["pay"]
     stream.request(EDS, "pay")
-    told = stream.hear()
-    assert ports(told) == {82}
-    stream.respond(told, "pay", "orders")
-    assert ports(stream.hear()) == set()
+    received = stream.receive()
+    assert ports(received) == {82}
+    stream.respond(received, "pay", "orders")
+    assert ports(stream.receive()) == set()
 
     request(registry, AccessRequest("revoke", "web"))
     assert code_of(stream) == grpc.StatusCode.UNAUTHENTICATED
@@ -79,7 +79,7 @@ def test_who_shows_no_token_or_an_unknown_one_is_told_nothing(registry: Registry
     allow(registry, "ann", Grants(admin=True))
     early = Stream(registry)
     early.request(CDS)
-    early.hear()
+    early.receive()
 
     request(registry, AccessRequest("enforce"))
 
@@ -98,12 +98,12 @@ def test_a_client_that_may_see_more_connects_again_and_does(registry: Registry) 
     metadata = ("x-consul-token", TOKENS["web"])
     stream = Stream(registry, WHOLE, metadata)
     stream.request(EDS, "orders")
-    assert ports(stream.hear()) == set()
+    assert ports(stream.receive()) == set()
 
     allow(registry, "web", Grants(resolve=("*",)))
 
     assert code_of(stream) == grpc.StatusCode.UNAVAILABLE
     stream = Stream(registry, WHOLE, metadata)
     stream.request(EDS, "orders")
-    assert ports(stream.hear()) == {81}
+    assert ports(stream.receive()) == {81}
     stream.end()

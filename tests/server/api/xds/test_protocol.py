@@ -224,10 +224,10 @@ def test_what_changed_comes_in_pieces_where_it_may(protocol: Protocol) -> None:
     client.world.size = RESPONSE_BYTES_MAX // 3
 
     client.request(EDS, *names)
-    told = client.settle()
+    received = client.settle()
 
-    assert len(told) == 3
-    assert sorted(name for _, some, _ in told for name in some) == names
+    assert len(received) == 3
+    assert sorted(name for _, some, _ in received for name in some) == names
 
 
 @BOTH
@@ -250,8 +250,8 @@ def test_everything_is_looked_at_again_when_the_registry_jumps(protocol: Protoco
     client.world.services = {"orders": 1, "users": 1}
     client.stream.touch_all()
 
-    told = client.settle()
-    assert {kind for kind, _, _ in told} == {CDS, EDS}
+    received = client.settle()
+    assert {kind for kind, _, _ in received} == {CDS, EDS}
     assert set(client.have[CDS]) == {"orders", "users"}
     assert client.have[EDS] == {"orders": "v1", "billing": "v0"}
 
@@ -294,7 +294,7 @@ def test_whatever_crosses_the_client_ends_with_what_there_is(
             case ("serve",) if client.requests:
                 client.serve()
             case ("hear",) if client.responses:
-                client.hear()
+                client.receive()
             case ("settle",):
                 client.settle()
             case ("push",):

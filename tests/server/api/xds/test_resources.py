@@ -82,7 +82,7 @@ def test_endpoints_have_addresses_health_and_weights() -> None:
     assert assignment.cluster_name == "orders"
     assert (north.locality.zone, north.load_balancing_weight.value) == ("north", 2)
     assert (south.locality.zone, south.load_balancing_weight.value) == ("south", 3)
-    told = [
+    received = [
         (
             each.endpoint.address.socket_address.address,
             each.endpoint.address.socket_address.port_value,
@@ -92,7 +92,7 @@ def test_endpoints_have_addresses_health_and_weights() -> None:
         for locality in assignment.endpoints
         for each in locality.lb_endpoints
     ]
-    assert told == [("10.0.0.1", 8080, 1, 2), ("10.0.0.2", 8080, 3, 2), ("::1", 8080, 1, 3)]
+    assert received == [("10.0.0.1", 8080, 1, 2), ("10.0.0.2", 8080, 3, 2), ("::1", 8080, 1, 3)]
 
 
 def test_no_zone_is_a_locality_without_names_and_not_none() -> None:

@@ -67,14 +67,14 @@ class Stream:
             iter(self._requests.get, None), timeout=20, metadata=metadata
         )
 
-    def say(self, data: bytes) -> None:
+    def send_frame(self, data: bytes) -> None:
         self._requests.put(data)
 
     def request(self, kind: str, *names: str, **fields: Any) -> None:
         request = discovery_pb2.DiscoveryRequest(type_url=kind, resource_names=names, **fields)
-        self.say(request.SerializeToString())
+        self.send_frame(request.SerializeToString())
 
-    def hear(self) -> Any:
+    def receive(self) -> Any:
         return discovery_pb2.DiscoveryResponse.FromString(next(self.call))
 
     def respond(self, response: Any, *names: str, error: str = "") -> None:
@@ -128,12 +128,12 @@ def test_a_change_is_pushed_with_the_revision_at_which_it_is_true(
 ) -> None:
     registry.register("orders", "a", 81)
     stream.request(EDS, "orders")
-    first = stream.hear()
+    first = stream.receive()
     stream.respond(first, "orders")
 
     registry.register("billing", "x")
     registry.register("orders", "b", 82)
-    second = stream.hear()
+    second = stream.receive()
 
     node = registry.server.node
     assert ports(first) == {81}
@@ -146,13 +146,13 @@ def test_many_changes_become_one_response_for_one_that_has_not_answered(
     registry: Registry, stream: Stream
 ) -> None:
     stream.request(EDS, "orders")
-    first = stream.hear()
+    first = stream.receive()
     for n in range(20):
         registry.register("orders", f"i{n}", 1000 + n)
 
     stream.respond(first, "orders")
 
-    assert len(ports(stream.hear())) == 20
+    assert len(ports(stream.receive())) == 20
     assert registry.metric("responses_total") == 2
 
 
@@ -161,7 +161,7 @@ def test_delta_is_served_too(registry: Registry) -> None:
     stream = Stream(registry, "DeltaAggregatedResources")
     request = discovery_pb2.DeltaDiscoveryRequest(type_url=CDS)
 
-    stream.say(request.SerializeToString())
+    stream.send_frame(request.SerializeToString())
     response = discovery_pb2.DeltaDiscoveryResponse.FromString(next(stream.call))
     stream.end()
 
@@ -175,7 +175,7 @@ def test_a_refusal_is_counted_each_time_and_told_once(
     stream.request(EDS, "orders", node={"id": "c1", "user_agent_name": "picky"})
 
     for n in range(3):
-        stream.respond(stream.hear(), "orders", error="no such locality")
+        stream.respond(stream.receive(), "orders", error="no such locality")
         until(lambda count=n + 1: registry.metric("refused_total") == count)  # type: ignore[misc]
         registry.register("orders", f"i{n}", 1000 + n)
 
@@ -196,12 +196,12 @@ def test_a_host_name_is_told_once_and_left_out(
 
     stream.request(EDS, "orders")
 
-    assert ports(stream.hear()) == set()
+    assert ports(stream.receive()) == set()
     assert "orders: 1 of 1 instances have a host name, such as 'db.internal'" in caplog.text
 
 
 def test_what_is_no_request_ends_the_stream(stream: Stream) -> None:
-    stream.say(b"\xff\xff\xff")
+    stream.send_frame(b"\xff\xff\xff")
 
     with pytest.raises(grpc.RpcError) as failed:
         next(stream.call)
@@ -211,7 +211,7 @@ def test_what_is_no_request_ends_the_stream(stream: Stream) -> None:
 def test_a_registry_that_jumps_is_told_anew(registry: Registry, stream: Stream) -> None:
     registry.register("orders", "a", 81)
     stream.request(EDS, "orders")
-    stream.respond(stream.hear(), "orders")
+    stream.respond(stream.receive(), "orders")
     other = Registry()
     for port in (82, 83):
         other.register("orders", f"i{port}", port)
@@ -224,7 +224,7 @@ def test_a_registry_that_jumps_is_told_anew(registry: Registry, stream: Stream) 
 
     registry._thread.submit(restore()).result()
 
-    assert ports(stream.hear()) == {82, 83}
+    assert ports(stream.receive()) == {82, 83}
 
 
 def test_only_so_many_names_of_a_service_are_kept() -> None:
@@ -245,7 +245,7 @@ def test_the_registry_is_watched_only_while_somebody_listens(registry: Registry)
     one, other = Stream(registry), Stream(registry)
     for each in (one, other):
         each.request(EDS, "orders")
-        each.hear()
+        each.receive()
 
     assert len(watches) == 1
     one.end()
@@ -261,7 +261,7 @@ def test_one_stream_too_many_is_told_to_go_elsewhere(
 ) -> None:
     monkeypatch.setattr(streams, "STREAMS_MAX", 1)
     stream.request(EDS, "orders")
-    stream.hear()
+    stream.receive()
     refused = Stream(registry)
 
     with pytest.raises(grpc.RpcError) as failed:
@@ -284,7 +284,7 @@ async def test_a_node_that_knows_of_no_leader_yet_takes_no_stream() -> None:
 
 def test_it_stops_at_once_though_streams_are_open(registry: Registry, stream: Stream) -> None:
     stream.request(EDS, "orders")
-    stream.hear()
+    stream.receive()
 
     began = time.monotonic()
     registry.stop()

@@ -7,7 +7,7 @@ from waypost._server.api.xds.resources import CDS, EDS, Kind
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 
 
-def told(stream: SotwStream, request: SotwRequest) -> list[str] | None:
+def resource_names(stream: SotwStream, request: SotwRequest) -> list[str] | None:
     """What a request is answered with."""
     stream.receive(request)
     response = stream.take()
@@ -22,9 +22,9 @@ def test_who_asks_again_as_if_he_had_nothing_is_told_all_of_it(
     stream = SotwStream(World("orders"))
 
     for number in range(1, 4):
-        assert told(stream, SotwRequest(kind, names)) == ["orders"]
+        assert resource_names(stream, SotwRequest(kind, names)) == ["orders"]
         if takes:
-            assert told(stream, SotwRequest(kind, names, str(number), "v")) is None
+            assert resource_names(stream, SotwRequest(kind, names, str(number), "v")) is None
 
 
 def test_who_wants_more_before_he_was_answered_is_not_told_twice() -> None:
@@ -33,17 +33,17 @@ def test_who_wants_more_before_he_was_answered_is_not_told_twice() -> None:
     first = stream.take()
     assert first is not None
 
-    assert told(stream, SotwRequest(EDS, ("orders", "billing"))) is None
+    assert resource_names(stream, SotwRequest(EDS, ("orders", "billing"))) is None
     names = ("orders", "billing")
-    assert told(stream, SotwRequest(EDS, names, first.nonce, "v")) == ["billing"]
+    assert resource_names(stream, SotwRequest(EDS, names, first.nonce, "v")) == ["billing"]
 
 
 def test_a_wildcard_that_was_left_and_is_asked_for_again_is_told_whole() -> None:
     stream = SotwStream(World("orders", "billing"))
-    assert told(stream, SotwRequest(CDS, ("*", "orders"))) == ["orders", "billing"]
-    assert told(stream, SotwRequest(CDS, ("orders",), "1", "v")) is None
+    assert resource_names(stream, SotwRequest(CDS, ("*", "orders"))) == ["orders", "billing"]
+    assert resource_names(stream, SotwRequest(CDS, ("orders",), "1", "v")) is None
 
-    found = told(stream, SotwRequest(CDS, ("*", "orders"), "1", "v"))
+    found = resource_names(stream, SotwRequest(CDS, ("*", "orders"), "1", "v"))
 
     assert found is not None
     assert sorted(found) == ["billing", "orders"]

@@ -23,27 +23,27 @@ def shown(response: Response | None) -> str:
     if response is None:
         return "nothing"
     kind = next(short for short, kind in KINDS.items() if kind == response.kind)
-    told = ",".join(resource.name for resource in response.resources)
+    received = ",".join(resource.name for resource in response.resources)
     gone = ",".join(response.removed)
     return " ".join(
         filter(
             None,
             [
                 f"< {kind} nonce={response.nonce}",
-                told and f"told={told}",
+                received and f"told={received}",
                 gone and f"gone={gone}",
             ],
         )
     )
 
 
-def hear(stream: SotwStream | DeltaStream, kind: str, said: dict[str, tuple[str, ...]]) -> None:
-    (nonce,) = said.get("nonce", ("",))
+def receive(stream: SotwStream | DeltaStream, kind: str, sent: dict[str, tuple[str, ...]]) -> None:
+    (nonce,) = sent.get("nonce", ("",))
     if isinstance(stream, SotwStream):
-        refusal = stream.receive(SotwRequest(kind, said.get("names", ()), nonce))
+        refusal = stream.receive(SotwRequest(kind, sent.get("names", ()), nonce))
     else:
         refusal = stream.receive(
-            DeltaRequest(kind, said.get("subscribe", ()), said.get("unsubscribe", ()), nonce=nonce)
+            DeltaRequest(kind, sent.get("subscribe", ()), sent.get("unsubscribe", ()), nonce=nonce)
         )
     assert refusal is None
 
@@ -61,7 +61,7 @@ def test_what_was_recorded_is_what_is_said(transcript: Path) -> None:
         assert shown(stream.take()) == "nothing", where
         match line.split():
             case [">", kind, *words]:
-                hear(stream, KINDS[kind], fields(words))
+                receive(stream, KINDS[kind], fields(words))
             case ["=", service, "0"]:
                 del world.services[service]
                 stream.touch([service])

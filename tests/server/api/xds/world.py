@@ -4,7 +4,7 @@ from collections import deque
 
 from waypost._server.api.xds.delta import DeltaRequest, DeltaStream
 from waypost._server.api.xds.names import name_of, service_of
-from waypost._server.api.xds.resources import CDS, EDS, LDS, RDS, TOLD_WHOLE, Kind, Resource
+from waypost._server.api.xds.resources import CDS, EDS, FULL_STATE_KINDS, LDS, RDS, Kind, Resource
 from waypost._server.api.xds.sotw import SotwRequest, SotwStream
 from waypost._server.api.xds.stream import Response
 
@@ -78,18 +78,18 @@ class Client:
             names = tuple(self.names.get(kind, ()))
             self.requests.append(SotwRequest(kind, names, response.nonce, error=error))
 
-    def hear(self) -> Response:
+    def receive(self) -> Response:
         """Take in the next response."""
         response = self.responses.popleft()
         self.log.append(
             (response.kind, [r.name for r in response.resources], list(response.removed))
         )
-        told = {resource.name: resource.version for resource in response.resources}
+        received = {resource.name: resource.version for resource in response.resources}
         have = self.have[response.kind]
-        if isinstance(self.stream, SotwStream) and response.kind in TOLD_WHOLE:
+        if isinstance(self.stream, SotwStream) and response.kind in FULL_STATE_KINDS:
             have.clear()
         have.update(
-            {name: version for name, version in told.items() if self.wants(response.kind, name)}
+            {name: version for name, version in received.items() if self.wants(response.kind, name)}
         )
         for name in response.removed:
             have.pop(name, None)
@@ -124,7 +124,7 @@ class Client:
             if self.requests:
                 self.serve()
             if self.responses:
-                self.hear()
+                self.receive()
         return list(self.log)
 
     def change(self, service: str, version: int) -> None:

@@ -16,7 +16,7 @@ from waypost._server.interop.etcd.settings import EtcdSettings
 from waypost.errors import TimedOut, WaypostError
 
 
-class Heard:
+class RecordingFollower:
     """A follower that keeps everything."""
 
     def __init__(self) -> None:
@@ -114,9 +114,11 @@ class Forgetful(EtcdClient):
 class Writer:
     """One node's log and what it heard."""
 
-    def __init__(self, log: EtcdLog, heard: Heard, client: EtcdClient, found: Found) -> None:
+    def __init__(
+        self, log: EtcdLog, follower: RecordingFollower, client: EtcdClient, found: Found
+    ) -> None:
         self.log = log
-        self.heard = heard
+        self.follower = follower
         self.client = client
         self._found = found
 
@@ -127,17 +129,21 @@ class Writer:
     async def append(self, payload: bytes, token: int) -> None:
         """Append, and wait for the answer."""
         self.log.append(payload, token)
-        await self.heard.until(
-            lambda: token in self.heard.tokens or token in self.heard.refusals or self.heard.end
+        await self.follower.until(
+            lambda: (
+                token in self.follower.tokens
+                or token in self.follower.refusals
+                or self.follower.end
+            )
         )
 
 
 async def opened(settings: EtcdSettings, name: str, client: EtcdClient) -> Writer:
     cluster, epoch = await find_epoch(client, settings.prefix, name)
     found = await open_epoch(client, settings.prefix, cluster, epoch, name, lambda: dump(Catalog()))
-    heard = Heard()
-    log = EtcdLog(client, keys_of(settings.prefix, cluster, epoch), name, heard)
-    return Writer(log, heard, client, found)
+    follower = RecordingFollower()
+    log = EtcdLog(client, keys_of(settings.prefix, cluster, epoch), name, follower)
+    return Writer(log, follower, client, found)
 
 
 @contextlib.asynccontextmanager

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from tests.server.engine.etcd.logs import Heard
+from tests.server.engine.etcd.logs import RecordingFollower
 
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
 from waypost._consensus.core.entry import Ballot
@@ -29,28 +29,30 @@ STATE = [b"all that there is at index 1000", bytes(1_500_000)]
 CLUSTER = "00000000000000ab"
 
 
-async def _log(client: EtcdClient, root: str, epoch: Epoch, name: str) -> tuple[EtcdLog, Heard]:
+async def _log(
+    client: EtcdClient, root: str, epoch: Epoch, name: str
+) -> tuple[EtcdLog, RecordingFollower]:
     await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, is_member=True)
     found = await open_epoch(client, root, CLUSTER, epoch, name, lambda: STATE, held=0)
     assert b"".join(found.chunks) == b"".join(STATE)
-    heard = Heard()
-    log = EtcdLog(client, keys_of(root, CLUSTER, epoch), name, heard)
+    follower = RecordingFollower()
+    log = EtcdLog(client, keys_of(root, CLUSTER, epoch), name, follower)
     await log.start(found)
-    assert heard.restores == [(1_000, b"".join(STATE))]
-    return log, heard
+    assert follower.restores == [(1_000, b"".join(STATE))]
+    return log, follower
 
 
 async def test_the_log_goes_on_where_the_epoch_before_ended_and_after_the_seal(
     settings: EtcdSettings,
 ) -> None:
     client = EtcdClient(settings)
-    (a, heard), (b, _) = await asyncio.gather(
+    (a, follower), (b, _) = await asyncio.gather(
         *(_log(client, settings.prefix, EPOCH, name) for name in "ab")
     )
     a.append(b"first", 1)
     a.append(encode_proposed(Proposed(5, "raft", MEMBERS, 7)), 2, kind=KIND_SEAL)
-    await heard.count(2)
-    (first, seal) = heard.entries
+    await follower.count(2)
+    (first, seal) = follower.entries
 
     assert first == (1_001, KIND_BATCH, b"first", 1)
     assert (seal[0], seal[1], seal[3]) == (1_002, KIND_SEAL, 2)
@@ -89,11 +91,11 @@ async def test_the_prefix_of_another_registry_is_refused(settings: EtcdSettings)
 
 async def test_of_an_epoch_that_is_over_only_its_tombstones_stay(settings: EtcdSettings) -> None:
     client = EtcdClient(settings)
-    log, heard = await _log(client, settings.prefix, EPOCH, "a")
+    log, follower = await _log(client, settings.prefix, EPOCH, "a")
     for n in range(1, 20):
         log.append(b"%d" % n, n)
     log.append(b"the next", 20, kind=KIND_SEAL)
-    await heard.count(20)
+    await follower.count(20)
     await log.stop()
 
     await clear(client, log.keys)

@@ -12,7 +12,7 @@ from waypost.model import Instance
 TTL_MS = 3_000
 
 
-class Hearing:
+class FakeContacts:
     def __init__(self) -> None:
         self.result: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
 
@@ -24,10 +24,10 @@ class Hearing:
 
 
 async def open_session(who: Member, session: str, ttl_ms: int) -> Outcome:
-    hearing = Hearing()
+    contacts = FakeContacts()
     commands: list[Command] = [Attach(session, who.node.name, ttl_ms, 0)]
-    who.node.offer(encode_part(commands), commands, hearing, 1)
-    (outcome,) = await hearing.result
+    who.node.offer(encode_part(commands), commands, contacts, 1)
+    (outcome,) = await contacts.result
     return outcome
 
 
@@ -36,10 +36,10 @@ async def attach(who: Member, session: str, n: int) -> None:
     attachment = await open_session(who, session, TTL_MS)
     assert isinstance(attachment, int)
     who.node.own_session(session, attachment, TTL_MS, 0, None)
-    hearing = Hearing()
+    contacts = FakeContacts()
     commands = [Register(Instance("orders", f"o-{n}", "127.1.0.1", 8000 + n), session)]
-    who.node.offer(encode_part(commands), commands, hearing, 1)
-    await hearing.result
+    who.node.offer(encode_part(commands), commands, contacts, 1)
+    await contacts.result
 
 
 async def crash(who: Member) -> None:

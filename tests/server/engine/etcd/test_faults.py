@@ -44,18 +44,18 @@ async def test_a_killed_etcd_that_comes_back_has_every_acknowledged_entry_once(
         for n in range(1, 101):
             a.log.append(b"%d" % n, n)
             if n == 50:
-                await a.heard.count(20)
+                await a.follower.count(20)
                 server.kill()
                 await asyncio.to_thread(server.start)
-        await a.heard.until(lambda: len(a.heard.tokens) + len(a.heard.refusals) == 100)
-        live = list(a.heard.payloads)
+        await a.follower.until(lambda: len(a.follower.tokens) + len(a.follower.refusals) == 100)
+        live = list(a.follower.payloads)
 
-        assert not set(a.heard.tokens) & set(a.heard.refusals)
-        assert all(isinstance(e, TimedOut) for e in a.heard.refusals.values())
+        assert not set(a.follower.tokens) & set(a.follower.refusals)
+        assert all(isinstance(e, TimedOut) for e in a.follower.refusals.values())
         assert len(set(live)) == len(live), "no entry twice"
     async with writer(_settings(server)) as again:
-        assert again.heard.payloads == live
-        assert {b"%d" % n for n in a.heard.tokens} <= set(again.heard.payloads)
+        assert again.follower.payloads == live
+        assert {b"%d" % n for n in a.follower.tokens} <= set(again.follower.payloads)
 
 
 async def test_without_a_majority_writes_and_linearizable_reads_fail_and_say_so(
@@ -67,22 +67,22 @@ async def test_without_a_majority_writes_and_linearizable_reads_fail_and_say_so(
         cluster[2].kill()
         a.log.append(b"2", 2)
         a.log.barrier(3)
-        await a.heard.until(lambda: {2, 3} <= set(a.heard.refusals))
+        await a.follower.until(lambda: {2, 3} <= set(a.follower.refusals))
 
-        assert isinstance(a.heard.refusals[2], TimedOut)
-        assert "may still be applied" in str(a.heard.refusals[2])
-        assert type(a.heard.refusals[3]) is Unavailable
-        assert "majority" in str(a.heard.refusals[3])
+        assert isinstance(a.follower.refusals[2], TimedOut)
+        assert "may still be applied" in str(a.follower.refusals[2])
+        assert type(a.follower.refusals[3]) is Unavailable
+        assert "majority" in str(a.follower.refusals[3])
         assert not a.log.is_writable
-        assert a.heard.payloads == [b"1"], "what is known is still known"
-        assert a.heard.end is None
+        assert a.follower.payloads == [b"1"], "what is known is still known"
+        assert a.follower.end is None
 
         cluster[1].start(wait=False)
         await asyncio.to_thread(cluster[1].wait)
         await a.append(b"4", 4)
-        assert a.heard.tokens == [1, 4]
+        assert a.follower.tokens == [1, 4]
         await until(lambda: a.log.is_writable)  # the watch may tell it before the answer does
-        assert a.heard.payloads in ([b"1", b"4"], [b"1", b"2", b"4"])
+        assert a.follower.payloads in ([b"1", b"4"], [b"1", b"2", b"4"])
 
 
 async def test_a_member_that_stands_still_is_left_for_another(cluster: list[EtcdServer]) -> None:
@@ -93,9 +93,9 @@ async def test_a_member_that_stands_still_is_left_for_another(cluster: list[Etcd
             for n in range(2, 10):
                 await a.append(b"%d" % n, n)
             a.log.barrier(99)
-            await a.heard.until(lambda: 99 in a.heard.passed)
-            assert a.heard.tokens == list(range(1, 10))
-            assert a.heard.payloads == [b"%d" % n for n in range(1, 10)]
+            await a.follower.until(lambda: 99 in a.follower.passed)
+            assert a.follower.tokens == list(range(1, 10))
+            assert a.follower.payloads == [b"%d" % n for n in range(1, 10)]
         finally:
             cluster[0].go_on()
 
@@ -111,10 +111,10 @@ async def test_an_etcd_that_was_swapped_is_refused(server: EtcdServer, tmp_path:
         server.options = ("--initial-cluster-token=another",)
         await asyncio.to_thread(server.start)
         a.log.barrier(2)
-        await a.heard.until(lambda: a.heard.end)
+        await a.follower.until(lambda: a.follower.end)
 
-        assert isinstance(a.heard.end, CorruptData)
-        assert "swapped" in str(a.heard.end)
+        assert isinstance(a.follower.end, CorruptData)
+        assert "swapped" in str(a.follower.end)
 
 
 async def test_a_restored_etcd_is_refused_until_the_loss_is_accepted(
@@ -147,7 +147,7 @@ async def test_a_restored_etcd_is_refused_until_the_loss_is_accepted(
     await find_epoch(client, settings.prefix, "a", accept_restored=True)
     client.close()
     async with writer(settings) as a:
-        assert a.heard.payloads == [b"1"]
+        assert a.follower.payloads == [b"1"]
 
 
 async def test_the_prefix_of_something_else_is_refused(server: EtcdServer) -> None:

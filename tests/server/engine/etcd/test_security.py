@@ -87,7 +87,7 @@ async def test_a_certificate_that_etcd_trusts_gets_in(
 
     async with writer(settings) as a:
         await a.append(b"1", 1)
-        assert a.heard.tokens == [1]
+        assert a.follower.tokens == [1]
 
 
 async def test_without_a_certificate_or_tls_nobody_gets_in(
@@ -186,7 +186,7 @@ def _user(server: EtcdServer, prefix: str = "/mine", password: str = "secret") -
 async def test_a_user_with_rights_below_the_prefix_gets_in(guarded: EtcdServer) -> None:
     async with writer(_user(guarded)) as a, writer(_user(guarded), "b") as b:
         await a.append(b"1", 1)
-        await b.heard.count(1)
+        await b.follower.count(1)
 
 
 async def test_a_token_that_etcd_forgets_is_asked_for_again(guarded: EtcdServer) -> None:
@@ -195,11 +195,11 @@ async def test_a_token_that_etcd_forgets_is_asked_for_again(guarded: EtcdServer)
         guarded.kill()  # tokens are in its memory alone
         guarded.start(wait=False)
         await a.append(b"2", 2)
-        while 2 in a.heard.refusals and b"3" not in a.heard.payloads:
+        while 2 in a.follower.refusals and b"3" not in a.follower.payloads:
             await a.append(b"3", 3)
 
-        assert a.heard.payloads[-1] in (b"2", b"3")
-        assert a.heard.end is None
+        assert a.follower.payloads[-1] in (b"2", b"3")
+        assert a.follower.end is None
 
 
 async def test_wrong_credentials_and_missing_rights_are_told(guarded: EtcdServer) -> None:
@@ -224,6 +224,6 @@ async def test_preflight_says_what_is_missing(guarded: EtcdServer) -> None:
     client.close()
 
     assert here == []
-    told = " | ".join(elsewhere)
+    reported = " | ".join(elsewhere)
     for what in ("transaction: ", "permission denied", "quota: "):
-        assert what in told, told
+        assert what in reported, reported

@@ -16,8 +16,8 @@ from waypost.errors import Invalid, Unavailable
 
 
 async def switch(node: Server, engine: str, settings: EtcdSettings) -> ClusterState:
-    told = {"endpoints": ",".join(settings.endpoints), "prefix": settings.prefix}
-    request = ClusterRequest("switch", engine=engine, settings=told if engine == "etcd" else {})
+    reported = {"endpoints": ",".join(settings.endpoints), "prefix": settings.prefix}
+    request = ClusterRequest("switch", engine=engine, settings=reported if engine == "etcd" else {})
     async with asyncio.timeout(15):
         while True:
             try:
@@ -79,11 +79,11 @@ async def test_revisions_go_on_into_etcd_and_back(
         left: list[bytes] = []
         for _ in range(100):
             await asyncio.sleep(0.1)
-            told = await asyncio.to_thread(etcd.ctl, "get", "--prefix", prefix, "--keys-only")
-            left = [key.rsplit(b"/", 1)[1] for key in told.split()]
+            reported = await asyncio.to_thread(etcd.ctl, "get", "--prefix", prefix, "--keys-only")
+            left = [key.rsplit(b"/", 1)[1] for key in reported.split()]
             if len(left) == 3:
                 break
-        assert sorted(left) == [b"current", b"init", b"seal"], told
+        assert sorted(left) == [b"current", b"init", b"seal"], reported
 
 
 @pytest.mark.parametrize("name", ["", "b"])

@@ -166,7 +166,7 @@ async def test_an_event_stream_of_several_services_spills_over(world: World) -> 
 
 async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> None:
     a, b, _ = await world.pair(xds=True)
-    told: dict[str, list[tuple[str, int]]] = {}
+    reported: dict[str, list[tuple[str, int]]] = {}
     request = DiscoveryRequest(type_url=EDS, resource_names=["orders", "orders.b"])
     async with grpc.aio.insecure_channel(a.server.addresses["xds"]) as channel:
         call = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
@@ -177,10 +177,10 @@ async def test_xds_tells_the_site_as_the_region_of_a_locality(world: World) -> N
             request.version_info, request.response_nonce = response.version_info, response.nonce
             for resource in response.resources:
                 each = ClusterLoadAssignment.FromString(resource.value)
-                told[each.cluster_name] = [
+                reported[each.cluster_name] = [
                     (e.locality.region, len(e.lb_endpoints)) for e in each.endpoints
                 ]
-            return told
+            return reported
 
         await until(read, {"orders": [("", 1)], "orders.b": [("b", 1)]})
         await a.registry.deregister("orders", "near")

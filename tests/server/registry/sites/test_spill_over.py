@@ -57,8 +57,8 @@ async def test_other_instances_come_before_the_last_one_here_goes(world: World) 
 
     await a.registry.deregister("orders", "near")
 
-    told = [await anext(watch), await anext(watch)]
-    assert [(each.kind, each.record.site) for each in told] == [("up", "b"), ("down", "")]
+    reported = [await anext(watch), await anext(watch)]
+    assert [(each.kind, each.record.site) for each in reported] == [("up", "b"), ("down", "")]
     assert b.registry.unfiltered.revision == revision
 
 
@@ -235,8 +235,8 @@ async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> N
     await other.register("b/orders", port=1, id="real")
     await other.register("b/orders", port=2, id="real-2")
     await other.close()
-    told = [await anext(watch), await anext(watch)]
-    assert ids(each.record for each in told) == ["far", "far"]
+    reported = [await anext(watch), await anext(watch)]
+    assert ids(each.record for each in reported) == ["far", "far"]
 
 
 async def test_an_id_stays_with_its_site_when_the_link_to_another_one_fails(world: World) -> None:

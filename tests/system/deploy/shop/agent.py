@@ -15,7 +15,7 @@ from starlette.applications import Starlette
 import waypost
 
 
-class TellsItsPort(AgentExecutor):
+class PortReporter(AgentExecutor):
     async def execute(self, context: Any, event_queue: Any) -> None:
         await event_queue.enqueue_event(new_text_message(os.environ["PORT"]))
 
@@ -33,7 +33,7 @@ described = {
     "supportedInterfaces": [interface],
 }
 card = ParseDict(described, AgentCard())
-handler = DefaultRequestHandler(TellsItsPort(), InMemoryTaskStore(), card)
+handler = DefaultRequestHandler(PortReporter(), InMemoryTaskStore(), card)
 calls = [*create_jsonrpc_routes(handler, "/a2a"), *create_rest_routes(handler, path_prefix="/a2a")]
 app = Starlette(routes=[*create_agent_card_routes(card), *calls])
 app = waypost.asgi.registered(app, "orders", a2a=described)

@@ -82,10 +82,10 @@ async def test_both_files_pass_the_manifest_checks_of_ard_without_a_warning(
         manifest = await scenario.get(f"/.well-known/{file}")
         assert len(manifest["entries"]) == 4
         for is_right in (True, False):
-            said = await asyncio.to_thread(
+            output = await asyncio.to_thread(
                 run_js, "lighthouse@13.8.0", LIGHTHOUSE, json.dumps(manifest)
             )
-            assert (json.loads(said) == []) is is_right, said
+            assert (json.loads(output) == []) is is_right, output
             manifest["entries"][0]["identifier"] = "clock"
 
 
@@ -95,11 +95,11 @@ async def test_a_client_from_pypi_finds_a_server(scenario: Scene, package: str) 
     await scenario.add()
     given = f"url, name = 'http://{scenario.server.http_address}', 'com.example/clock'"
 
-    said = await asyncio.to_thread(
+    output = await asyncio.to_thread(
         subprocess.check_output, [python, "-c", given + FROM_PYPI[package]], text=True, timeout=60
     )
 
-    assert sum("com.example/clock" in line for line in said.splitlines()) >= 2, said
+    assert sum("com.example/clock" in line for line in output.splitlines()) >= 2, output
 
 
 async def test_the_typescript_sdk_calls_a_listed_replica() -> None:

@@ -24,7 +24,7 @@ from typing import Any
 import httpx2
 from tests.system.processes.cluster import ClusterProcesses
 
-TOLD_WITHIN_S = 20.0
+NOTIFY_DEADLINE_S = 20.0
 """Of a change: an election and a start of a node included, on a machine that others use."""
 WAIT = "45s"
 SERVICES_PER_WRITER = 8
@@ -61,7 +61,7 @@ class Watcher:
         self._soak = soak
         self.shown: Any = None
         self.index = 0
-        self.told = asyncio.Event()
+        self.notified = asyncio.Event()
 
     async def run(self) -> None:
         while True:
@@ -99,7 +99,7 @@ class Watcher:
         if shown == self.shown and time.monotonic() - begun < 40 and kills == report.kills:
             report.needless += not self._soak.is_disturbed
         self.shown = shown
-        self.told.set()
+        self.notified.set()
 
 
 class ServiceWatcher(Watcher):
@@ -166,7 +166,7 @@ class Soak:
             try:
                 async with asyncio.timeout(60):
                     for watcher in self.watchers:
-                        await watcher.told.wait()
+                        await watcher.notified.wait()
                 self.is_disturbed = False
                 deadline = time.monotonic() + seconds
                 async with asyncio.TaskGroup() as group:
@@ -202,7 +202,7 @@ class Soak:
                 await self._put("/v1/agent/service/register", body)
                 state[instance] = f"{writer}.{number}"
             self.report.changes += 1
-            await self._until_told(name)
+            await self._until_notified(name)
             await asyncio.sleep(self._random.uniform(0, 0.05))
 
     async def _put(self, path: str, body: Any) -> None:
@@ -215,18 +215,18 @@ class Soak:
                     return
             await asyncio.sleep(0.05)
 
-    async def _until_told(self, name: str) -> None:
+    async def _until_notified(self, name: str) -> None:
         begun = time.monotonic()
         state = self._state[name]
         for watcher in self.watchers:
             if not watcher.watches(name):
                 continue
             while not watcher.knows(name, state):
-                watcher.told.clear()
-                left = begun + TOLD_WITHIN_S - time.monotonic()
+                watcher.notified.clear()
+                left = begun + NOTIFY_DEADLINE_S - time.monotonic()
                 try:
                     async with asyncio.timeout(left):
-                        await watcher.told.wait()
+                        await watcher.notified.wait()
                 except TimeoutError:
                     lost = f"{watcher.path} at {watcher.index}: {watcher.shown}"
                     self.report.lost.append(f"{lost}, and {name} is {state}")

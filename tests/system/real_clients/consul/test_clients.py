@@ -9,8 +9,8 @@ from tests.system.processes.cluster import ClusterProcesses, NodeProcess
 from tests.system.real_clients.consul.programs import (
     PY_CONSUL,
     PYTHON_CONSUL2,
+    LineProgram,
     Make,
-    Teller,
     Traefik,
     js_program,
     python_program,
@@ -33,11 +33,11 @@ def change_it_by_other_apis(api: Api, until: Any, one: Any, other: Any) -> None:
     """An instance comes, is ill, well again, drained, goes and comes back."""
     api.register("web", "n-1", host="127.1.0.7", port=8007)
     until(one, other)
-    api.say("web", "n-1", "critical")
+    api.set_health("web", "n-1", "critical")
     until(one)
-    api.say("web", "n-1", "passing")
+    api.set_health("web", "n-1", "passing")
     until(one, other)
-    api.say("web", "n-1", "draining")
+    api.set_health("web", "n-1", "draining")
     until(one)
     api.deregister("web", "n-1")
     until(one)
@@ -106,7 +106,7 @@ class Words:
 
 
 def story(
-    api: Api, cluster: ClusterProcesses, watcher: Teller, follower: NodeProcess, words: Words
+    api: Api, cluster: ClusterProcesses, watcher: LineProgram, follower: NodeProcess, words: Words
 ) -> None:
     """What a program that registered ``p-1`` and one that watches ``web`` live through."""
 

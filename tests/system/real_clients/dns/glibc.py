@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from tests.system.real_clients.dns.programs import HOSTS
-from tests.system.real_clients.life import SERVICE, Told, live_through, usable
+from tests.system.real_clients.life import SERVICE, Observations, live_through, usable
 from tests.system.real_clients.over_http import eventually
 from tests.system.real_clients.port_53 import inside
 
@@ -31,8 +31,8 @@ def main(directory: Path) -> None:
     with inside(directory) as cluster:
         sees()
 
-        def are_found(told: Told) -> None:
-            sees(*(HOSTS[each] for each in usable(told)))
+        def are_found(observed: Observations) -> None:
+            sees(*(HOSTS[each] for each in usable(observed)))
 
         places = {each: {"host": host} for each, host in HOSTS.items()}
         live_through(cluster.api, places, are_found, cluster.kill_the_leader)

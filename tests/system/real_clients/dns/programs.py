@@ -54,7 +54,7 @@ class Registry:
         registry = self._thread.server.registry
         self._thread.submit(registry.register(instance, ttl_ms=0)).result()
 
-    def say(self, instance_id: str, health: Health) -> None:
+    def set_health(self, instance_id: str, health: Health) -> None:
         registry = self._thread.server.registry
         self._thread.submit(registry.set_health(SERVICE, instance_id, health)).result()
 

@@ -28,7 +28,7 @@ def test_every_node_answers_and_follows_when_the_leader_is_killed(
     for node in left:
         assert answers(node) == ["127.1.0.1", "127.1.0.2"], "it answers while nobody leads"
 
-    api.say("orders", "o-1", "critical")
+    api.set_health("orders", "o-1", "critical")
     api.register("orders", "o-3", host="127.1.0.3")
     for node in left:
         eventually(lambda node=node: answers(node) == ["127.1.0.2", "127.1.0.3"])

@@ -10,7 +10,7 @@ from tests.system.processes.cluster import ClusterProcesses
 from tests.system.real_clients.dns.programs import HOSTS, Backends, Proxy, dig, haproxy, kdig, nginx
 from tests.system.real_clients.dns.resolved import PROGRAM
 from tests.system.real_clients.dns.sid import current
-from tests.system.real_clients.life import SERVICE, Told, killer, live_through, usable
+from tests.system.real_clients.life import SERVICE, Observations, killer, live_through, usable
 from tests.system.real_clients.over_http import Api, eventually
 from tests.system.real_clients.port_53 import run_at_port_53
 from tests.system.real_clients.program import installed
@@ -18,9 +18,9 @@ from tests.system.real_clients.program import installed
 NAME = f"{SERVICE}.service.waypost"
 
 
-def see(told: Told, found: Callable[[], object]) -> None:
+def see(observed: Observations, found: Callable[[], object]) -> None:
     """Wait until these are found, and nobody else."""
-    hosts = {HOSTS[each] for each in usable(told)}
+    hosts = {HOSTS[each] for each in usable(observed)}
     eventually(lambda: found() == hosts, lambda: f"{hosts}, not {found()}")
 
 
@@ -28,9 +28,9 @@ def see(told: Told, found: Callable[[], object]) -> None:
 def test_dig_and_kdig_follow_at_every_node(
     client: Callable[..., list[str]], cluster: ClusterProcesses, api: Api
 ) -> None:
-    def sees(told: Told) -> None:
+    def sees(observed: Observations) -> None:
         for node in cluster.running:
-            see(told, lambda node=node: set(client(node.dns.rpartition(":")[2], NAME)))
+            see(observed, lambda node=node: set(client(node.dns.rpartition(":")[2], NAME)))
 
     live_through(api, {each: {"host": host} for each, host in HOSTS.items()}, sees, killer(cluster))
 
@@ -40,7 +40,7 @@ def proxied(cluster: ClusterProcesses, api: Api, start: Callable[..., Proxy]) ->
     resolvers = [node.dns for node in cluster.nodes.values()]
     with Backends() as backends, start(backends.port, *resolvers) as proxy:
         places = {each: {"host": host, "port": backends.port} for each, host in HOSTS.items()}
-        live_through(api, places, lambda told: see(told, proxy.seen), killer(cluster))
+        live_through(api, places, lambda observed: see(observed, proxy.seen), killer(cluster))
 
 
 def test_haproxy_follows_by_srv(cluster: ClusterProcesses, api: Api, tmp_path: Path) -> None:

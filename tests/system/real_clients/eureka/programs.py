@@ -24,7 +24,7 @@ class Client(Program):
     def __init__(self, directory: Path, command: Sequence[str]) -> None:
         super().__init__(directory, command, talks=True)
 
-    def say(self, line: str) -> Any:
+    def command(self, line: str) -> Any:
         """Have it do something; returns what it answers."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
@@ -36,7 +36,7 @@ class Client(Program):
 
     def see(self, app: str) -> dict[str, str]:
         """The instances of an application that it knows, and their statuses."""
-        found: dict[str, str] = self.say(f"see {app}")
+        found: dict[str, str] = self.command(f"see {app}")
         return found
 
     def leave(self) -> None:

@@ -53,11 +53,11 @@ def test_a_client_registers_and_sees_what_comes_fails_drains_and_goes(
 
         api.register("billing", "b-2", port=9002)
         sees(client, "billing", {"b-1": "UP", "b-2": "UP"})
-        api.say("billing", "b-1", "critical")
+        api.set_health("billing", "b-1", "critical")
         sees(client, "billing", {"b-1": "DOWN", "b-2": "UP"})
-        api.say("billing", "b-1", "warning")
+        api.set_health("billing", "b-1", "warning")
         sees(client, "billing", {"b-1": "UP", "b-2": "UP"})
-        api.say("billing", "b-2", "draining")
+        api.set_health("billing", "b-2", "draining")
         sees(client, "billing", {"b-1": "UP", "b-2": "OUT_OF_SERVICE"})
         api.deregister("billing", "b-2")
         sees(client, "billing", {"b-1": "UP"})
@@ -121,14 +121,14 @@ def test_an_override_by_the_python_client_holds_until_it_is_removed(
     with python_client(tmp_path / "client", servers(cluster), "shop", "s-1", "9000") as client:
         health_is(api, "shop", "s-1", "passing")
 
-        client.say("status OUT_OF_SERVICE")
+        client.command("status OUT_OF_SERVICE")
         health_is(api, "shop", "s-1", "draining")
         sees(client, "shop", {"s-1": "OUT_OF_SERVICE"})
-        client.say("status UP")
+        client.command("status UP")
         health_is(api, "shop", "s-1", "passing")
-        client.say("status DOWN")
+        client.command("status DOWN")
         health_is(api, "shop", "s-1", "critical")
-        client.say("no-status")
+        client.command("no-status")
         health_is(api, "shop", "s-1", "passing")  # it registered, as its heartbeat was told to
 
 
@@ -138,14 +138,14 @@ def test_the_java_client_says_how_it_is_and_keeps_to_deltas(
     with java_client(tmp_path / "client", servers(cluster), "shop", "s-1", "9000") as client:
         health_is(api, "shop", "s-1", "passing")
         sees(client, "shop", {"s-1": "UP"})
-        for said, health in (
+        for output, health in (
             ("DOWN", "critical"),
             ("OUT_OF_SERVICE", "draining"),
             ("UP", "passing"),
         ):
-            client.say(f"say {said}")
+            client.command(f"say {output}")
             health_is(api, "shop", "s-1", health)
-            sees(client, "shop", {"s-1": said})
+            sees(client, "shop", {"s-1": output})
         whole = client.log().count("Getting all instance registry info")
         api.register("billing", "b-1")
         sees(client, "billing", {"b-1": "UP"})
@@ -158,7 +158,7 @@ def test_a_call_by_the_python_client_reaches_a_provider_of_another_api(
     with Scraped() as provider:
         api.register("billing", "b-1", port=provider.port)
         with python_client(tmp_path / "client", servers(cluster), "shop", "s", "9000") as client:
-            assert client.say("call billing") == "orders_served 42\n"
+            assert client.command("call billing") == "orders_served 42\n"
 
 
 def test_the_js_client_follows_deltas(cluster: ClusterProcesses, api: Api, tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_the_js_client_follows_deltas(cluster: ClusterProcesses, api: Api, tmp_p
 
         api.register("billing", "b-1")
         sees(client, "billing", {"b-1": "UP"})
-        api.say("billing", "b-1", "critical")
+        api.set_health("billing", "b-1", "critical")
         sees(client, "billing", {"b-1": "DOWN"})
         api.deregister("billing", "b-1")
         sees(client, "billing", {})

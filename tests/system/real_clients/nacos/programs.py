@@ -33,7 +33,7 @@ class Client(Program):
         env = {**os.environ, "HOME": str(home), **env}
         super().__init__(home, [*command, servers, str(port)], env=env, talks=True)
 
-    def say(self, line: str) -> set[int]:
+    def command(self, line: str) -> set[int]:
         print(line, file=self.process.stdin, flush=True)
         for response in self.process.stdout:
             if response.startswith("ports"):
@@ -42,7 +42,9 @@ class Client(Program):
 
     def sees(self, *ports: int, by: str = "see") -> None:
         eventually(
-            lambda: self.say(by) == set(ports), lambda: (ports, self.say(by), self.log()), 60
+            lambda: self.command(by) == set(ports),
+            lambda: (ports, self.command(by), self.log()),
+            60,
         )
 
 

@@ -13,16 +13,16 @@ async def main(servers: str, port: int) -> None:
         config.username("shop").password(password)
     naming = await nacos.NacosNamingService.create_naming_service(config.build())
     me = {"service_name": "shop", "ip": "127.0.0.1", "port": port, "cluster_name": "east"}
-    told = []
+    reported = []
 
     async def changed(hosts: list) -> None:
-        told[:] = hosts
+        reported[:] = hosts
 
     await naming.subscribe(
         nacos.SubscribeServiceParam(service_name="shop", subscribe_callback=changed)
     )
     while line := (await asyncio.to_thread(sys.stdin.readline)).strip():
-        hosts = told
+        hosts = reported
         if line == "register":
             request = nacos.RegisterInstanceParam(**me, weight=3, metadata={"colour": "red"})
             assert await naming.register_instance(request)

@@ -34,7 +34,7 @@ def test_what_java_registers_is_found_at_every_api_and_the_other_way_round(node,
         Client("java", tmp_path, node.http_address, 8001) as java,
         waypost.connect(node.native_address, cache_dir=None) as native,
     ):
-        java.say("register")
+        java.command("register")
 
         (found,) = native.service("shop").instances
         assert (found.port, found.weight, found.zone, found.meta["colour"]) == (
@@ -75,7 +75,7 @@ def test_a_client_logs_in_with_its_identity(kind: str, registry: Secured, tmp_pa
     with Client(
         kind, tmp_path, registry.node.http_address, port, PASSWORD=registry.token
     ) as client:
-        client.say("persist" if kind in ("go", "java") else "register")
+        client.command("persist" if kind in ("go", "java") else "register")
         client.sees(port)
 
 
@@ -87,5 +87,5 @@ def test_java_logs_in_and_registers_over_tls(registry: Secured, tmp_path: Path):
     )
     env = {"PASSWORD": registry.token, "JAVA_TOOL_OPTIONS": options}
     with Client("java", tmp_path, f"https://{registry.https}", 8001, **env) as client:
-        client.say("register")
+        client.command("register")
         client.sees(8001)

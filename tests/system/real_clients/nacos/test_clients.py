@@ -24,9 +24,9 @@ def servers(cluster: ClusterProcesses) -> str:
 def falls_ill_and_is_drained(api: Api, service: str, consumer: Client, stays: int, goes: int):
     (instance,) = [key for key, one in api.instances(service).items() if one["port"] == goes]
     for health in ("critical", "draining"):
-        api.say(service, instance, health)
+        api.set_health(service, instance, health)
         consumer.sees(stays)
-        api.say(service, instance, "passing")
+        api.set_health(service, instance, "passing")
         consumer.sees(stays, goes)
 
 
@@ -62,14 +62,14 @@ def test_a_client_follows_a_service_and_survives_the_leader(
 ) -> None:
     one, other = (Client(kind, tmp_path, servers(cluster), port) for port in free_ports(2))
     with one, other:
-        one.say("register")
-        other.say("register")
+        one.command("register")
+        other.command("register")
         one.sees(one.port, other.port, by="find")
         one.sees(one.port, other.port)
         falls_ill_and_is_drained(api, "shop", one, one.port, other.port)
-        other.say("leave")
+        other.command("leave")
         one.sees(one.port)
-        other.say("register")
+        other.command("register")
         one.sees(one.port, other.port)
 
         kill_the_leader_with_its_sessions(cluster, api, "shop")
@@ -86,7 +86,7 @@ def test_an_instance_outlives_its_node_by_15_s_if_its_client_finds_no_other(
 ) -> None:
     leader = asyncio.run(cluster.leader())
     with Client("go", tmp_path, leader.http, 8001) as client:
-        client.say("register")
+        client.command("register")
         began = time.monotonic()
         getattr(leader, end)()
 
@@ -100,7 +100,7 @@ def test_a_client_keeps_its_instance_while_there_is_no_majority(
 ) -> None:
     last, *others = cluster.running
     with Client("go", tmp_path, last.http, 8001) as client:
-        client.say("register")
+        client.command("register")
         (before,) = api.instances("shop").values()
         for node in others:
             node.kill()
@@ -124,7 +124,7 @@ def test_dubbo_calls_the_providers_that_are_well_and_survives_the_leader(
 
         def start(port: int) -> Client:
             client = Client("dubbo", tmp_path, servers(cluster), port, MODE=mode)
-            running.enter_context(client).say("see")
+            running.enter_context(client).command("see")
             return client
 
         consumer = start(0)  # first, so that the mapping has to be pushed to it

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.system.real_clients.life import FATES, SERVICE, Told, live_through, usable
+from tests.system.real_clients.life import FATES, SERVICE, Observations, live_through, usable
 from tests.system.real_clients.over_http import eventually
 from tests.system.real_clients.port_53 import inside
 from tests.system.real_clients.prometheus.program import Prometheus, Scraped
@@ -76,17 +76,17 @@ class Looking:
         self._prometheus = prometheus
         self._ports = ports
 
-    def sees(self, told: Told) -> None:
+    def sees(self, observed: Observations) -> None:
         """Wait until each way shows these as they are."""
-        fit = dict.fromkeys(usable(told), "up")
+        fit = dict.fromkeys(usable(observed), "up")
         # By DNS there is one port: an instance's own, which nobody answers for this one.
         by_dns = {
             "9" if each == "well" else str(self._ports[each]): "down" if each == "well" else "up"
             for each in fit
         }
-        of_eureka = {each: STATUSES[health] for each, health in told.items()}
-        self._until(lambda: self._prometheus.targets("all"), dict.fromkeys(told, "up"))
-        self._until(lambda: self._shown("all", "waypost_id", "waypost_health"), told)
+        of_eureka = {each: STATUSES[health] for each, health in observed.items()}
+        self._until(lambda: self._prometheus.targets("all"), dict.fromkeys(observed, "up"))
+        self._until(lambda: self._shown("all", "waypost_id", "waypost_health"), observed)
         self._until(lambda: self._prometheus.targets("fit"), fit)
         self._until(lambda: self._prometheus.targets("dns"), by_dns)
         self._until(

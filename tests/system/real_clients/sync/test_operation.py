@@ -126,8 +126,8 @@ def test_a_sync_uses_the_credentials_of_each_side_and_obeys_their_grants(tmp_pat
         lines = []
         for server, services in ((old, "*"), (new, "orders")):
             as_admin(server, "secure", "--enforce", "--anyway")
-            said = as_admin(server, "allow", "sync", "--register", services, "--resolve", "*")
-            lines.append(re.search(r"wpt_\w+@[\w.:#]+", said)[0])
+            output = as_admin(server, "allow", "sync", "--register", services, "--resolve", "*")
+            lines.append(re.search(r"wpt_\w+@[\w.:#]+", output)[0])
         token = lines[0].partition("@")[0]
         for name, text in (("from", token), ("to", lines[1]), ("ca", as_admin(old, "ca"))):
             (tmp_path / name).write_text(text)

@@ -93,7 +93,7 @@ def test_both_ends_are_equal_after_random_changes_and_crashes(pair: str, tmp_pat
                 world.wait_until_equal()
             elif number == 400:
                 sync.end()
-                said = sync.whole_log()
+                output = sync.whole_log()
             elif number == 450:
                 sync.__enter__()
             if number % 25 == 0:
@@ -104,7 +104,7 @@ def test_both_ends_are_equal_after_random_changes_and_crashes(pair: str, tmp_pat
             lambda: run_sync(one, other, "diff", "--both-ways").returncode == 0,
             lambda: run_sync(one, other, "diff", "--both-ways"),
         )
-        writes = re.findall(r": (update|remove) \S+ at 192.0.2.1:(\d+)", said + sync.whole_log())
+        writes = re.findall(r": (update|remove) \S+ at 192.0.2.1:(\d+)", output + sync.whole_log())
         assert writes
         assert not [write for write in writes if int(write[1]) in world.steady]
 

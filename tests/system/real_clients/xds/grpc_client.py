@@ -13,14 +13,14 @@ def main() -> None:
     with grpc.insecure_channel(sys.argv[1]) as channel:
         who = channel.unary_unary("/test.Echo/Who")
         for line in sys.stdin:
-            heard: dict[str, int] = {}
+            counts: dict[str, int] = {}
             for _ in range(int(line)):
                 try:
                     response = who(b"", timeout=5).decode()
                 except grpc.RpcError as error:
                     response = f"{error.code().name}: {error.details()}"
-                heard[response] = heard.get(response, 0) + 1
-            print(json.dumps(heard), flush=True)
+                counts[response] = counts.get(response, 0) + 1
+            print(json.dumps(counts), flush=True)
 
 
 if __name__ == "__main__":

@@ -82,13 +82,13 @@ def test_calls_follow_the_weights(kind: str, node: Node, tmp_path: Path) -> None
         eventually(lambda: set(caller.call(20)) == set("abc"), caller.log)
 
         calls = 100 if kind == "envoy" else 1_000  # Envoy goes by turns; gRPC draws the locality
-        heard = caller.call(calls)
+        counts = caller.call(calls)
 
     # Of 1,000 draws, five deviations are 0.047, 0.072 and 0.077.
-    assert set(heard) == set("abc")
-    assert abs(heard["a"] / calls - 0.1) < 0.05
-    assert abs(heard["b"] / calls - 0.3) < 0.075
-    assert abs(heard["c"] / calls - 0.6) < 0.08
+    assert set(counts) == set("abc")
+    assert abs(counts["a"] / calls - 0.1) < 0.05
+    assert abs(counts["b"] / calls - 0.3) < 0.075
+    assert abs(counts["c"] / calls - 0.6) < 0.08
 
 
 @pytest.mark.parametrize("kind", GRPC)
@@ -125,12 +125,12 @@ def test_envoy_shows_the_health_of_each(node: Node, tmp_path: Path) -> None:
         clusters = json.loads(envoy.request_admin("/clusters?format=json"))["cluster_statuses"]
 
     (orders,) = [each for each in clusters if each["name"] == "orders"]
-    told = {
+    reported = {
         host["address"]["socket_address"]["port_value"]: host["health_status"]["eds_health_status"]
         for host in orders["host_statuses"]
     }
     ports = {name: provider.http_port for name, provider in node.providers.items()}
-    assert told == {ports["a"]: "HEALTHY", ports["b"]: "UNHEALTHY", ports["c"]: "DRAINING"}
+    assert reported == {ports["a"]: "HEALTHY", ports["b"]: "UNHEALTHY", ports["c"]: "DRAINING"}
 
 
 def test_grpc_passes_through_envoy_as_it_is(node: Node, tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
         processes.stop()
 
 
-def version_told(address: str, version: str) -> str:
+def version_received(address: str, version: str) -> str:
     """What a node tells a client that has this version from another."""
     request = discovery_pb2.DiscoveryRequest(
         type_url=EDS, resource_names=["orders"], version_info=version
@@ -33,10 +33,10 @@ def version_told(address: str, version: str) -> str:
         return str(discovery_pb2.DiscoveryResponse.FromString(next(call)).version_info)
 
 
-def has_heard_from_a_leader(address: str) -> bool:
+def has_leader_contact(address: str) -> bool:
     """Whether a node answers at all: just started, it sends its clients elsewhere."""
     try:
-        return bool(version_told(address, ""))
+        return bool(version_received(address, ""))
     except grpc.RpcError as error:
         if "has not heard from a leader yet" not in str(error):
             raise
@@ -49,17 +49,17 @@ def test_a_node_that_is_behind_what_the_client_knows_sends_it_elsewhere(
     api.register("orders", "a")
     nodes = [node.xds for node in cluster.nodes.values()]
     for node in nodes:
-        eventually(lambda node=node: has_heard_from_a_leader(node))  # type: ignore[misc]
+        eventually(lambda node=node: has_leader_contact(node))  # type: ignore[misc]
 
-    told = version_told(nodes[0], "")
-    name, _, revision = told.rpartition(".")
+    reported = version_received(nodes[0], "")
+    name, _, revision = reported.rpartition(".")
     for node in nodes:  # each of them gets there
-        assert int(version_told(node, told).rpartition(".")[2]) >= int(revision)
+        assert int(version_received(node, reported).rpartition(".")[2]) >= int(revision)
 
     with pytest.raises(grpc.RpcError) as failed:
-        version_told(nodes[1], f"{name}.{int(revision) + 1_000_000}")
+        version_received(nodes[1], f"{name}.{int(revision) + 1_000_000}")
     assert failed.value.code() is grpc.StatusCode.UNAVAILABLE  # type: ignore[attr-defined]
     assert "ask again in a moment, or another node" in str(failed.value)
 
     # The revision of another registry says nothing about this one.
-    assert version_told(nodes[1], f"feedfacefeedface.{int(revision) + 1_000_000}")
+    assert version_received(nodes[1], f"feedfacefeedface.{int(revision) + 1_000_000}")

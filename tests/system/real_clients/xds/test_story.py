@@ -59,25 +59,25 @@ def test_it_follows_a_service_through_its_life_and_the_loss_of_the_leader(
     with CALLERS[kind](tmp_path / "client", nodes) as caller:
 
         def expect_responses(names: str, *, none_fails: bool = True) -> None:
-            heard: dict[str, int] = {}
+            counts: dict[str, int] = {}
 
             def is_so() -> bool:
-                heard.clear()
-                heard.update(caller.call(10))
+                counts.clear()
+                counts.update(caller.call(10))
                 if none_fails:
-                    assert set(heard) <= set("abc"), (heard, caller.log())
-                return set(heard) == set(names)
+                    assert set(counts) <= set("abc"), (counts, caller.log())
+                return set(counts) == set(names)
 
-            eventually(is_so, lambda: f"{names}: {heard}\n{caller.log()}")
+            eventually(is_so, lambda: f"{names}: {counts}\n{caller.log()}")
 
         expect_responses("ab", none_fails=False)
 
-        api.say(SERVICE, "a", "critical")
+        api.set_health(SERVICE, "a", "critical")
         expect_responses("b")
-        api.say(SERVICE, "a", "passing")
+        api.set_health(SERVICE, "a", "passing")
         expect_responses("ab")
 
-        api.say(SERVICE, "a", "draining")
+        api.set_health(SERVICE, "a", "draining")
         expect_responses("b")
         api.deregister(SERVICE, "a")
         expect_responses("b")

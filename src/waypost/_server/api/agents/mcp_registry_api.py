@@ -131,8 +131,10 @@ class McpRegistryApi(DirectoryApi):
         return found
 
     async def _refuse(self, _request: Request, **_: str) -> AsgiResponse:
-        said = "this registry lists the servers that run: register yours with mcp=, or with --mcp"
-        return json_response({"error": said}, 501)
+        message = (
+            "this registry lists the servers that run: register yours with mcp=, or with --mcp"
+        )
+        return json_response({"error": message}, 501)
 
 
 def _includes_deleted(request: Request) -> bool:

@@ -261,20 +261,20 @@ async def health_by_id(call: Call) -> BufferedResponse:
     record = Agent(call).find(call.rest)
     if record is None:
         nobody = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-        return _told(call, 404, f"ServiceId {call.rest[:200]} not found", nobody)
+        return _health_response(call, 404, f"ServiceId {call.rest[:200]} not found", nobody)
     shown = _aggregated(call, record)
     status = shown["AggregatedStatus"]
-    return _told(call, _CODES[status], status, shown)
+    return _health_response(call, _CODES[status], status, shown)
 
 
 async def health_by_name(call: Call) -> BufferedResponse:
     """Tell the health of a service on the node by its worst instance there."""
     records = Agent(call).named(call.rest)
     if not records:
-        return _told(call, 404, f"ServiceName {call.rest[:200]} Not Found", [])
+        return _health_response(call, 404, f"ServiceName {call.rest[:200]} Not Found", [])
     shown = [_aggregated(call, record) for record in records]
     worst = max((each["AggregatedStatus"] for each in shown), key=list(_CODES).index)
-    return _told(call, _CODES[worst], worst, shown)
+    return _health_response(call, _CODES[worst], worst, shown)
 
 
 def _member(name: str, address: str, datacenter: str) -> dict[str, Any]:
@@ -314,7 +314,7 @@ def _aggregated(call: Call, record: Record) -> dict[str, Any]:
     }
 
 
-def _told(call: Call, code: int, reason: str, shown: Any) -> BufferedResponse:
+def _health_response(call: Call, code: int, reason: str, shown: Any) -> BufferedResponse:
     wants_text = call.query.one("format") == "text" or call.query.headers.get(
         "accept", ""
     ).startswith("text/plain")

@@ -387,7 +387,7 @@ class Table:
         """``others`` tells the revision of what the query reads beside services."""
         self._reads = reads
         self._others = others
-        self._told: Revision = -1
+        self._notified_revision: Revision = -1
         """The index for which waiting queries were last woken."""
         self._wakes: dict[Wake, None] = {}
         self._stops: list[Callable[[], None]] = []
@@ -446,8 +446,8 @@ class Table:
             await asyncio.sleep(LOOK_S)
             looked_at = self._reads.revision
             await self.refresh()
-            if (index := self.index()) != self._told:
-                self._told = index
+            if (index := self.index()) != self._notified_revision:
+                self._notified_revision = index
                 for wake in list(self._wakes):
                     wake()
         self._look = None

@@ -249,20 +249,20 @@ def read_check(
 
 def reported_check(form: CheckForm, check_id: str) -> Check:
     """Make a check of the catalog: it is not probed here, and its definition is kept as given."""
-    said = {
+    fields = {
         "Type": form.type,
         "Interval": form.interval,
         "Timeout": form.timeout,
         "ExposedPort": form.exposedport,
         "Definition": _written(form.definition),
     }
-    said = {name: value for name, value in said.items() if value}
+    fields = {name: value for name, value in fields.items() if value}
     return Check(
         id=check_id,
         name=form.name or check_id,
         kind="manual",
         notes=form.notes,
-        external=msgspec.json.encode(said).decode() if said else "",
+        external=msgspec.json.encode(fields).decode() if fields else "",
     )
 
 
@@ -530,7 +530,7 @@ def wanted(form: ServiceForm) -> WantedService:
     if form.address in _NOWHERE:
         raise ConsulError(400, "Invalid service address")
     connect = form.connect or ConnectForm()
-    is_in_mesh = _says_something(form.proxy) or connect.native or connect.sidecarservice is not None
+    is_in_mesh = _has_value(form.proxy) or connect.native or connect.sidecarservice is not None
     if form.kind not in _KINDS or is_in_mesh:
         raise ConsulError(
             400, "Invalid service: Waypost has no service mesh: no proxies, gateways and sidecars"
@@ -547,12 +547,12 @@ def wanted(form: ServiceForm) -> WantedService:
     return WantedService(name, service, form.id or name, form)
 
 
-def _says_something(value: object) -> bool:
+def _has_value(value: object) -> bool:
     """Whether anything is set in it: Consul shows a ``Proxy`` with every service, an empty one."""
     if isinstance(value, dict):
-        return any(map(_says_something, cast("dict[str, object]", value).values()))
+        return any(map(_has_value, cast("dict[str, object]", value).values()))
     if isinstance(value, list):
-        return any(map(_says_something, cast("list[object]", value)))
+        return any(map(_has_value, cast("list[object]", value)))
     return bool(value)
 
 

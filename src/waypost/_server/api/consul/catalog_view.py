@@ -289,7 +289,7 @@ class CatalogView:
         if any(each["CheckID"] == SERF for each in shown):
             return shown
         alive = "Agent alive and reachable"
-        return [*shown, _said(node, SERF, "Serf Health Status", "passing", "", alive)]
+        return [*shown, _synthetic_check(node, SERF, "Serf Health Status", "passing", "", alive)]
 
     def stored_node_checks(self, node: str) -> list[dict[str, Any]]:
         """Those that were registered for a node."""
@@ -325,7 +325,7 @@ class CatalogView:
             each.check.id.startswith(MAINTENANCE) for each in self.stored(record)
         ):
             return None
-        return _said(
+        return _synthetic_check(
             node_of(instance),
             f"{MAINTENANCE if is_drained else 'waypost:'}{service_id}",
             "Service Maintenance Mode" if is_drained else "Waypost health",
@@ -340,7 +340,9 @@ def check(state: CheckState, node: str, record: Record | None = None) -> dict[st
     """A check of a node, or of the instance of ``record``."""
     kept = state.check
     return {
-        **_said(node, kept.id, kept.name, state.status, kept.notes, state.output, record),
+        **_synthetic_check(
+            node, kept.id, kept.name, state.status, kept.notes, state.output, record
+        ),
         "Type": "" if kept.kind == "manual" else kept.kind,
         "Interval": interval_of(kept),
         "Timeout": timeout_of(kept),
@@ -351,7 +353,7 @@ def check(state: CheckState, node: str, record: Record | None = None) -> dict[st
     }
 
 
-def _said(
+def _synthetic_check(
     node: str,
     check_id: str,
     name: str,

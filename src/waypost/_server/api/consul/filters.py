@@ -377,10 +377,10 @@ def _chosen(
     tags = {tag.lower() for tag in query.all("tag") if tag}
     meta = wanted_meta(query)
     if tags or meta:
-        told = [(each, *tags_and_meta(each)) for each in entries]
+        candidates = [(each, *tags_and_meta(each)) for each in entries]
         entries = [
             each
-            for each, its_tags, its_meta in told
+            for each, its_tags, its_meta in candidates
             if tags <= {tag.lower() for tag in its_tags} and has_pairs(its_meta, meta)
         ]
     return entries if test is None else [each for each in entries if test(each)]

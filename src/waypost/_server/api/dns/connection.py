@@ -33,7 +33,7 @@ class DnsConnection(asyncio.Protocol):
         self._files = files
         self._answer = answer
         self._counts = counts
-        self._said = bytearray()
+        self._buffer = bytearray()
         self._is_deaf = False
         self._transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
@@ -54,7 +54,7 @@ class DnsConnection(asyncio.Protocol):
         self._all.discard(self)
 
     def data_received(self, data: bytes) -> None:
-        self._said += data
+        self._buffer += data
         self._answer_all()
 
     def pause_writing(self) -> None:
@@ -70,9 +70,9 @@ class DnsConnection(asyncio.Protocol):
         """Answer complete queries, a batch at a time, as long as the client reads the answers."""
         if self._transport.is_closing():
             return
-        said = self._said
+        data = self._buffer
         at = count = 0
-        while count < BATCH and not self._is_deaf and (query := _query_at(said, at)) is not None:
+        while count < BATCH and not self._is_deaf and (query := _query_at(data, at)) is not None:
             if len(query) < HEADER.size:
                 self._counts.ignored += 1
                 self.abort()
@@ -80,7 +80,7 @@ class DnsConnection(asyncio.Protocol):
             at += _LENGTH.size + len(query)
             count += 1
             self._answer(self, query)
-        del said[:at]
+        del data[:at]
         if count:
             self._timer.cancel()
             self._await_more()
@@ -106,10 +106,10 @@ class DnsConnection(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(IDLE_S, self.abort)
 
 
-def _query_at(said: bytearray, at: int) -> bytes | None:
+def _query_at(data: bytearray, at: int) -> bytes | None:
     """The query at that place, or None if it is not complete."""
-    if len(said) - at < _LENGTH.size:
+    if len(data) - at < _LENGTH.size:
         return None
-    (length,) = _LENGTH.unpack_from(said, at)
+    (length,) = _LENGTH.unpack_from(data, at)
     begin = at + _LENGTH.size
-    return bytes(said[begin : begin + length]) if len(said) >= begin + length else None
+    return bytes(data[begin : begin + length]) if len(data) >= begin + length else None

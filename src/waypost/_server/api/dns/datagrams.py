@@ -134,10 +134,10 @@ class Datagrams:
 
 def _source(ancillary: list[tuple[int, int, bytes]]) -> Source:
     """The address from which a reply has to leave: the one that was asked."""
-    for level, kind, told in ancillary:
+    for level, kind, value in ancillary:
         if level == socket.IPPROTO_IP and kind == _IP_PKTINFO:
-            _, local, _ = _INFO_V4.unpack(told)
+            _, local, _ = _INFO_V4.unpack(value)
             return [(level, kind, _INFO_V4.pack(0, local, b"\0\0\0\0"))]
         if level == socket.IPPROTO_IPV6 and kind == _IPV6_PKTINFO:
-            return [(level, kind, told)]
+            return [(level, kind, value)]
     return []

@@ -173,7 +173,7 @@ class Replies:
         head, tail = orders[kept.turn % len(orders)]
         return data[:2] + head + data[QUESTION_AT : kept.end] + tail
 
-    def told(
+    def with_alias(
         self,
         data: bytes,
         alias: Alias,

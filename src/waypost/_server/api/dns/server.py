@@ -195,7 +195,7 @@ class DnsServer:
         question = about.question if isinstance(about, Alias) else about
         if forwarder is None or not question.wants_recursion or not _is_near(sender[0]):
             if isinstance(about, Alias):
-                send(self._replies.told(data, about, (), over_tcp=over_tcp))
+                send(self._replies.with_alias(data, about, (), over_tcp=over_tcp))
             else:
                 send(self._replies.refuse(data, question, REFUSED))
         elif forwarder.is_full:
@@ -231,7 +231,9 @@ class DnsServer:
             send(self._replies.refuse(data, about.question, SERVFAIL))
             return
         records = read_records(answer, len(query))
-        send(self._replies.told(data, about, records, over_tcp=over_tcp, is_cut=is_cut(answer)))
+        send(
+            self._replies.with_alias(data, about, records, over_tcp=over_tcp, is_cut=is_cut(answer))
+        )
 
 
 def _is_near(host: str) -> bool:

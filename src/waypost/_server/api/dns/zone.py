@@ -59,7 +59,7 @@ from waypost.model import Record, dotted_name, resolvable
 
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 PRIORITY: Final = 1
-TOLD_MAX: Final = 4_096
+RECORDS_MAX: Final = 4_096
 """No answer holds more records: 65,535 bytes are the limit of TCP, and an address takes 16."""
 WEIGHT_MAX: Final = 65_535
 _COARSE: Final = 256
@@ -179,11 +179,11 @@ class Zone:
         answer = self._answer(question, meaning)
         if answer is None or not answer.is_negative:
             return answer
-        if self.may_deny and not self._names_unheard_site(answer.services):
+        if self.may_deny and not self._names_unreached_site(answer.services):
             return answer
         return ZoneAnswer(SERVFAIL, is_ours=False)
 
-    def _names_unheard_site(self, names: tuple[str, ...]) -> bool:
+    def _names_unreached_site(self, names: tuple[str, ...]) -> bool:
         return self._has_sites and any(map(self._known.awaits_site, names))
 
     @property
@@ -235,10 +235,10 @@ class Zone:
 
     def _some_of(self, records: list[Record]) -> list[Record]:
         """At most as many as an answer can hold, starting at a random one."""
-        if len(records) <= TOLD_MAX:
+        if len(records) <= RECORDS_MAX:
             return records
         start = int(self._draw() * len(records))
-        return [*records[start:], *records[:start]][:TOLD_MAX]
+        return [*records[start:], *records[:start]][:RECORDS_MAX]
 
     def _found(self, question: Question, records: list[Record], ttl_s: int) -> ZoneAnswer:
         if question.kind == SRV:

@@ -82,8 +82,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
     ) -> None:
         one = "apps/{app}/{instance}"
         routes: list[Route[Handler]] = [
-            Route("GET", "apps", partial(self._told, "all")),
-            Route("GET", "apps/delta", partial(self._told, "delta")),
+            Route("GET", "apps", partial(self._applications_response, "all")),
+            Route("GET", "apps/delta", partial(self._applications_response, "delta")),
             Route("GET", "apps/{app}", self._application),
             Route("POST", "apps/{app}", self._register),
             Route("GET", one, self._instance),
@@ -147,11 +147,11 @@ class EurekaApi(HttpApi[Route[Handler]]):
         regions = _query(request).get("regions", "").lower().split(",")
         return self._view.with_regions(frozenset(others).intersection(regions))
 
-    async def _told(self, what: What, request: Request) -> AsgiResponse:
+    async def _applications_response(self, what: What, request: Request) -> AsgiResponse:
         form, gzip = _form(request), _takes_gzip(request)
         if what == "delta":  # this client may know something newer than this node
             await self.registry.require_majority()
-        body = await self._view_for(request).told(what, form, gzip=gzip)
+        body = await self._view_for(request).encoded(what, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
     async def _application(self, request: Request, app: str) -> AsgiResponse:

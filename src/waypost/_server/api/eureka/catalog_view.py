@@ -64,7 +64,7 @@ _ACTIONS: Final[dict[ChangeKind, Action]] = {
 GZIP: Final = 31
 """The ``wbits`` of zlib for gzip."""
 _GZIP_BYTES_MIN: Final = 1_024
-_Told = tuple[ServiceName, InstanceId, Action, Record | None]
+_Change = tuple[ServiceName, InstanceId, Action, Record | None]
 
 
 class ApplicationView:
@@ -198,7 +198,7 @@ class CatalogView:
             self._with_regions[regions] = CatalogView(self._reads, self, regions)
         return self._with_regions[regions]
 
-    async def told(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
+    async def encoded(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Every application, or the delta: the same to all who ask at one revision."""
         requested_at = self._reads.catalog.revision
         kept = self._kept.setdefault((what, form, gzip), _SharedResponse())
@@ -250,8 +250,8 @@ class CatalogView:
             return None
         for _ in shown.showing(form):
             await asyncio.sleep(0)
-        told = shown.application(form)
-        return told if form == "xml" else b'{"application":%b}' % told
+        encoded = shown.application(form)
+        return encoded if form == "xml" else b'{"application":%b}' % encoded
 
     def instance(self, service: ServiceName, instance_id: InstanceId, form: Form) -> bytes | None:
         """One instance, by its id of ours; None if there is none."""
@@ -260,8 +260,8 @@ class CatalogView:
             return None
         # Only a suspect depends on its siblings.
         among = self._reads.catalog.records(service) if record.suspect else [record]
-        told = encode(self._info(record, is_resolvable=record in resolvable(among)), form)
-        return told if form == "xml" else b'{"instance":%b}' % told
+        encoded = encode(self._info(record, is_resolvable=record in resolvable(among)), form)
+        return encoded if form == "xml" else b'{"instance":%b}' % encoded
 
     async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
         """The instance with that id of ours, in whichever service; None if there is none."""
@@ -364,7 +364,7 @@ def _addresses_of(record: Record) -> list[str]:
 
 async def _latest(
     changes: Iterator[Change], everything: dict[ServiceName, ApplicationView | None]
-) -> list[_Told]:
+) -> list[_Change]:
     """The last thing that happened to each instance.
 
     How a suspect is shown depends on its siblings: so it changes with them.
@@ -373,21 +373,21 @@ async def _latest(
         (change.record.instance.service, change.record.instance.id): change
         async for change in in_pieces(changes)
     }
-    told: list[_Told] = [
+    encoded: list[_Change] = [
         (*key, _ACTIONS[change.kind], change.record) for key, change in last.items()
     ]
     async for service in in_pieces(dict.fromkeys(service for service, _ in last)):
         shown = everything.get(service)
         if shown is not None:
-            told.extend(
+            encoded.extend(
                 (service, instance_id, "MODIFIED", record)
                 for instance_id, record in shown.records.items()
                 if record.suspect and (service, instance_id) not in last
             )
-    return told
+    return encoded
 
 
-def _as_added(everything: dict[ServiceName, ApplicationView | None]) -> Iterator[_Told]:
+def _as_added(everything: dict[ServiceName, ApplicationView | None]) -> Iterator[_Change]:
     return (
         (service, instance_id, "ADDED", None)
         for service, shown in everything.items()

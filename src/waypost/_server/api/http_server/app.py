@@ -56,10 +56,10 @@ class BufferedResponse(msgspec.Struct, frozen=True, gc=False):
         headers: Iterable[Header] = (),
     ) -> "BufferedResponse":
         """Make one with these headers and those that describe the body."""
-        told = [*headers, (b"content-length", b"%d" % len(body))]
+        all_headers = [*headers, (b"content-length", b"%d" % len(body))]
         if content_type:
-            told.append((b"content-type", content_type))
-        return BufferedResponse(status_code, told, body)
+            all_headers.append((b"content-type", content_type))
+        return BufferedResponse(status_code, all_headers, body)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
         """Send it."""

@@ -30,7 +30,7 @@ class Exchange:
     """One request and its answer: the two callables of ASGI."""
 
     __slots__ = (
-        "_body", "_body_size", "_connection", "_has_all", "_has_told_all", "_is_chunked",
+        "_body", "_body_size", "_connection", "_has_all", "_has_delivered_body", "_is_chunked",
         "_is_gone", "_news", "_start", "_wants_100", "has_body", "is_over", "keeps", "scope",
         "task",
     )  # fmt: skip
@@ -46,7 +46,7 @@ class Exchange:
         self._connection = connection
         self._body = bytearray()
         self._body_size = 0
-        self._has_all = self._has_told_all = False
+        self._has_all = self._has_delivered_body = False
         self._is_gone = False
         self._news: asyncio.Future[None] | None = None
         self._wants_100 = (b"expect", b"100-continue") in scope["headers"]
@@ -79,9 +79,9 @@ class Exchange:
             self._connection.write([b"HTTP/1.1 100 Continue\r\n\r\n"])
         self._wants_100 = False
         while not (self._is_gone or self.is_over):
-            if self._body or (self._has_all and not self._has_told_all):
+            if self._body or (self._has_all and not self._has_delivered_body):
                 body, self._body = bytes(self._body), bytearray()
-                self._has_told_all = self._has_all
+                self._has_delivered_body = self._has_all
                 if not self._has_all:
                     self._connection.resume_reading()
                 return {"type": "http.request", "body": body, "more_body": not self._has_all}

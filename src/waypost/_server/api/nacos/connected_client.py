@@ -76,7 +76,7 @@ class ConnectedClient(GrpcConnection):
         self._server = server
         self._node = server.node
         self._id = f"nacos-{secrets.token_hex(8)}"
-        self._set_up_by_ns = self.heard_ns + _SET_UP_NS
+        self._set_up_by_ns = self.last_contact_ns + _SET_UP_NS
         self._subscriber: Subscriber | None = None
         """None unless the connection is set up."""
         self._login: tuple[str, int, Principal | None] = ("", 0, None)
@@ -104,8 +104,8 @@ class ConnectedClient(GrpcConnection):
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self.is_closed = True
-        if (now_ns := self._node.clock()) - self.heard_ns < _SILENT_NS:
-            self.heard_ns = now_ns  # its lease counts from here
+        if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
+            self.last_contact_ns = now_ns  # its lease counts from here
         self._server.clients.discard(self)
         self._client_info.leave()
         self.hold_unread(0)
@@ -137,9 +137,9 @@ class ConnectedClient(GrpcConnection):
         if self._subscriber is None:
             if now_ns > self._set_up_by_ns:
                 self.close()
-        elif now_ns - self.heard_ns > _SILENT_NS:
+        elif now_ns - self.last_contact_ns > _SILENT_NS:
             self.send_away()
-        elif now_ns - self.heard_ns > _PING_NS:
+        elif now_ns - self.last_contact_ns > _PING_NS:
             self.ping()
         else:
             self._subscriber.repeat_pushes(now_ns)

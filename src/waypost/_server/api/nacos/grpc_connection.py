@@ -78,7 +78,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
     def __init__(self, clock: Callable[[], int], stages: Stages) -> None:
         self._stages = stages
         self._clock = clock
-        self.heard_ns = clock()
+        self.last_contact_ns = clock()
         self.is_closed = False
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._stream = 0
@@ -176,7 +176,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self.data_received(b"")
 
     def data_received(self, data: bytes) -> None:
-        self.heard_ns = self._clock()
+        self.last_contact_ns = self._clock()
         self._stages.receive(self, data)
 
     def parse(self, data: bytes) -> None:

@@ -67,10 +67,10 @@ class NativeConnection(asyncio.Protocol):
         "_unsent",
         "client_info",
         "echoed",
-        "heard_ns",
+        "is_going_away",
         "is_slow",
         "is_tls",
-        "is_told_to_go",
+        "last_contact_ns",
         "transport",
     )
 
@@ -95,8 +95,8 @@ class NativeConnection(asyncio.Protocol):
         self.client_info: ClientInfo
         self.transport: asyncio.Transport | None = None
         self.is_slow = False
-        self.is_told_to_go = False
-        self.heard_ns = self._opened_ns = node.clock()
+        self.is_going_away = False
+        self.last_contact_ns = self._opened_ns = node.clock()
         self.echoed = 0
         """The id of the last ping that it answered, of those that had one."""
 
@@ -118,7 +118,7 @@ class NativeConnection(asyncio.Protocol):
         """Take every complete frame."""
         if not self._is_open:
             return  # the connection is ending: nothing more is read
-        self.heard_ns = self._node.clock()
+        self.last_contact_ns = self._node.clock()
         try:
             frames = self._reader.feed(data)
         except ProtocolViolation as violation:
@@ -206,13 +206,13 @@ class NativeConnection(asyncio.Protocol):
             return True
         if kind == BOOTSTRAP:
             try:
-                told = peers.handle_bootstrap(transport, body)
+                response = peers.handle_bootstrap(transport, body)
             except Invalid as error:
                 self.hang_up(error)
             except (msgspec.MsgspecError, UnicodeDecodeError):
                 self.abort()
             else:
-                self.send(BOOTSTRAP_RESPONSE, frame_id, told)
+                self.send(BOOTSTRAP_RESPONSE, frame_id, response)
             return True
         return False
 
@@ -290,7 +290,7 @@ class NativeConnection(asyncio.Protocol):
                 self.abort()
                 return
         self._excuse()
-        silent_ns = self._node.clock() - self.heard_ns
+        silent_ns = self._node.clock() - self.last_contact_ns
         if silent_ns > wire.DEADLINE_MS * 1_000_000 and not self._handler.session:
             log.info("closing a connection that was silent for %.1f s", silent_ns / 1e9)
             self.abort()
@@ -303,7 +303,7 @@ class NativeConnection(asyncio.Protocol):
             return
         unsent = self.transport.get_write_buffer_size()
         if not self.is_slow or unsent < self._unsent:
-            self.heard_ns = self._node.clock()
+            self.last_contact_ns = self._node.clock()
         self._unsent = unsent
 
     def session_moved(self) -> None:
@@ -381,7 +381,7 @@ class NativeConnection(asyncio.Protocol):
 
         If the node stops, its sessions have done nothing wrong.
         """
-        self.is_told_to_go = True
+        self.is_going_away = True
         self._is_leaving = is_stopping
         self.send(wire.GOING, 0, wire.encode(to) if to else b"")
 

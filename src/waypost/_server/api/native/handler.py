@@ -335,7 +335,7 @@ class RequestHandler:
             case wire.VERIFY:
                 self._verify(frame_id, wire.decode_verify(body))
             case wire.CHOICE:
-                self._watches.told_choice(frame_id, body)
+                self._watches.on_choice(frame_id, body)
             case wire.INSPECT:
                 inspect = wire.decode_inspect(body)
                 self._later(frame_id, wire.PIECE, lambda: self._inspect(inspect))

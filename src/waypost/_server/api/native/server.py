@@ -43,7 +43,7 @@ class NativeServer:
         self._connections: set[NativeConnection] = set()
         self._all_left = asyncio.Event()
         self._to_flush: list[NativeConnection] = []
-        self._to_tell: list[NativeConnection] = []
+        self._to_notify: list[NativeConnection] = []
         """Those that are to go to other nodes, and do not know it yet."""
         self._sent: deque[list[NativeConnection]] = deque(maxlen=_SENT_KEPT)
         """Those that were last told to go where there are fewer clients."""
@@ -93,8 +93,8 @@ class NativeServer:
 
     def move_clients(self) -> None:
         """Tell every client that another node may serve it better; this one goes on."""
-        self._to_tell = self.connections
-        self._tell(LEAVING_MAX)
+        self._to_notify = self.connections
+        self._send_going(LEAVING_MAX)
 
     def spread_clients(self, places: list[str]) -> None:
         """Send some clients to other nodes, one to each of these addresses.
@@ -103,7 +103,7 @@ class NativeServer:
         while, and too many would go.
         """
         leaving = sum(each in self._connections for sent in self._sent for each in sent)
-        staying = [each for each in self._connections if not each.is_told_to_go]
+        staying = [each for each in self._connections if not each.is_going_away]
         sent = staying[: max(0, len(places) - leaving)]
         for connection, place in zip(sent, places, strict=False):
             connection.going(is_stopping=False, to=place)
@@ -118,11 +118,11 @@ class NativeServer:
                 await self._watchman
         self.shut()
         peers = self._node.peers
-        self._to_tell = self.connections
+        self._to_notify = self.connections
         if peers is not None and peers.are_reachable:
             await self._until_gone()
         else:
-            self._tell(len(self._to_tell))
+            self._send_going(len(self._to_notify))
             await self._until_left(_GOING_S)
         for connection in self.connections:
             connection.close()
@@ -137,19 +137,19 @@ class NativeServer:
         """Tell the clients to go, and return when they have, or when no more of them go."""
         loop = asyncio.get_running_loop()
         end, alone = loop.time() + _LEAVING_S_MAX, 0
-        self._tell(LEAVING_MAX)
+        self._send_going(LEAVING_MAX)
         while self._connections and alone < _STEPS_ALONE_MAX and loop.time() < end:
             before = len(self._connections)
             await self._until_left(_STEP_S)
-            alone = alone + 1 if len(self._connections) == before and not self._to_tell else 0
+            alone = alone + 1 if len(self._connections) == before and not self._to_notify else 0
             if len(self._connections) == before:
-                self._tell(LEAVING_MAX)
-        self._tell(len(self._to_tell))
+                self._send_going(LEAVING_MAX)
+        self._send_going(len(self._to_notify))
 
-    def _tell(self, count: int) -> None:
+    def _send_going(self, count: int) -> None:
         """Tell so many more of those that are to go."""
-        while count > 0 and self._to_tell:
-            connection = self._to_tell.pop()
+        while count > 0 and self._to_notify:
+            connection = self._to_notify.pop()
             if connection in self._connections:
                 connection.going(is_stopping=self._is_stopping)
                 count -= 1
@@ -167,7 +167,7 @@ class NativeServer:
 
     def left(self, connection: NativeConnection) -> None:
         self._connections.discard(connection)
-        self._tell(1)
+        self._send_going(1)
         if not self._connections:
             self._all_left.set()
 
@@ -184,6 +184,6 @@ class NativeServer:
             await asyncio.sleep(_LOOK_S)
             if loop.time() - due > _LOOK_S / 2:
                 continue  # the loop stood still: what they said may wait unread
-            self._tell(LEAVING_MAX)  # whoever was told and cannot go keeps nobody back
+            self._send_going(LEAVING_MAX)  # whoever was told and cannot go keeps nobody back
             for connection in self.connections:
                 connection.look()

@@ -142,13 +142,13 @@ class NativeWatches:
         ):
             self._node.load_rounds.listen(service, native.send_weights)
         if watch.consumer and service:
-            said = (
+            consumer = (
                 principal.identity.name
                 if principal and principal.has_token
                 else watch.consumer[:128]
             )
             request_sample = partial(self._connection.send, wire.WHICH, watch_id, b"")
-            native.consumer = Consumer(lambda: self._own_service() or said, request_sample)
+            native.consumer = Consumer(lambda: self._own_service() or consumer, request_sample)
             self._node.observers.consumers.add(service, native.consumer)
 
     def _own_service(self) -> str:
@@ -157,10 +157,10 @@ class NativeWatches:
         session = self._node.catalog.sessions.find(session_id) if session_id else None
         return session.held[0] if session is not None and session.held else ""
 
-    def told_choice(self, watch_id: int, body: bytes) -> None:
+    def on_choice(self, watch_id: int, body: bytes) -> None:
         native = self._open.get(watch_id)
         if native is not None and native.consumer is not None:
-            native.consumer.told(body)
+            native.consumer.on_sample(body)
 
     def end(self, watch_id: int) -> None:
         """Close one; one that is not open is closed already."""

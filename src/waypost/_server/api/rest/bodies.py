@@ -87,39 +87,39 @@ ID_SCHEMA: Final[Mapping[str, Any]] = {
 }
 
 
-def _told(description: str, **schema: Any) -> Meta:
+def _documented(description: str, **schema: Any) -> Meta:
     return Meta(description=description, extra_json_schema=schema or None)
 
 
 Host = Annotated[
     str,
-    _told(
+    _documented(
         "What consumers connect to: a host name or an IP address.",
         anyOf=[{"pattern": f"^[A-Za-z0-9._%-]{{1,{HOST_CHARS_MAX}}}$"}, {"format": "ipv6"}],
     ),
 ]
-Port = Annotated[int, _told("What the service listens on.", minimum=1, maximum=65_535)]
+Port = Annotated[int, _documented("What the service listens on.", minimum=1, maximum=65_535)]
 Weight = Annotated[
     Annotated[float, Meta(extra_json_schema={"minimum": 0, "maximum": WEIGHT_MAX})] | None,
-    _told("Share of the traffic relative to its siblings; 0 drains it, null is unknown."),
+    _documented("Share of the traffic relative to its siblings; 0 drains it, null is unknown."),
 ]
 Text = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_PRINTABLE}{{0,{TEXT_CHARS_MAX}}}$"})]
 Key = Annotated[str, Meta(extra_json_schema={"pattern": f"^{_PRINTABLE}{{1,{TEXT_CHARS_MAX}}}$"})]
-Tags = Annotated[tuple[str, ...], _told("What queries filter by.")]
+Tags = Annotated[tuple[str, ...], _documented("What queries filter by.")]
 Pairs = Annotated[
     dict[Key, Annotated[str, Meta(extra_json_schema={"maxLength": META_VALUE_CHARS_MAX})]],
-    _told("Whatever else consumers should know.", maxProperties=META_PAIRS_MAX),
+    _documented("Whatever else consumers should know.", maxProperties=META_PAIRS_MAX),
 ]
 Ports = Annotated[
     dict[
         Annotated[str, Meta(extra_json_schema={"minLength": 1})],
         Annotated[int, Meta(extra_json_schema={"minimum": 1, "maximum": 65_535})],
     ],
-    _told("Further ports by name."),
+    _documented("Further ports by name."),
 ]
 Ttl = Annotated[
     float,
-    _told(
+    _documented(
         f"Seconds that it outlives its last renewal, {TTL_MS_MIN / 1000:g} or more; 0 for ever.",
         anyOf=[
             {"const": 0},
@@ -129,15 +129,15 @@ Ttl = Annotated[
 ]
 Incarnation = Annotated[
     int,
-    _told(
+    _documented(
         "Which life of this id is meant; 0 for whichever it is.",
         minimum=0,
         maximum=INCARNATION_MAX,
     ),
 ]
-Why = Annotated[str, _told("The reason, for people.", maxLength=WHY_CHARS_MAX)]
+Why = Annotated[str, _documented("The reason, for people.", maxLength=WHY_CHARS_MAX)]
 Seconds = Annotated[
-    float, _told("How long to wait at most, in seconds.", minimum=0, maximum=DRAIN_S_MAX)
+    float, _documented("How long to wait at most, in seconds.", minimum=0, maximum=DRAIN_S_MAX)
 ]
 Service = Annotated[str, Meta(extra_json_schema=dict(SERVICE_SCHEMA))]
 Id = Annotated[str, Meta(extra_json_schema=dict(ID_SCHEMA))]
@@ -148,7 +148,7 @@ Id = Annotated[str, Meta(extra_json_schema=dict(ID_SCHEMA))]
 
 def _seconds(description: str, least_ms: int, most_ms: int, *, or_none: bool = False) -> Meta:
     span = {"type": "number", "minimum": least_ms / 1000, "maximum": most_ms / 1000}
-    return _told(description, **({"anyOf": [{"const": 0}, span]} if or_none else span))
+    return _documented(description, **({"anyOf": [{"const": 0}, span]} if or_none else span))
 
 
 class _Looked(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -157,7 +157,7 @@ class _Looked(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     kind: OpenKind
     target: Annotated[
         str,
-        _told(
+        _documented(
             "A URL; host:port; host:port/service for gRPC; service/instance for an alias; nothing "
             "for ttl and manual.",
             maxLength=TARGET_CHARS_MAX,
@@ -228,7 +228,7 @@ class CheckBody(_Looked, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     status: Annotated[
         Literal["", "passing", "warning", "critical"],
-        _told(
+        _documented(
             "What a new check is taken to be until something is found; a known one keeps its own."
         ),
     ] = ""
@@ -238,7 +238,7 @@ class OwnCheck(_Looked, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A check that an instance brings with its registration."""
 
     id: Annotated[
-        str, _told("Its name among the checks of the instance.", pattern=CHECK_ID_PATTERN)
+        str, _documented("Its name among the checks of the instance.", pattern=CHECK_ID_PATTERN)
     ]
 
     def own(self) -> Check:
@@ -251,7 +251,7 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     """What was found."""
 
     status: CheckStatus
-    output: Annotated[str, _told("In words, for people; cut at 4 KiB.")] = ""
+    output: Annotated[str, _documented("In words, for people; cut at 4 KiB.")] = ""
 
 
 class CheckView(msgspec.Struct, frozen=True, kw_only=True):
@@ -346,19 +346,19 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     health: Health = "passing"
     why: Why = ""
     incarnation: Incarnation = 0
-    node: Annotated[Text, _told("The machine or agent that it runs on.")] = ""
+    node: Annotated[Text, _documented("The machine or agent that it runs on.")] = ""
     checks: Annotated[
         tuple[OwnCheck, ...] | None,
-        _told(
+        _documented(
             "All checks of its own; null, or none said, leaves those that it has.",
             maxItems=CHECKS_PER_OWNER_MAX,
         ),
     ] = None
     mcp: Annotated[
         dict[str, Any] | None,
-        _told("An MCP server's server.json; see docs/apis/agents.md."),
+        _documented("An MCP server's server.json; see docs/apis/agents.md."),
     ] = None
-    a2a: Annotated[dict[str, Any] | None, _told("An agent's card.")] = None
+    a2a: Annotated[dict[str, Any] | None, _documented("An agent's card.")] = None
 
     def own_checks(self) -> tuple[Check, ...] | None:
         """Build the checks that it describes, or raise ``Invalid``."""

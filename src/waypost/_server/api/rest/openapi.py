@@ -76,7 +76,9 @@ def document(operations: Iterable[Operation]) -> bytes:
     by_struct = dict(zip(structs, references, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for operation in operations:
-        paths.setdefault(operation.path, {})[operation.method.lower()] = _told(operation, by_struct)
+        paths.setdefault(operation.path, {})[operation.method.lower()] = _operation_schema(
+            operation, by_struct
+        )
     return msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -100,8 +102,8 @@ def _structs_of(operations: Iterable[Operation]) -> list[type[msgspec.Struct]]:
     return list(structs)
 
 
-def _told(operation: Operation, by_struct: dict[Any, Any]) -> dict[str, Any]:
-    told: dict[str, Any] = {
+def _operation_schema(operation: Operation, by_struct: dict[Any, Any]) -> dict[str, Any]:
+    schema: dict[str, Any] = {
         "operationId": operation.name,
         "summary": operation.summary,
         "parameters": [*map(_in_path, _names(operation.path)), *_in_query(operation.parameters)],
@@ -117,11 +119,11 @@ def _told(operation: Operation, by_struct: dict[Any, Any]) -> dict[str, Any]:
         },
     }
     if operation.body is not None:
-        told["requestBody"] = {
+        schema["requestBody"] = {
             "required": not operation.is_body_optional,
             "content": {"application/json": {"schema": by_struct[operation.body]}},
         }
-    return told
+    return schema
 
 
 def _response(status: int, kind: Any, by_struct: dict[Any, Any]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ Source: the xDS protocol, "Incremental xDS".
 
 import msgspec
 
-from waypost._server.api.xds.resources import IN_ORDER, TOLD_WHOLE, Kind, Resource
+from waypost._server.api.xds.resources import FULL_STATE_KINDS, IN_ORDER, Kind, Resource
 from waypost._server.api.xds.stream import (
     RESPONSE_BYTES_MAX,
     WILDCARD,
@@ -38,87 +38,91 @@ class DeltaRequest(msgspec.Struct, frozen=True, gc=False):
     error: str | None = None
 
 
-_Told = Subscription[str]
+_DeltaSubscription = Subscription[str]
 """With the version of each resource that the client has."""
 
 
-class DeltaStream(XdsStream[_Told]):
+class DeltaStream(XdsStream[_DeltaSubscription]):
     def receive(self, request: DeltaRequest) -> Nack | None:
         """Take in a request; returns what it refuses."""
         if request.kind not in IN_ORDER:
             return None  # there are none of it, and there is no way to say so
-        told = self._subscriptions.get(request.kind)
-        if told is None:
-            told = self._subscriptions[request.kind] = _Told(request.kind)
-            self._subscribe(told, request)
-            if not request.subscribe and request.kind in TOLD_WHOLE:
-                told.begin_wildcard(self._source)
-            self._remember(told, request.initial)
+        subscription = self._subscriptions.get(request.kind)
+        if subscription is None:
+            subscription = self._subscriptions[request.kind] = _DeltaSubscription(request.kind)
+            self._subscribe(subscription, request)
+            if not request.subscribe and request.kind in FULL_STATE_KINDS:
+                subscription.begin_wildcard(self._source)
+            self._remember(subscription, request.initial)
             return None
-        refusal = told.settle(request.nonce, request.error)
-        self._unsubscribe(told, request.unsubscribe)
-        self._subscribe(told, request)
+        refusal = subscription.settle(request.nonce, request.error)
+        self._unsubscribe(subscription, request.unsubscribe)
+        self._subscribe(subscription, request)
         return refusal
 
-    def _subscribe(self, told: _Told, request: DeltaRequest) -> None:
+    def _subscribe(self, subscription: _DeltaSubscription, request: DeltaRequest) -> None:
         if WILDCARD in request.subscribe:
-            told.begin_wildcard(self._source)
-            told.sent = dict.fromkeys(told.sent, _UNKNOWN)
-            told.dirty.update(dict.fromkeys(told.sent))
+            subscription.begin_wildcard(self._source)
+            subscription.sent = dict.fromkeys(subscription.sent, _UNKNOWN)
+            subscription.dirty.update(dict.fromkeys(subscription.sent))
         names = [name for name in request.subscribe if name != WILDCARD]
         for name in names:
-            told.sent.pop(name, None)
-        told.add(names)
+            subscription.sent.pop(name, None)
+        subscription.add(names)
 
-    def _unsubscribe(self, told: _Told, names: tuple[str, ...]) -> None:
+    def _unsubscribe(self, subscription: _DeltaSubscription, names: tuple[str, ...]) -> None:
         if WILDCARD in names:
-            told.wildcard = False
-        told.drop(names)
+            subscription.wildcard = False
+        subscription.drop(names)
         for name in names:
             # Whether a wildcard still covers it is not for the client to guess: it is told again,
             # or that it is gone.
-            if told.covers(name) and name in told.sent:
-                told.sent[name] = _UNKNOWN
-                told.dirty[name] = None
-        for name in [name for name in told.sent if not told.covers(name)]:
-            del told.sent[name]
+            if subscription.covers(name) and name in subscription.sent:
+                subscription.sent[name] = _UNKNOWN
+                subscription.dirty[name] = None
+        for name in [name for name in subscription.sent if not subscription.covers(name)]:
+            del subscription.sent[name]
 
-    def _remember(self, told: _Told, versions: dict[str, str]) -> None:
+    def _remember(self, subscription: _DeltaSubscription, versions: dict[str, str]) -> None:
         for name, version in versions.items():
-            if told.covers(name):
-                told.sent[name] = version or _UNKNOWN
-                told.dirty[name] = None
+            if subscription.covers(name):
+                subscription.sent[name] = version or _UNKNOWN
+                subscription.dirty[name] = None
 
     def _compose(self, kind: Kind) -> Response | None:
-        told = self._subscriptions.get(kind)
-        if told is None or told.outstanding is not None or not (told.dirty or told.owes):
+        subscription = self._subscriptions.get(kind)
+        if (
+            subscription is None
+            or subscription.outstanding is not None
+            or not (subscription.dirty or subscription.owes)
+        ):
             return None
         changed: dict[str, Resource] = {}
         gone: list[str] = []
         left: dict[str, None] = {}
         size = 0
-        for name in told.dirty:
+        for name in subscription.dirty:
             if size > RESPONSE_BYTES_MAX:
                 left[name] = None
                 continue
-            resource = told.find(self._source, name)
-            before = told.sent.get(name)
+            resource = subscription.find(self._source, name)
+            before = subscription.sent.get(name)
             if resource is None:
-                if before != _GONE and (before is not None or name in told.names):
+                if before != _GONE and (before is not None or name in subscription.names):
                     gone.append(name)
             elif before != resource.version:
                 changed[name] = resource
                 size += len(resource.body)
-        told.dirty = left
-        told.sent.update((name, resource.version) for name, resource in changed.items())
+        subscription.dirty = left
+        subscription.sent.update((name, resource.version) for name, resource in changed.items())
         for name in gone:
-            if name in told.names:
-                told.sent[name] = _GONE
+            if name in subscription.names:
+                subscription.sent[name] = _GONE
             else:
-                del told.sent[name]
-        if not (changed or gone or told.owes):
+                del subscription.sent[name]
+        if not (changed or gone or subscription.owes):
             return None
-        told.owes = False
+        subscription.owes = False
         self._nonce += 1
-        told.outstanding = Response(kind, str(self._nonce), list(changed.values()), gone)
-        return told.outstanding
+        subscription.outstanding = Response(kind, str(self._nonce), list(changed.values()), gone)
+        return subscription.outstanding

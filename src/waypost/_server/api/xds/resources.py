@@ -39,7 +39,7 @@ EDS: Final[Kind] = _PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 IN_ORDER: Final = (CDS, EDS, LDS, RDS)
 """As they are told."""
-TOLD_WHOLE: Final = frozenset((LDS, CDS))
+FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
 """In the state of the world, a resource that a response leaves out is deleted; of the other two
 types, a response holds what changed, and nothing can be deleted."""
 CONNECT_TIMEOUT_S: Final = 5
@@ -52,7 +52,7 @@ _BY_ADS: Final[dict[str, Any]] = {"ads": {}, "resource_api_version": "V3"}
 log = logging.getLogger("waypost.api.xds")
 _NAMES_PER_SERVICE_MAX: Final = 64
 """A client may add any port to the name of a service; so many of these names are cached."""
-_TOLD_MAX: Final = 1_000
+_WARNED_MAX: Final = 1_000
 
 
 def short(kind: Kind) -> str:
@@ -183,7 +183,7 @@ class ResourceCache:
     def __init__(self, catalog: Callable[[], CatalogReader]) -> None:
         self._catalog = catalog
         self._kept: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
-        self._told: set[ServiceName] = set()
+        self._warned: set[ServiceName] = set()
 
     def find(self, kind: Kind, name: str) -> Resource | None:
         """Find a resource by the name that a client has for it; None if it can be no service.
@@ -206,7 +206,7 @@ class ResourceCache:
             if len(kept) < _NAMES_PER_SERVICE_MAX:
                 kept[kind, name] = found
             if kind == EDS:
-                self._tell_unreachable(service, [r.instance.host for r in records.values()])
+                self._warn_unreachable(service, [r.instance.host for r in records.values()])
         return found
 
     def lists(self, name: str) -> bool:
@@ -232,11 +232,11 @@ class ResourceCache:
         """The same resources, without the services that a catalog hides."""
         return VisibleResources(self, catalog)
 
-    def _tell_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
+    def _warn_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
         """Say once that xDS leaves out instances, and what to do about it."""
         named = [host for host in hosts if not numeric(host)]
-        if named and service not in self._told and len(self._told) < _TOLD_MAX:
-            self._told.add(service)
+        if named and service not in self._warned and len(self._warned) < _WARNED_MAX:
+            self._warned.add(service)
             log.warning(
                 "%s: %d of %d instances have a host name, such as %r, and xDS carries only "
                 "addresses: they are left out there; register them by IP address",

@@ -16,7 +16,7 @@ Source: the xDS protocol, "State of the World".
 
 import msgspec
 
-from waypost._server.api.xds.resources import IN_ORDER, TOLD_WHOLE, Kind, Resource
+from waypost._server.api.xds.resources import FULL_STATE_KINDS, IN_ORDER, Kind, Resource
 from waypost._server.api.xds.stream import (
     RESPONSE_BYTES_MAX,
     WILDCARD,
@@ -36,7 +36,7 @@ class SotwRequest(msgspec.Struct, frozen=True, gc=False):
     error: str | None = None
 
 
-class _Told(Subscription[Resource]):
+class _SotwSubscription(Subscription[Resource]):
     """A subscription, with the resources that the client has."""
 
     __slots__ = ("has_named", "has_responded")
@@ -48,77 +48,83 @@ class _Told(Subscription[Resource]):
         self.has_responded = False
 
 
-class SotwStream(XdsStream[_Told]):
+class SotwStream(XdsStream[_SotwSubscription]):
     def receive(self, request: SotwRequest) -> Nack | None:
         """Take in a request; returns what it refuses."""
         if request.kind not in IN_ORDER:
             return None  # there are none of it, and there is no way to say so
-        told = self._subscriptions.get(request.kind)
-        if told is None:
-            told = self._subscriptions[request.kind] = _Told(request.kind)
-            self._set_names(told, request.names)
+        subscription = self._subscriptions.get(request.kind)
+        if subscription is None:
+            subscription = self._subscriptions[request.kind] = _SotwSubscription(request.kind)
+            self._set_names(subscription, request.names)
             return None
-        refusal = told.settle(request.nonce, request.error)
-        told.has_responded = told.has_responded or bool(request.nonce)
-        wanted_before = (told.wildcard, set(told.names))
-        self._set_names(told, request.names)
-        wants_no_more = wanted_before == (told.wildcard, set(told.names))
-        if not request.nonce and (told.has_responded or wants_no_more):
-            self._begin_again(told)
+        refusal = subscription.settle(request.nonce, request.error)
+        subscription.has_responded = subscription.has_responded or bool(request.nonce)
+        wanted_before = (subscription.wildcard, set(subscription.names))
+        self._set_names(subscription, request.names)
+        wants_no_more = wanted_before == (subscription.wildcard, set(subscription.names))
+        if not request.nonce and (subscription.has_responded or wants_no_more):
+            self._begin_again(subscription)
         return refusal
 
-    def _begin_again(self, told: _Told) -> None:
+    def _begin_again(self, subscription: _SotwSubscription) -> None:
         """Tell everything anew."""
-        told.outstanding = None
-        told.sent.clear()
-        told.touch_all(self._source)
-        told.owes = True
+        subscription.outstanding = None
+        subscription.sent.clear()
+        subscription.touch_all(self._source)
+        subscription.owes = True
 
-    def _set_names(self, told: _Told, names: tuple[str, ...]) -> None:
-        told.has_named = told.has_named or bool(names)
-        is_wild = WILDCARD in names or (told.kind in TOLD_WHOLE and not told.has_named)
-        if is_wild and not told.wildcard:
-            told.begin_wildcard(self._source)
-        told.wildcard = is_wild
+    def _set_names(self, subscription: _SotwSubscription, names: tuple[str, ...]) -> None:
+        subscription.has_named = subscription.has_named or bool(names)
+        is_wild = WILDCARD in names or (
+            subscription.kind in FULL_STATE_KINDS and not subscription.has_named
+        )
+        if is_wild and not subscription.wildcard:
+            subscription.begin_wildcard(self._source)
+        subscription.wildcard = is_wild
         wanted = dict.fromkeys(name for name in names if name != WILDCARD)
-        dropped = [name for name in told.names if name not in wanted]
-        told.drop(dropped)
-        if told.wildcard:  # which may list them too, or not
-            told.dirty.update(dict.fromkeys(dropped))
-        told.add([name for name in wanted if name not in told.names])
-        for name in [name for name in told.sent if not told.covers(name)]:
-            del told.sent[name]  # the client forgets it by itself
+        dropped = [name for name in subscription.names if name not in wanted]
+        subscription.drop(dropped)
+        if subscription.wildcard:  # which may list them too, or not
+            subscription.dirty.update(dict.fromkeys(dropped))
+        subscription.add([name for name in wanted if name not in subscription.names])
+        for name in [name for name in subscription.sent if not subscription.covers(name)]:
+            del subscription.sent[name]  # the client forgets it by itself
 
     def _compose(self, kind: Kind) -> Response | None:
-        told = self._subscriptions.get(kind)
-        if told is None or told.outstanding is not None or not (told.dirty or told.owes):
+        subscription = self._subscriptions.get(kind)
+        if (
+            subscription is None
+            or subscription.outstanding is not None
+            or not (subscription.dirty or subscription.owes)
+        ):
             return None
         changed: dict[str, Resource] = {}
         gone: list[str] = []
         left: dict[str, None] = {}
         size = 0
-        for name in told.dirty:
-            if size > RESPONSE_BYTES_MAX and kind not in TOLD_WHOLE:
+        for name in subscription.dirty:
+            if size > RESPONSE_BYTES_MAX and kind not in FULL_STATE_KINDS:
                 left[name] = None
                 continue
-            resource = told.find(self._source, name)
-            before = told.sent.get(name)
+            resource = subscription.find(self._source, name)
+            before = subscription.sent.get(name)
             if resource is None:
-                if before is not None and kind in TOLD_WHOLE:
+                if before is not None and kind in FULL_STATE_KINDS:
                     gone.append(name)
             elif before is None or before.version != resource.version:
                 changed[name] = resource
                 size += len(resource.body)
-        told.sent.update(changed)
+        subscription.sent.update(changed)
         for name in gone:
-            del told.sent[name]
-        told.dirty = left
-        if not (changed or gone or told.owes):
+            del subscription.sent[name]
+        subscription.dirty = left
+        if not (changed or gone or subscription.owes):
             return None
-        told.owes = False
-        is_whole = kind in TOLD_WHOLE
+        subscription.owes = False
+        is_whole = kind in FULL_STATE_KINDS
         self._nonce += 1
-        told.outstanding = Response(
-            kind, str(self._nonce), list((told.sent if is_whole else changed).values())
+        subscription.outstanding = Response(
+            kind, str(self._nonce), list((subscription.sent if is_whole else changed).values())
         )
-        return told.outstanding
+        return subscription.outstanding

@@ -149,23 +149,23 @@ class Subscription(Generic[_Sent]):
         return Nack(self.kind, [r.name for r in sent.resources] + sent.removed, error)
 
 
-_Told = TypeVar("_Told", bound=Subscription[Any])
+_SubscriptionT = TypeVar("_SubscriptionT", bound=Subscription[Any])
 
 
-class XdsStream(ABC, Generic[_Told]):
+class XdsStream(ABC, Generic[_SubscriptionT]):
     def __init__(self, source: Source) -> None:
         self._source = source
-        self._subscriptions: dict[Kind, _Told] = {}
+        self._subscriptions: dict[Kind, _SubscriptionT] = {}
         self._nonce = 0
 
     def touch(self, services: Collection[ServiceName]) -> bool:
         """These services changed; returns whether any of it concerns this stream."""
-        touched = [told.touch(services) for told in self._subscriptions.values()]
+        touched = [subscription.touch(services) for subscription in self._subscriptions.values()]
         return any(touched)
 
     def touch_all(self) -> None:
-        for told in self._subscriptions.values():
-            told.touch_all(self._source)
+        for subscription in self._subscriptions.values():
+            subscription.touch_all(self._source)
 
     def take(self) -> Response | None:
         """What to send now; None until something comes in."""

@@ -59,7 +59,7 @@ class XdsStreams:
         self._open: dict[OpenStream, None] = {}
         self._stop: Callable[[], None] | None = None
         self._changed: dict[ServiceName, None] = {}
-        self._untold: dict[OpenStream, None] = {}
+        self._to_wake: dict[OpenStream, None] = {}
         self._is_in_round = False
         self._loop = asyncio.get_running_loop()
         self._refusals: set[tuple[Kind, str]] = set()
@@ -139,7 +139,7 @@ class XdsStreams:
         self.cache.forget_all()
         for listener in self._open:
             listener.stream.touch_all()
-        self._untold = dict.fromkeys(self._open)
+        self._to_wake = dict.fromkeys(self._open)
         self._begin_round()
 
     def send_burst(self, burst: Burst) -> None:
@@ -163,21 +163,21 @@ class XdsStreams:
 
     def _round(self) -> None:
         services, self._changed = self._changed, {}
-        untold, self._untold = self._untold, {}
-        untold.update((each, None) for each in self._open if each.stream.touch(services))
-        self._tell(deque(untold), self._loop.time())
+        to_wake, self._to_wake = self._to_wake, {}
+        to_wake.update((each, None) for each in self._open if each.stream.touch(services))
+        self._wake(deque(to_wake), self._loop.time())
 
-    def _tell(self, listeners: deque[OpenStream], began_s: float) -> None:
+    def _wake(self, listeners: deque[OpenStream], began_s: float) -> None:
         """Wake the next few; when all are awake, rest for as long as that took."""
         for _ in range(min(WOKEN_AT_ONCE, len(listeners))):
             listeners.popleft().wake()
         if listeners:
-            self._loop.call_soon(self._tell, listeners, began_s)
+            self._loop.call_soon(self._wake, listeners, began_s)
         else:
             took_s = self._loop.time() - began_s
             self._loop.call_later(max(ROUND_S, took_s), self._end_round)
 
     def _end_round(self) -> None:
         self._is_in_round = False
-        if self._changed or self._untold:
+        if self._changed or self._to_wake:
             self._begin_round()

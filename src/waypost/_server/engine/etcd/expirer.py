@@ -41,7 +41,7 @@ class Expirer:
         self._node_leases = node_leases
         self._engine = engine
         self._core = core
-        owners = NodeSessions(self._owner_names, node.sessions_of, self._heard_ns)
+        owners = NodeSessions(self._owner_names, node.sessions_of, self._last_contact_ns)
         self._due: list[Command] = []
         self._lost_nodes = LostNodes(node.name, owners, self._due.append)
 
@@ -78,7 +78,7 @@ class Expirer:
     def _owner_names(self) -> set[str]:
         return {session.node for session in self._node.catalog.sessions}
 
-    def _heard_ns(self, name: str) -> int:
+    def _last_contact_ns(self, name: str) -> int:
         if name in self._node_leases.alive:
             return self._clock()
         return self._node_leases.lost_ns.get(name, 0)

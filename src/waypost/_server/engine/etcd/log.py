@@ -326,12 +326,14 @@ class EtcdLog:
             await part()
         except Exception as error:  # noqa: BLE001 - whatever it is, this node is of no use any more
             if self._failure is None:
-                told = error if isinstance(error, WaypostError) else CorruptData(f"etcd: {error!r}")
+                failure = (
+                    error if isinstance(error, WaypostError) else CorruptData(f"etcd: {error!r}")
+                )
                 log.critical("this node can follow the log in etcd no more: %r", error)
-                self._failure = told
+                self._failure = failure
                 self._tokens.clear()
                 self._barriers, self._passing = [], []
-                self._follower.ended(told)
+                self._follower.ended(failure)
 
     def _forget_tokens(self, error: WaypostError) -> None:
         tokens, self._tokens = self._tokens, {}

@@ -128,8 +128,8 @@ class NodeLeases:
         start = response.header.revision + 1
         # One range for both; what else lies in it is written before there are nodes.
         request = rpc.watch_request(keys.alive, keys.expirer + b"\0", start)
-        async for told in self._client.watch(request):
-            for event in told.events:
+        async for update in self._client.watch(request):
+            for event in update.events:
                 if event.kv.key.startswith(keys.alive):
                     if event.is_delete:
                         self._went(self._name(event.kv.key))

@@ -111,8 +111,8 @@ async def _try_watch(client: EtcdClient, scratch: bytes) -> None:
     key = scratch + b"watched"
     response = await client.txn([], [rpc.put(key, b"1")])
     request = rpc.watch_request(key, b"", response.header.revision)
-    async for told in client.watch(request):
-        if told.events:
+    async for update in client.watch(request):
+        if update.events:
             return
 
 

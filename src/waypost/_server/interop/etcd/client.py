@@ -178,7 +178,7 @@ class EtcdClient:
                         raise Unavailable(f"etcd ended the watch: {response.cancel_reason}; again")
                     yield response
             self._is_token_refused(call, token)
-            raise self._told(call, number)
+            raise self._translate_error(call, number)
         finally:
             call.cancel()
 
@@ -206,7 +206,7 @@ class EtcdClient:
                 return response
             if is_last or not self._is_token_refused(call, token):
                 break
-        raise self._told(call, number)
+        raise self._translate_error(call, number)
 
     async def _authenticated(self) -> str:
         settings = self._settings
@@ -215,14 +215,14 @@ class EtcdClient:
             request = rpc.authenticate_request(settings.user, settings.password)
             call, response = await self._attempt(number, rpc.AUTHENTICATE, request, "")
             if call.code().name != "OK":
-                raise self._told(call, number)
+                raise self._translate_error(call, number)
             self._token = rpc.parse_token(response)
         return self._token
 
     def _is_token_refused(self, call: "grpc.Call", token: str) -> bool:
         """Whether etcd has forgotten the token; then the next call asks for another."""
-        said = call.details() or ""
-        is_refused = "invalid auth token" in said or "auth store is old" in said
+        message = call.details() or ""
+        is_refused = "invalid auth token" in message or "auth store is old" in message
         if is_refused and self._token == token:
             self._token = ""
         return is_refused and bool(token)
@@ -237,11 +237,11 @@ class EtcdClient:
         loop = asyncio.get_running_loop()
         ended = asyncio.Event()
 
-        def tell(_: object) -> None:
+        def notify(_: object) -> None:
             with contextlib.suppress(RuntimeError):  # the event loop is gone, and so is who waits
                 loop.call_soon_threadsafe(ended.set)
 
-        call.add_done_callback(tell)
+        call.add_done_callback(notify)
         try:
             await ended.wait()
         except asyncio.CancelledError:
@@ -285,27 +285,29 @@ class EtcdClient:
                 f"in cluster {self.cluster_id:x}: it was swapped or restored; check the endpoints"
             )
 
-    def _told(self, call: "grpc.Call", number: int) -> WaypostError:
+    def _translate_error(self, call: "grpc.Call", number: int) -> WaypostError:
         """The error in words of ours; moves on to the next endpoint if this one may be to blame."""
         code = call.code().name
-        said = call.details() or code
+        message = call.details() or code
         where = self._shown(number)
         if code == "OUT_OF_RANGE":
             raise Compacted
         if code == "RESOURCE_EXHAUSTED":
-            if "space" in said:
+            if "space" in message:
                 return ReadOnly(
-                    f"{where} is full ({said}): compact and defragment it, then disarm its alarm"
+                    f"{where} is full ({message}): compact and defragment it, then disarm its alarm"
                 )
-            return Overloaded(f"{where} is overloaded ({said}): retry in a moment")
-        if code == "INVALID_ARGUMENT" and "too large" in said:
-            return Invalid(f"{where} refused the batch ({said}): send less at once", field="batch")
+            return Overloaded(f"{where} is overloaded ({message}): retry in a moment")
+        if code == "INVALID_ARGUMENT" and "too large" in message:
+            return Invalid(
+                f"{where} refused the batch ({message}): send less at once", field="batch"
+            )
         if code in _CREDENTIALS:
-            return Invalid(f"{where} refused the credentials ({said}): {_REMEDY}", field="etcd")
+            return Invalid(f"{where} refused the credentials ({message}): {_REMEDY}", field="etcd")
         if code == "UNIMPLEMENTED":
-            return Invalid(f"{where} is no etcd 3.4 or later ({said})", field="etcd")
+            return Invalid(f"{where} is no etcd 3.4 or later ({message})", field="etcd")
         self._give_up(number)
-        return TimedOut(f"{where} did not answer ({said}): it is tried again")
+        return TimedOut(f"{where} did not answer ({message}): it is tried again")
 
 
 _CREDENTIALS: Final = (

@@ -44,7 +44,7 @@ _ABOUT_MAX: Final = 32
 _ABOUT_CHARS_MAX: Final = 200
 _encode_lines = msgspec.json.Encoder().encode_lines
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
-_TOLD: Final = (
+_LOGGED_FIELDS: Final = (
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
 )
@@ -94,7 +94,12 @@ class AuditTrail:
             time = time_text(applied.entry.wall_ms)
             lines = [
                 _Line(
-                    time, revision, by.name, by.protocol, by.address, [*map(_told, commands, came)]
+                    time,
+                    revision,
+                    by.name,
+                    by.protocol,
+                    by.address,
+                    [*map(_describe, commands, came)],
                 )
                 for by, commands, came in applied.attributed
             ]
@@ -208,7 +213,7 @@ def time_text(unix_ms: int) -> str:
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _told(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
+def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
     """What a command was about, and why it was refused if it was."""
     if type(command) is Register and type(outcome) is int and not command.instance.node:
         instance = command.instance  # most lines are these, and this is ten times as fast
@@ -220,12 +225,12 @@ def _told(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
             "port": instance.port,
             "health": command.health,
         }
-    told: dict[str, Any] = {"what": _WORDS.sub("-", type(command).__name__).lower()}
+    fields: dict[str, Any] = {"what": _WORDS.sub("-", type(command).__name__).lower()}
     if isinstance(command, Transact):
-        told["operations"] = [_told(each, 0) for each in command.operations]
+        fields["operations"] = [_describe(each, 0) for each in command.operations]
     if isinstance(outcome, Refused):
-        told["refused"] = outcome.code
-    return told | _fields(command)
+        fields["refused"] = outcome.code
+    return fields | _fields(command)
 
 
 def _granted(grants: Grants) -> dict[str, Any]:
@@ -238,6 +243,6 @@ def _fields(value: msgspec.Struct) -> dict[str, Any]:
         inner = getattr(value, name)
         if name in _WITH_FURTHER and inner is not None:
             found |= _fields(inner)
-        elif name in _TOLD and (inner or name == "is_enforced"):
+        elif name in _LOGGED_FIELDS and (inner or name == "is_enforced"):
             found[name] = _granted(inner) if isinstance(inner, Grants) else inner
     return found

@@ -49,7 +49,7 @@ class Consumer:
         self.is_requested = False
         self.sample: tuple[float, Choice] | None = None
 
-    def told(self, body: bytes) -> None:
+    def on_sample(self, body: bytes) -> None:
         if len(body) > SAMPLE_BYTES_MAX:
             raise Invalid(
                 f"choice: {len(body)} bytes, at most {SAMPLE_BYTES_MAX}: name fewer candidates",

@@ -129,7 +129,10 @@ class Diagnostics:
             node.engine.status.members, ("member", True)
         )
         for each in node.peers.members() if node.peers else ():
-            known[each.name] = each.role if 0 <= each.heard_ms < _SILENT_MS else "away", each.votes
+            known[each.name] = (
+                each.role if 0 <= each.last_contact_ms < _SILENT_MS else "away",
+                each.votes,
+            )
         members: list[MemberHealth] = []
         for name, (role, votes) in known.items():
             if (report := by_name.get(name)) is None:

@@ -357,8 +357,8 @@ class NodeRegistry:
     def status(self, principal: Principal | None = None) -> NodeStatus:
         """How this node is.  Only who may operate everything is told about other clients."""
         principal = principal or PRINCIPAL.get()
-        is_told = principal is None or not principal.is_limited or principal.may_operate("")
-        return status_of(self._node, self._sites, names_clients=is_told)
+        may_see_details = principal is None or not principal.is_limited or principal.may_operate("")
+        return status_of(self._node, self._sites, names_clients=may_see_details)
 
     def is_ready(self) -> tuple[bool, str]:
         """Whether this node takes writes, and the reason if it does not."""

@@ -184,9 +184,9 @@ class Watches:
             changed.setdefault(change.record.instance.service, []).append(change)
         for service, changes in (changed | {ALL: watched}).items():
             if changes and service in by_service:
-                self._tell(by_service[service], Burst(entry.revision, changes))
+                self._notify(by_service[service], Burst(entry.revision, changes))
 
-    def _tell(self, watchers: dict[Watcher, None], burst: Burst) -> None:
+    def _notify(self, watchers: dict[Watcher, None], burst: Burst) -> None:
         anonymous = burst.anonymous()
         for watcher in watchers:
             reader = watcher.reader

@@ -42,7 +42,7 @@ class SessionConnection(Protocol):
     """A client's connection, which keeps its session alive."""
 
     @property
-    def heard_ns(self) -> int:
+    def last_contact_ns(self) -> int:
         """When the client last sent anything."""
         ...
 
@@ -71,9 +71,9 @@ class OwnedSession:
         "connection",
         "deadline_ns",
         "grace_ns",
-        "heard_ns",
         "id",
         "is_expiring",
+        "last_contact_ns",
         "ttl_ns",
     )
 
@@ -84,7 +84,7 @@ class OwnedSession:
         self.attachment = attachment
         self.ttl_ns = ttl_ns
         self.grace_ns = grace_ns
-        self.heard_ns = now_ns
+        self.last_contact_ns = now_ns
         self.connection: SessionConnection | None = None
         self.deadline_ns = now_ns + ttl_ns
         self.is_expiring = False
@@ -136,12 +136,12 @@ class OwnedSessions:
         self._held[session] = held
         self._unchecked.append(session)  # later entries may have changed it before this call
         first_ns = min(held.ttl_ns // PINGS_PER_LEASE, _trusted_ns(held))
-        self._push(held, held.heard_ns + first_ns)
+        self._push(held, held.last_contact_ns + first_ns)
         return held
 
     def renewed(self, held: OwnedSession, now_ns: int) -> None:
         """The client of this session renewed it, other than through a connection."""
-        held.heard_ns = now_ns
+        held.last_contact_ns = now_ns
 
     def ended(self, session: str) -> None:
         """The session has ended, or belongs to another node now."""
@@ -229,13 +229,13 @@ class OwnedSessions:
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend every lease, because this node was stalled and could hear no client."""
         for held in self._held.values():
-            held.heard_ns = min(now_ns, _heard(held) + for_ns)
+            held.last_contact_ns = min(now_ns, _last_contact(held) + for_ns)
             held.deadline_ns += for_ns
 
     def renew_all(self, find: Find, now_ns: int) -> None:
         """Give every session a full lease, because no client could renew until now."""
         for held in self._held.values():
-            held.heard_ns = now_ns
+            held.last_contact_ns = now_ns
             session = find(held.id)
             if session is not None:
                 held.ttl_ns = session.ttl_ms * 1_000_000
@@ -256,8 +256,8 @@ class OwnedSessions:
             self._check_lease(held, now_ns)
 
     def _check_lease(self, held: OwnedSession, now_ns: int) -> None:
-        held.heard_ns = _heard(held)
-        silent_ns = now_ns - held.heard_ns
+        held.last_contact_ns = _last_contact(held)
+        silent_ns = now_ns - held.last_contact_ns
         if silent_ns >= held.ttl_ns:
             self._expire(held, f"lease expired: nothing heard for {silent_ns / 1e9:.1f} s")
             return
@@ -268,7 +268,7 @@ class OwnedSessions:
         if silent_ns >= until_ns:
             self._propose(Suspect(held.id, held.attachment))
             until_ns = held.ttl_ns
-        self._push(held, held.heard_ns + min((silent_ns // step + 1) * step, until_ns))
+        self._push(held, held.last_contact_ns + min((silent_ns // step + 1) * step, until_ns))
 
     def _expire(self, held: OwnedSession, why: str) -> None:
         held.is_expiring = True
@@ -297,6 +297,10 @@ def _trusted_ns(held: OwnedSession) -> int:
     return held.grace_ns if is_suspected_first else held.ttl_ns
 
 
-def _heard(held: OwnedSession) -> int:
+def _last_contact(held: OwnedSession) -> int:
     connection = held.connection
-    return held.heard_ns if connection is None else max(held.heard_ns, connection.heard_ns)
+    return (
+        held.last_contact_ns
+        if connection is None
+        else max(held.last_contact_ns, connection.last_contact_ns)
+    )

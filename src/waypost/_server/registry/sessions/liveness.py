@@ -62,7 +62,7 @@ class SessionOwner(Protocol):
         """The time of this node's clock."""
         ...
 
-    def heard_ns(self, name: str) -> int:
+    def last_contact_ns(self, name: str) -> int:
         """When this node last heard another one; 0 if it never did."""
         ...
 
@@ -77,7 +77,7 @@ class Liveness:
         self._node = node
         self.expired = 0
         """How many sessions this node has ended."""
-        owners = NodeSessions(self._owner_names, self._sessions_of, node.heard_ns)
+        owners = NodeSessions(self._owner_names, self._sessions_of, node.last_contact_ns)
         self._lost_nodes = LostNodes(node.name, owners, self._propose)
         self._was_cut_off = False
         self._moved_ns = node.now_ns() + STARTING_NS

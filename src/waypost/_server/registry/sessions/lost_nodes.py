@@ -33,11 +33,11 @@ class NodeSessions:
         self,
         names: Callable[[], Iterable[str]],
         sessions_of: Callable[[str], Iterable[Session]],
-        heard_ns: Callable[[str], int],
+        last_contact_ns: Callable[[str], int],
     ) -> None:
         self.names = names
         self.sessions_of = sessions_of
-        self.heard_ns = heard_ns
+        self.last_contact_ns = last_contact_ns
 
 
 class _Lost:
@@ -80,17 +80,17 @@ class LostNodes:
         for name in list(self._owners.names()):
             if name == self._me:
                 continue
-            heard_ns = max(self._owners.heard_ns(name), self._since_ns)
-            if now_ns - heard_ns < SILENT_NS:
+            last_contact_ns = max(self._owners.last_contact_ns(name), self._since_ns)
+            if now_ns - last_contact_ns < SILENT_NS:
                 self._lost.pop(name, None)
             else:
-                self._expire(name, heard_ns, now_ns)
+                self._expire(name, last_contact_ns, now_ns)
 
-    def _expire(self, name: str, heard_ns: int, now_ns: int) -> None:
+    def _expire(self, name: str, last_contact_ns: int, now_ns: int) -> None:
         lost = self._lost.get(name)
         if lost is None or now_ns - lost.listed_ns >= LIST_AGAIN_NS:
             lost = self._lost[name] = _Lost(self._owners.sessions_of(name), now_ns)
-        silent_ms = (now_ns - heard_ns) // 1_000_000
+        silent_ms = (now_ns - last_contact_ns) // 1_000_000
         for _ in range(min(len(lost.due), EXPIRED_AT_ONCE_MAX)):
             if lost.due[0][0] > silent_ms:
                 return

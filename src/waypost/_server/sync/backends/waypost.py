@@ -102,7 +102,7 @@ class WaypostSide(Side):
             self._apply(changes)
         else:
             return
-        self._connection.say(wire.SEEN, watch_id, wire.encode(revision))
+        self._connection.send_frame(wire.SEEN, watch_id, wire.encode(revision))
 
     def _apply(self, changes: wire.Changes) -> None:
         touched: dict[ServiceName, list[InstanceId]] = {}

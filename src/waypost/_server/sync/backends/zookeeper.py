@@ -93,12 +93,12 @@ class ZookeeperSide(SingleWrites):
         """Read each node again whose watch has fired.  A lost connection ends all watches."""
         loop, fired = asyncio.get_running_loop(), asyncio.Queue[str | None]()
 
-        def tell(event: object) -> None:
+        def notify(event: object) -> None:
             with suppress(RuntimeError):  # the event loop has ended
                 loop.call_soon_threadsafe(fired.put_nowait, getattr(event, "path", None))
 
-        self._on_event = tell
-        self._client.add_listener(tell)
+        self._on_event = notify
+        self._client.add_listener(notify)
         self._children: dict[str, set[str]] = {}
         self._entries: dict[str, SideEntry] = {}
         await self._read(self._root)
@@ -186,12 +186,12 @@ async def _call(method: Callable[..., Any], path: str, *more: object, **options:
     """Await one of kazoo's asynchronous methods, which answer on a thread of theirs."""
     loop, is_done = asyncio.get_running_loop(), asyncio.Event()
 
-    def tell(_: object) -> None:
+    def notify(_: object) -> None:
         with suppress(RuntimeError):  # the event loop has ended
             loop.call_soon_threadsafe(is_done.set)
 
     result = method(path, *more, **options)
-    result.rawlink(tell)
+    result.rawlink(notify)
     async with asyncio.timeout(TIMEOUT_S):
         await is_done.wait()
     try:
