@@ -101,15 +101,15 @@ def core_of_one(count: int) -> None:
     payload = os.urandom(1000)
 
     def run() -> None:
-        for token in range(count):
-            core.propose(token, payload, token)
+        for request_id in range(count):
+            core.propose(request_id, payload, request_id)
             ready = core.ready()
             assert ready is not None
             assert ready.write is not None
-            core.persisted(token, ready.write.seq)
+            core.persisted(request_id, ready.write.seq)
             ready = core.ready()
             assert ready is not None
-            core.applied(token, ready.commit)
+            core.applied(request_id, ready.commit)
 
     print(f"\ncore of one, 1,000 B, propose to done: {timed(run) / count * 1e6:.1f} us of CPU")
 

@@ -49,12 +49,12 @@ class Writer:
         self._room = asyncio.Event()
         self.refused = 0
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         self._under_way -= 1
         self.refused += sum(not isinstance(outcome, int) for outcome in outcomes)
         self._room.set()
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         raise error
 
     async def write(self, commands: list[Command], *, at_once: int) -> None:

@@ -139,11 +139,11 @@ class Attackers:
         principal.require(commands)
         principal.offer(commands, self, seq if name == _OWNER else 0, Origin("known", seq))
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        if ticket and not isinstance(outcomes[-1], Refused):
-            self._acknowledged.add(ticket)
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+        if request_id and not isinstance(outcomes[-1], Refused):
+            self._acknowledged.add(request_id)
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         """Ignore the failure, because no client waits for these writes."""
 
     def check(self) -> None:

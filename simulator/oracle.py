@@ -23,7 +23,7 @@ import msgspec
 
 from simulator.effects import Effects
 from simulator.image import UNKNOWN_CHAIN, Image
-from simulator.token_check import ProcessHistory, TokenCheck
+from simulator.request_check import ProcessHistory, RequestCheck
 from simulator.violation import Violation
 from waypost._consensus.core.contract import (
     KIND_BATCH,
@@ -64,7 +64,7 @@ class Oracle:
         self.epoch = first_epoch
         """The newest epoch whose preceding Seal is committed."""
         self.leaders: dict[Ballot, Nid] = {}
-        self.tokens = TokenCheck(self.shadow)
+        self.requests = RequestCheck(self.shadow)
         self.effects = Effects()
         self._times: list[Ns] = []  # when each entry of the shadow log was first committed
         self._chains: dict[tuple[Index, Ballot], int] = {}
@@ -299,7 +299,7 @@ class Oracle:
                 f"belongs to epoch {epoch.number}",
             )
         self._check_quorum(nid, entry, epoch)
-        self.tokens.spend(bytes(entry.payload), index)
+        self.requests.spend(bytes(entry.payload), index)
         self.shadow.append(entry)
         self._times.append(now)
         is_known = ballot.epoch == epoch.number and ballot >= entry.ballot

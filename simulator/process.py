@@ -18,9 +18,9 @@ from simulator.marks import Marks
 from simulator.network_messages import Reply, Request
 from simulator.oracle import Oracle
 from simulator.plan import MS
+from simulator.request_check import ProcessHistory
 from simulator.request_handling import Requests
-from simulator.token_check import ProcessHistory
-from waypost._consensus.core.contract import Boot, Done, Index, Nid, Ns, Snap, Token, Write
+from waypost._consensus.core.contract import Boot, Done, Index, Nid, Ns, RequestId, Snap, Write
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.driver import Driver
@@ -37,7 +37,7 @@ from waypost._server.registry.writes.replica import Replica
 
 DIGEST_EVERY = 16
 CUT_OFF: Ns = 1000 * MS
-CHANGES: Token = -(1 << 60)
+CHANGES: RequestId = -(1 << 60)
 """Request ids from this value downward are epoch changes, not reads."""
 _encoder = msgspec.msgpack.Encoder()
 
@@ -156,7 +156,9 @@ class Process:
         """True while a snapshot from another node is being written to disk."""
         self._last_change = CHANGES
         self.rounds = LinearizableReads(self.barrier, self._timers)
-        self._pending_reads: dict[Token, Index] = {}  # reads, with the commit index at their start
+        self._pending_reads: dict[
+            RequestId, Index
+        ] = {}  # reads, with the commit index at their start
         self.requests = Requests(self, oracle, marks, environment.reply)
         self.member = WatchedMember(
             nid,
@@ -235,9 +237,9 @@ class Process:
         """Propose an epoch change for the operator. Errors of ``Member.change`` propagate."""
         self.now = now
         self._last_change -= 1
-        token = self._last_change
-        self.member.change(now, engine, members, first_leader, {}, token)
-        self._oracle.tokens.on_request(self.life, token)
+        request_id = self._last_change
+        self.member.change(now, engine, members, first_leader, {}, request_id)
+        self._oracle.requests.on_request(self.life, request_id)
 
     def snapshot_kept(self, now: Ns, compact_to: Snap) -> None:
         """Compact the log up to ``compact_to`` after a snapshot has become durable."""
@@ -257,17 +259,17 @@ class Process:
             oracle.is_snapshot(self.nid, step.restore)
             life.handed = step.restore.index
         for done in step.done:
-            oracle.tokens.on_response(life, done)
+            oracle.requests.on_response(life, done)
         if step.entries:
             status, now = self.member.status, self._environment.world_now()
             for entry in step.entries:
                 oracle.hands_out(now, life, entry, status.ballot)
             oracle.moved(life, status.commit)
-        for token, index in step.reads:
-            oracle.tokens.confirms(life, token, index, self._pending_reads.pop(token))
-        for token in step.reads_failed:
-            del self._pending_reads[token]
-            oracle.tokens.fails_read(life, token)
+        for request_id, index in step.reads:
+            oracle.requests.confirms(life, request_id, index, self._pending_reads.pop(request_id))
+        for request_id in step.reads_failed:
+            del self._pending_reads[request_id]
+            oracle.requests.fails_read(life, request_id)
 
     # The driver's environment
 
@@ -323,11 +325,13 @@ class Process:
         self._marks.hit(f"proposal {done.what}")
         is_in_doubt = done.what == "unknown"
         error = refusal(None, is_writable=self._has_space, is_in_doubt=is_in_doubt)
-        self.writes.refused(done.token, error, is_certain=not is_in_doubt)
+        self.writes.refused(done.request_id, error, is_certain=not is_in_doubt)
 
-    def read_failed(self, token: Token) -> None:
+    def read_failed(self, request_id: RequestId) -> None:
         """Fail the reads that could not be confirmed."""
-        self.rounds.refused(token, refusal(None, is_writable=self._has_space, is_in_doubt=False))
+        self.rounds.refused(
+            request_id, refusal(None, is_writable=self._has_space, is_in_doubt=False)
+        )
 
     def not_applied(self, error: Exception) -> None:
         """Abort the run, because an entry could not be applied."""
@@ -387,26 +391,26 @@ class Process:
         """The leader's node id, or 0 if unknown."""
         return self.driver.status.leader
 
-    def append(self, payload: bytes, token: Token) -> None:
+    def append(self, payload: bytes, request_id: RequestId) -> None:
         """Propose an entry."""
-        self._oracle.tokens.on_request(self.life, token, payload)
-        self.member.append(self.now, payload, token)
+        self._oracle.requests.on_request(self.life, request_id, payload)
+        self.member.append(self.now, payload, request_id)
         self.driver.run(self.now)
 
-    def barrier(self, token: Token) -> None:
+    def barrier(self, request_id: RequestId) -> None:
         """Request a read index."""
-        self._oracle.tokens.on_request(self.life, token)
-        self._pending_reads[token] = self._oracle.commit
-        self.member.read(self.now, token)
+        self._oracle.requests.on_request(self.life, request_id)
+        self._pending_reads[request_id] = self._oracle.commit
+        self.member.read(self.now, request_id)
         self.driver.run(self.now)
 
     # The state machine
 
-    def committed(self, index: Index, payload: bytes | memoryview, token: Token) -> None:
+    def committed(self, index: Index, payload: bytes | memoryview, request_id: RequestId) -> None:
         """Apply a batch."""
         oracle, replica = self._oracle, self._replica
         oracle.applies(self.life, index, payload)
-        applied = replica.committed(index, payload, token)
+        applied = replica.committed(index, payload, request_id)
         self.is_publishing = True
         self.watches.publish(applied.entry)
         self.is_publishing = False
@@ -416,9 +420,9 @@ class Process:
         if index % DIGEST_EVERY == 0:
             oracle.effects.state(self.nid, index, b"".join(dump(replica.catalog)))
 
-    def caught_up(self, token: Token) -> None:
+    def caught_up(self, request_id: RequestId) -> None:
         """Complete the linearizable reads that share this request id."""
-        self.rounds.caught_up(token)
+        self.rounds.caught_up(request_id)
 
     # Snapshots
 

@@ -37,15 +37,15 @@ class Requests:
         self._oracle = oracle
         self._marks = marks
         self._reply = reply
-        self._ticket = 0
-        self._tickets: dict[int, Request] = {}
+        self._last_request_id = 0
+        self._requests: dict[int, Request] = {}
         self._reading = 0
         self._parked: list[WaitingRead] = []
 
     @property
     def waiting(self) -> int:
         """The number of requests that have no response yet."""
-        return len(self._tickets) + self._reading + len(self._parked)
+        return len(self._requests) + self._reading + len(self._parked)
 
     def take(self, request: Request) -> None:
         """Handle a request."""
@@ -65,11 +65,11 @@ class Requests:
                 self._reading += 1
                 process.rounds.join(LinearRead(self, request, self._oracle.commit))
             case _:
-                self._ticket += 1
-                self._tickets[self._ticket] = request
+                self._last_request_id += 1
+                self._requests[self._last_request_id] = request
                 origin = Origin(f"client-{request.client}", request.seq)
                 commands = commands_of(request.part)
-                process.writes.offer(request.part, commands, self, self._ticket, origin)
+                process.writes.offer(request.part, commands, self, self._last_request_id, origin)
 
     def serve_parked(self) -> None:
         """Respond to the reads whose index has been applied."""
@@ -91,15 +91,15 @@ class Requests:
         self._reading -= 1
         self._refuse(request, "refused")
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Respond to a committed write."""
-        request = self._tickets.pop(ticket)
+        request = self._requests.pop(request_id)
         result = " ".join(outcome_text(request, outcome) for outcome in outcomes)
         self._reply(Reply(request.client, request.seq, request.attempt, "done", revision, result))
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         """Respond to a write that was rejected or whose outcome is unknown."""
-        request = self._tickets.pop(ticket)
+        request = self._requests.pop(request_id)
         self._refuse(request, "unknown" if isinstance(error, TimedOut) else "refused")
 
     def _serve(self, request: Request) -> None:

@@ -29,7 +29,7 @@ def test_what_is_put_together_travels_together_in_order() -> None:
     (batch,) = made.take()
 
     assert msgspec.msgpack.decode(batch.body) == [0, 1, 2]
-    assert batch.tokens == [0, 1, 2]
+    assert batch.tags == [0, 1, 2]
     assert made.take() == []
     assert made.in_flight == [batch]
 
@@ -56,11 +56,11 @@ def test_what_is_too_much_for_one_frame_becomes_several() -> None:
 
     batches = made.take()
 
-    assert [len(batch.tokens) for batch in batches] == [3, 1]
+    assert [len(batch.tags) for batch in batches] == [3, 1]
     assert all(len(batch.body) <= wire.REQUEST_BYTES_MAX for batch in batches)
 
     put(made, 5000)
-    sizes = [len(batch.tokens) for batch in made.take()]
+    sizes = [len(batch.tags) for batch in made.take()]
     assert sizes == [wire.COMMANDS_PER_WRITE_MAX, 5000 - wire.COMMANDS_PER_WRITE_MAX]
 
 
@@ -77,7 +77,7 @@ def test_while_the_window_is_full_what_comes_waits_and_then_travels_together() -
     made.completed(first)
     (batch,) = made.take()
 
-    assert len(batch.tokens) == 5
+    assert len(batch.tags) == 5
 
 
 def test_what_nobody_waits_for_is_not_sent_and_holds_nothing_up() -> None:
@@ -89,7 +89,7 @@ def test_what_nobody_waits_for_is_not_sent_and_holds_nothing_up() -> None:
     made.forget(lambda token: False)
 
     assert len(made) == 0
-    assert made.tokens == []
+    assert made.tags == []
     put(made, 1)
     assert len(made.take()) == 1
 
@@ -115,10 +115,10 @@ def test_a_batch_that_may_be_sent_again_is_never_forgotten_by_the_registry(
     on_its_way: list[WriteBatch[int]] = []
 
     def carry_out(batch: WriteBatch[int]) -> None:
-        commands: list[Command] = [Detach("nobody")] * len(batch.tokens)
+        commands: list[Command] = [Detach("nobody")] * len(batch.tags)
         origin = Origin("c", batch.id)
         applied = apply_entry(catalog, catalog.revision + 1, LogBatch(1, [commands], [origin]))
-        assert len(applied.outcomes[0]) == len(batch.tokens)
+        assert len(applied.outcomes[0]) == len(batch.tags)
         if not applied.repeated:
             carried_out[batch.id] = carried_out.get(batch.id, 0) + 1
         elif made.find(batch.id) is batch:
@@ -152,4 +152,4 @@ def test_a_batch_that_may_be_sent_again_is_never_forgotten_by_the_registry(
             made.completed(batch)
         made.take()
     assert set(carried_out.values()) <= {1}
-    assert made.tokens == []
+    assert made.tags == []

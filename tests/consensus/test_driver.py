@@ -12,8 +12,8 @@ from waypost._consensus.core.contract import (
     Done,
     Index,
     Ns,
+    RequestId,
     Snap,
-    Token,
     Write,
 )
 from waypost._consensus.core.entry import encode
@@ -65,14 +65,14 @@ class World:
 
     # The state machine
 
-    def committed(self, index: Index, payload: bytes | memoryview, token: Token) -> None:
+    def committed(self, index: Index, payload: bytes | memoryview, request_id: RequestId) -> None:
         if bytes(payload) == b"bad":
             raise ValueError("bad")
-        self.happened.append(f"apply {index} for {token}")
+        self.happened.append(f"apply {index} for {request_id}")
 
-    def caught_up(self, token: Token) -> None:
+    def caught_up(self, request_id: RequestId) -> None:
         """A client that reads in a loop reads again at once, which may cause another step."""
-        self.happened.append(f"read {token}")
+        self.happened.append(f"read {request_id}")
         self.member.steps += self.then
         self.then.clear()
         self.driver.run(2)
@@ -98,13 +98,13 @@ class World:
         self.happened.append("changed")
 
     def not_committed(self, done: Done) -> None:
-        self.happened.append(f"{done.what} {done.token}")
+        self.happened.append(f"{done.what} {done.request_id}")
 
     def change_completed(self, done: Done) -> None:
         self.happened.append(f"change {done.what}")
 
-    def read_failed(self, token: Token) -> None:
-        self.happened.append(f"no read {token}")
+    def read_failed(self, request_id: RequestId) -> None:
+        self.happened.append(f"no read {request_id}")
 
     def not_applied(self, error: Exception) -> None:
         self.happened.append("broken")
@@ -120,7 +120,7 @@ def step(
     *indexes: Index,
     payload: bytes = b"x",
     restore: Index = 0,
-    reads: tuple[tuple[Token, Index], ...] = (),
+    reads: tuple[tuple[RequestId, Index], ...] = (),
     done: tuple[Done, ...] = (),
     write: Write | None = None,
     sends: bool = False,

@@ -327,8 +327,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "34",
         "a-read-is-confirmed-by-the-round-under-way",
         _C + "reads",
-        "self._waiting.append((self.newest + 1, requester, token, index))",
-        "self._waiting.append((self.newest, requester, token, index))",
+        "self._waiting.append((self.newest + 1, requester, request_id, index))",
+        "self._waiting.append((self.newest, requester, request_id, index))",
     ),
     Mutant(
         "34",
@@ -341,7 +341,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "36",
         "a-read-without-a-leader-is-forgotten",
         _C + "follower",
-        "        else:\n            state.reads_failed.append(token)\n",
+        "        else:\n            state.reads_failed.append(request_id)\n",
         "",
     ),
     Mutant(
@@ -356,9 +356,9 @@ MUTANTS: tuple[Mutant, ...] = (
         "a-sealed-leader-serves-reads",
         _C + "leader",
         "        if state.sealed or len(self._rounds) >= state.settings.reads_max:\n"
-        "            self._respond(requester, token, ok=False)\n"
+        "            self._respond(requester, request_id, ok=False)\n"
         "        else:\n"
-        "            self._rounds.read(requester, token, state.commit)\n"
+        "            self._rounds.read(requester, request_id, state.commit)\n"
         "\n"
         "    def serve(self) -> None:\n"
         '        """Respond to the reads that a quorum has confirmed."""\n'
@@ -366,9 +366,9 @@ MUTANTS: tuple[Mutant, ...] = (
         "            self.fail_reads()\n"
         "            return\n",
         "        if len(self._rounds) >= state.settings.reads_max:\n"
-        "            self._respond(requester, token, ok=False)\n"
+        "            self._respond(requester, request_id, ok=False)\n"
         "        else:\n"
-        "            self._rounds.read(requester, token, state.commit)\n"
+        "            self._rounds.read(requester, request_id, state.commit)\n"
         "\n"
         "    def serve(self) -> None:\n"
         '        """Respond to the reads that a quorum has confirmed."""\n',
@@ -378,8 +378,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "33",
         "a-read-at-the-commit-index-of-a-new-leader",
         _C + "reads",
-        "confirmed.append((requester, token, max(index, barrier)))",
-        "confirmed.append((requester, token, index))",
+        "confirmed.append((requester, request_id, max(index, barrier)))",
+        "confirmed.append((requester, request_id, index))",
     ),
     Mutant(
         "34",
@@ -393,8 +393,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "37",
         "a-leader-answers-reads-without-a-round",
         _C + "leader",
-        "            self._rounds.read(requester, token, state.commit)",
-        "            self._respond(requester, token, ok=True, index=state.commit)",
+        "            self._rounds.read(requester, request_id, state.commit)",
+        "            self._respond(requester, request_id, ok=True, index=state.commit)",
     ),
     Mutant(
         "38",
@@ -451,8 +451,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "58",
         "a-deposed-leader-calls-its-proposals-lost",
         _C + "pending_proposals",
-        'self.done += [Done(token, "unknown", 0, leader) for _, _, token in self._orphans]',
-        'self.done += [Done(token, "lost", 0, leader) for _, _, token in self._orphans]',
+        'self.done += [Done(request_id, "unknown", 0, leader) for _, _, request_id in self._orphans]',
+        'self.done += [Done(request_id, "lost", 0, leader) for _, _, request_id in self._orphans]',
     ),
     Mutant(
         "59",
@@ -617,7 +617,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "answers-are-given-before-the-entry-is-applied",
         "waypost._consensus.driver",
         "        if step.entries:\n            try:\n",
-        "        for token, _ in step.reads:\n            self._machine.caught_up(token)\n"
+        "        for request_id, _ in step.reads:\n            self._machine.caught_up(request_id)\n"
         "        if step.entries:\n            try:\n",
         ("simulate",),
     ),
@@ -633,16 +633,16 @@ MUTANTS: tuple[Mutant, ...] = (
         "G4",
         "an-answer-to-an-earlier-process-is-taken",
         "waypost._server.registry.writes.forwarding",
-        "self._last_token = clock()",
-        "self._last_token = 0",
+        "self._last_request_id = clock()",
+        "self._last_request_id = 0",
         ("tests/server/registry/test_write_forwarding.py",),
     ),
     Mutant(
         "58",
         "what-a-lost-leader-was-sent-is-forgotten",
         "waypost._server.registry.writes.forwarding",
-        "                del self._sent[token]\n                self._repeat_or_fail(sent)\n\n",
-        "                del self._sent[token]\n\n",
+        "                del self._sent[request_id]\n                self._repeat_or_fail(sent)\n\n",
+        "                del self._sent[request_id]\n\n",
         ("simulate",),
     ),
     Mutant(

@@ -12,7 +12,7 @@ from simulator.report import picture, story
 from simulator.run import run_seed
 from simulator.shrink import shrink
 from waypost._cli import exits
-from waypost._consensus.core.contract import Token
+from waypost._consensus.core.contract import RequestId
 from waypost._consensus.core.entry import Index, Nid
 from waypost._consensus.core.follower import Follower
 from waypost._consensus.core.leader import Leader
@@ -52,8 +52,8 @@ def vote_for_any_log(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_without_a_round(patch: pytest.MonkeyPatch) -> None:
-    def wrong(self: Leader, requester: Nid, token: Token) -> None:
-        self._respond(requester, token, ok=True, index=self._state.commit)
+    def wrong(self: Leader, requester: Nid, request_id: RequestId) -> None:
+        self._respond(requester, request_id, ok=True, index=self._state.commit)
 
     patch.setattr(Leader, "read", wrong)
 

@@ -41,14 +41,14 @@ class WriteBatch(Generic[_T]):
     connection: the registry carries it out once, and answers again what it answered then.
     """
 
-    __slots__ = ("body", "id", "is_doubtful", "number", "tokens")
+    __slots__ = ("body", "id", "is_doubtful", "number", "tags")
 
-    def __init__(self, number: int, batch_id: int, body: bytes, tokens: list[_T]) -> None:
+    def __init__(self, number: int, batch_id: int, body: bytes, tags: list[_T]) -> None:
         self.number = number
         """The number of batches that were made before this one."""
         self.id = batch_id
         self.body = body
-        self.tokens = tokens
+        self.tags = tags
         self.is_doubtful = False
         """Whether the registry may have carried it out already."""
 
@@ -83,14 +83,14 @@ class WriteWindow(Generic[_T]):
         return list(self._in_flight.values())
 
     @property
-    def tokens(self) -> list[_T]:
+    def tags(self) -> list[_T]:
         """The tokens of all commands without an answer, sent or not."""
-        sent = [token for batch in self._in_flight.values() for token in batch.tokens]
-        return sent + [token for _, token in self._waiting]
+        sent = [tag for batch in self._in_flight.values() for tag in batch.tags]
+        return sent + [tag for _, tag in self._waiting]
 
-    def put(self, command: bytes, token: _T) -> None:
+    def put(self, command: bytes, tag: _T) -> None:
         """Add a command, which is encoded already."""
-        self._waiting.append((command, token))
+        self._waiting.append((command, tag))
 
     def find(self, batch_id: int) -> WriteBatch[_T] | None:
         """The batch with that id, if it is unanswered."""
@@ -103,8 +103,8 @@ class WriteWindow(Generic[_T]):
         while at < len(waiting) and self._has_room():
             end = _end_of_batch(waiting, at)
             body = wire.encode([msgspec.Raw(command) for command, _ in waiting[at:end]])
-            tokens = [token for _, token in waiting[at:end]]
-            batch = WriteBatch(self._made, self._next_id(), body, tokens)
+            tags = [tag for _, tag in waiting[at:end]]
+            batch = WriteBatch(self._made, self._next_id(), body, tags)
             self._made += 1
             self._in_flight[batch.id] = batch
             taken.append(batch)
@@ -120,7 +120,7 @@ class WriteWindow(Generic[_T]):
         """Drop the commands that nobody waits for any more."""
         self._waiting = [each for each in self._waiting if is_wanted(each[1])]
         for batch in self.in_flight:
-            if not any(map(is_wanted, batch.tokens)):
+            if not any(map(is_wanted, batch.tags)):
                 del self._in_flight[batch.id]
 
     def _has_room(self) -> bool:
@@ -200,7 +200,7 @@ class WriteSender:
     def close(self) -> None:
         """Send nothing more, and fail the commands that still wait."""
         self.disconnected()
-        for future in self._window.tokens:
+        for future in self._window.tags:
             if not future.done():
                 future.set_exception(Unavailable("this client was closed before it was answered"))
 
@@ -269,15 +269,15 @@ class WriteSender:
     def _settle(self, batch: _Batch, outcomes: wire.Outcomes) -> None:
         self._done(batch)
         self._channel.saw(outcomes.revision)
-        if len(batch.tokens) != len(outcomes.outcomes):
+        if len(batch.tags) != len(outcomes.outcomes):
             error = ProtocolViolation(
-                f"{len(outcomes.outcomes)} outcomes for a write of {len(batch.tokens)} commands"
+                f"{len(outcomes.outcomes)} outcomes for a write of {len(batch.tags)} commands"
             )
-            for future in batch.tokens:
+            for future in batch.tags:
                 if not future.done():
                     future.set_exception(error)
             raise error
-        for future, outcome in zip(batch.tokens, outcomes.outcomes, strict=True):
+        for future, outcome in zip(batch.tags, outcomes.outcomes, strict=True):
             if not future.done():
                 future.set_result(Written(outcomes.revision, outcome))
 
@@ -287,7 +287,7 @@ class WriteSender:
             self.on_unattached()
         elif not error.retryable:
             self._done(batch)
-            for future in batch.tokens:
+            for future in batch.tags:
                 if not future.done():
                     future.set_exception(error)
         else:
@@ -311,7 +311,7 @@ class WriteSender:
         self._flush()
 
     def _why_not(self, future: "asyncio.Future[Written]", timeout_s: float) -> Unavailable:
-        batch = next((each for each in self._window.in_flight if future in each.tokens), None)
+        batch = next((each for each in self._window.in_flight if future in each.tags), None)
         is_undone = batch is None or (batch.id in self._refused and not batch.is_doubtful)
         error = self.retry.error
         if error is None:

@@ -23,8 +23,8 @@ from waypost._consensus.core.contract import (
     Index,
     Nid,
     Ns,
+    RequestId,
     Snap,
-    Token,
     Write,
 )
 from waypost._consensus.core.epoch import Epoch
@@ -35,11 +35,11 @@ from waypost._consensus.epochs.peer_messages import PeerMessage
 class StateMachine(Protocol):
     """The state machine to which the driver applies committed entries."""
 
-    def committed(self, index: Index, payload: bytes | memoryview, token: Token) -> None:
+    def committed(self, index: Index, payload: bytes | memoryview, request_id: RequestId) -> None:
         """Apply the batch at ``index``. The request id is 0 unless this node proposed the batch."""
         ...
 
-    def caught_up(self, token: Token) -> None:
+    def caught_up(self, request_id: RequestId) -> None:
         """Complete a read, now that every entry that it must observe has been applied."""
         ...
 
@@ -79,7 +79,7 @@ class Environment(Protocol):
         """Handle the result of an epoch change. Epoch changes use negative request ids."""
         ...
 
-    def read_failed(self, token: Token) -> None:
+    def read_failed(self, request_id: RequestId) -> None:
         """Handle a read that no quorum confirmed."""
         ...
 
@@ -127,7 +127,9 @@ class Driver:
         self._pump = pump
         self._now: Ns = 0
         self._is_running = False
-        self._tokens: dict[Index, Token] = {}  # Request ids of committed local batches, by index.
+        self._request_ids: dict[
+            Index, RequestId
+        ] = {}  # Request ids of committed local batches, by index.
         self._loading: Snap | None = None
         self._backlog: deque[Step] = deque()
 
@@ -202,25 +204,25 @@ class Driver:
                 self._environment.not_applied(error)
                 return
             self.member.applied(self._now, self.applied)
-        for token, index in step.reads:
+        for request_id, index in step.reads:
             assert index <= self.applied, "A read index must not exceed the applied index."
-            self._machine.caught_up(token)
-        for token in step.reads_failed:
-            self._environment.read_failed(token)
+            self._machine.caught_up(request_id)
+        for request_id in step.reads_failed:
+            self._environment.read_failed(request_id)
 
     def _respond(self, done: Done) -> None:
-        if done.token < 0:
+        if done.request_id < 0:
             self._environment.change_completed(done)
         elif done.what == "committed":
             assert done.index > self.applied, "A local batch was applied before its result arrived."
-            self._tokens[done.index] = done.token
+            self._request_ids[done.index] = done.request_id
         else:
             self._environment.not_committed(done)
 
     def _apply_entry(self, entry: Entry) -> None:
-        token = self._tokens.pop(entry.index, 0)
+        request_id = self._request_ids.pop(entry.index, 0)
         if entry.kind == KIND_BATCH and (payload := entry.payload):
-            self._machine.committed(entry.index, payload, token)
+            self._machine.committed(entry.index, payload, request_id)
         self.applied = entry.index
         self.applied_bytes += len(entry.frame)
 

@@ -250,7 +250,7 @@ class Host:
 def describe_done(done: Done) -> str:
     """One answer, in a line."""
     where = f" at {done.index}" if done.index else ""
-    return f"{done.token} {done.what}{where}" + (f" hint {done.hint}" if done.hint else "")
+    return f"{done.request_id} {done.what}{where}" + (f" hint {done.hint}" if done.hint else "")
 
 
 __all__ = [

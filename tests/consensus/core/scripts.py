@@ -234,13 +234,13 @@ class Stage:
         for done in ready.done:
             where = f" at {done.index}" if done.index else ""
             hint = f", ask {done.hint}" if done.what == "refused" and done.hint else ""
-            self.log(f"{nid}: {self.names[done.token]} {done.what}{where}{hint}", always=True)
-        for token, index in ready.reads:
-            self.log(f"{nid}: {self.names[token]} reads at {index}", always=True)
-        for token in ready.reads_failed:
-            self.log(f"{nid}: {self.names[token]} failed", always=True)
+            self.log(f"{nid}: {self.names[done.request_id]} {done.what}{where}{hint}", always=True)
+        for request_id, index in ready.reads:
+            self.log(f"{nid}: {self.names[request_id]} reads at {index}", always=True)
+        for request_id in ready.reads_failed:
+            self.log(f"{nid}: {self.names[request_id]} failed", always=True)
 
-    def token(self, name: str) -> int:
+    def request_id(self, name: str) -> int:
         """A token for a name."""
         number = len(self.names) + 1
         self.names[number] = name
@@ -401,20 +401,20 @@ class Stage:
         for name in words[1:]:
             text, _, size = name.partition("*")
             payload = text.encode().ljust(int(size or 0), b".")
-            host.core.propose(self.now, payload, self.token(text))
+            host.core.propose(self.now, payload, self.request_id(text))
         self.after(host)
 
     def do_seal(self, words: list[str]) -> None:
         host = self.hosts[int(words[0])]
         assert host.core is not None
-        host.core.seal(self.now, words[1].encode(), self.token(words[1]))
+        host.core.seal(self.now, words[1].encode(), self.request_id(words[1]))
         self.after(host)
 
     def do_read(self, words: list[str]) -> None:
         host = self.hosts[int(words[0])]
         assert host.core is not None
         for name in words[1:]:
-            host.core.read(self.now, self.token(name))
+            host.core.read(self.now, self.request_id(name))
         self.after(host)
 
     def do_transfer(self, words: list[str]) -> None:

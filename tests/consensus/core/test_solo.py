@@ -69,30 +69,30 @@ def test_a_proposal_is_answered_only_when_it_is_durable() -> None:
 def test_all_that_came_since_the_last_ready_is_one_write() -> None:
     core = started()
 
-    for token in range(5):
-        core.propose(1, b"x", token)
+    for request_id in range(5):
+        core.propose(1, b"x", request_id)
     write = ready(core).write
 
     assert write is not None
     assert [entry.index for entry in write.entries] == [1, 2, 3, 4, 5]
     core.persisted(1, write.seq)
-    assert [done.token for done in ready(core).done] == [0, 1, 2, 3, 4]
+    assert [done.request_id for done in ready(core).done] == [0, 1, 2, 3, 4]
 
 
 def test_several_writes_may_be_on_their_way_and_one_report_covers_all_before_it() -> None:
     core = started()
     writes: list[Write] = []
-    for token in (1, 2, 3):
-        core.propose(0, b"x", token)
+    for request_id in (1, 2, 3):
+        core.propose(0, b"x", request_id)
         write = ready(core).write
         assert write is not None
         writes.append(write)
 
     assert [write.seq for write in writes] == [1, 2, 3]
     core.persisted(1, 2)
-    assert [done.token for done in ready(core).done] == [1, 2]
+    assert [done.request_id for done in ready(core).done] == [1, 2]
     core.persisted(2, 3)
-    assert [done.token for done in ready(core).done] == [3]
+    assert [done.request_id for done in ready(core).done] == [3]
 
 
 def test_entries_are_chained_and_carry_the_cores_ballot() -> None:
@@ -211,8 +211,8 @@ def test_a_full_disk_refuses_proposals_and_finishes_what_was_accepted() -> None:
 def test_uncommitted_bytes_are_bounded_by_refusal_and_not_by_queueing() -> None:
     core = started(uncommitted_bytes_max=100)
 
-    for token in (1, 2, 3):
-        core.propose(0, bytes(50), token)
+    for request_id in (1, 2, 3):
+        core.propose(0, bytes(50), request_id)
     first = ready(core)
     assert first.done == (Done(3, "refused", 0, 1),)
     assert first.write is not None
@@ -245,7 +245,7 @@ def test_nothing_is_taken_behind_a_seal_and_nothing_read_after_it() -> None:
     first = ready(core)
     assert first.write is not None
     assert [entry.kind for entry in first.write.entries] == [KIND_BATCH, KIND_SEAL]
-    assert [(done.token, done.what) for done in first.done] == [(3, "refused"), (4, "refused")]
+    assert [(done.request_id, done.what) for done in first.done] == [(3, "refused"), (4, "refused")]
     assert first.reads == ((5, 0),)
     assert core.status.sealed == 0
 
@@ -253,7 +253,10 @@ def test_nothing_is_taken_behind_a_seal_and_nothing_read_after_it() -> None:
     core.read(1, 6)
     second = ready(core)
 
-    assert [(done.token, done.what) for done in second.done] == [(1, "committed"), (2, "committed")]
+    assert [(done.request_id, done.what) for done in second.done] == [
+        (1, "committed"),
+        (2, "committed"),
+    ]
     assert second.reads_failed == (6,)
     assert second.status is not None
     assert second.status.sealed == 2
@@ -303,8 +306,8 @@ def test_the_seal_of_an_earlier_epoch_ends_nothing_now() -> None:
 
 def test_compaction_frees_the_log_and_marks_the_snapshot_in_the_next_write() -> None:
     core = started()
-    for token in range(4):
-        core.propose(0, b"x", token)
+    for request_id in range(4):
+        core.propose(0, b"x", request_id)
     write = ready(core).write
     assert write is not None
     core.persisted(0, write.seq)
@@ -423,14 +426,14 @@ def test_the_same_inputs_give_the_same_outputs(inputs: list[tuple[str, bytes]]) 
         core = SoloCore(1, Boot())
         outputs: list[Ready | None] = []
         seq = 0
-        for token, (operation, payload) in enumerate(inputs):
+        for request_id, (operation, payload) in enumerate(inputs):
             match operation:
                 case "propose":
-                    core.propose(token, payload, token)
+                    core.propose(request_id, payload, request_id)
                 case "read":
-                    core.read(token, token)
+                    core.read(request_id, request_id)
                 case "persist":
-                    core.persisted(token, seq)
+                    core.persisted(request_id, seq)
                 case "space":
                     core.set_disk_space(len(payload) % 2 == 0)
                 case _:
@@ -455,20 +458,20 @@ class SoloMachine(RuleBasedStateMachine):
         self.responses: dict[int, Done] = {}
         self.promised: dict[int, bytes] = {}  # index: payload that was answered as committed
         self.applied: list[bytes] = []
-        self.token = 0
+        self.request_id = 0
         self.now = 0
         self.floor = 0  # what every later read must see
 
     @rule(payload=st.binary(max_size=80))
     def propose(self, payload: bytes) -> None:
-        self.token += 1
-        self.requests[self.token] = payload.hex()
-        self.core.propose(self.now, payload, self.token)
+        self.request_id += 1
+        self.requests[self.request_id] = payload.hex()
+        self.core.propose(self.now, payload, self.request_id)
 
     @rule()
     def read(self) -> None:
-        self.token += 1
-        self.core.read(self.now, self.token)
+        self.request_id += 1
+        self.core.read(self.now, self.request_id)
         self.step()
 
     @rule()
@@ -481,16 +484,16 @@ class SoloMachine(RuleBasedStateMachine):
                 self.applied.append(bytes(entry.payload))
             self.core.applied(self.now, found.commit)
             for done in found.done:
-                assert done.token not in self.responses
-                self.responses[done.token] = done
+                assert done.request_id not in self.responses
+                self.responses[done.request_id] = done
                 if done.what == "committed":
-                    payload = bytes.fromhex(self.requests[done.token])
+                    payload = bytes.fromhex(self.requests[done.request_id])
                     assert self.applied[done.index - 1] == payload
                     self.promised[done.index] = payload
                     self.floor = max(self.floor, done.index)
             for _, index in found.reads:
                 assert self.floor <= index <= found.commit
-        waiting = [token for token in self.requests if token not in self.responses]
+        waiting = [request_id for request_id in self.requests if request_id not in self.responses]
         assert len(waiting) == self.core.status.last - self.core.status.commit
 
     @precondition(lambda self: self.under_way)
@@ -530,22 +533,22 @@ def test_every_token_is_answered_exactly_once() -> None:
     core = started(uncommitted_bytes_max=64)
     responses: list[int] = []
     failed: list[int] = []
-    for token in range(300):
-        match token % 5:
+    for request_id in range(300):
+        match request_id % 5:
             case 0 | 1 | 2:
-                core.propose(token, bytes(token % 40), token)
+                core.propose(request_id, bytes(request_id % 40), request_id)
             case 3:
-                core.read(token, token)
+                core.read(request_id, request_id)
             case _:
-                core.set_disk_space(token % 3 != 0)
-        if token == 250:
+                core.set_disk_space(request_id % 3 != 0)
+        if request_id == 250:
             core.set_disk_space(True)
-            core.seal(token, b"end", 1000)
-        if token % 4 == 0:
+            core.seal(request_id, b"end", 1000)
+        if request_id % 4 == 0:
             for found in drain(core):
                 if found.write is not None:
-                    core.persisted(token, found.write.seq)
-                responses += [done.token for done in found.done]
+                    core.persisted(request_id, found.write.seq)
+                responses += [done.request_id for done in found.done]
                 responses += [read for read, _ in found.reads]
                 failed += found.reads_failed
     core.set_disk_space(True)
@@ -553,10 +556,10 @@ def test_every_token_is_answered_exactly_once() -> None:
         for found in drain(core):
             if found.write is not None:
                 core.persisted(300, found.write.seq)
-            responses += [done.token for done in found.done]
+            responses += [done.request_id for done in found.done]
             responses += [read for read, _ in found.reads]
             failed += found.reads_failed
 
-    expected = [token for token in range(300) if token % 5 != 4] + [1000]
+    expected = [request_id for request_id in range(300) if request_id % 5 != 4] + [1000]
     assert sorted(responses + failed) == sorted(expected)
     assert failed

@@ -85,10 +85,10 @@ class World:
         self.states: dict[int, int] = {0: 0}
         self.heights: list[tuple[int, int]] = [(self.now, 0)]  # when, highest committed
         self.leaders: dict[Ballot, int] = {}
-        self.token = 0
+        self.request_id = 0
         self.open: dict[int, int] = {}  # tokens of proposals: node
         self.responses: dict[int, str] = {}
-        self.committed_tokens: dict[int, int] = {}
+        self.committed_ids: dict[int, int] = {}
         self.reading: dict[int, tuple[int, int]] = {}  # token: node, floor
         self.promised: dict[int, Ballot] = {}
         self.sealed = 0
@@ -161,13 +161,13 @@ class World:
             if not (self.cuts_at_once and (host.nid, dst) in self.cuts):
                 self.net.append((host.nid, dst, over_the_wire(message)))
         for done in ready.done:
-            self._completed(host, done.token, done.what, done.index)
-        for token, index in ready.reads:
-            node, floor = self.reading.pop(token)
+            self._completed(host, done.request_id, done.what, done.index)
+        for request_id, index in ready.reads:
+            node, floor = self.reading.pop(request_id)
             if index < floor:
                 self.fail(f"a read at {node} sees {index}, and {floor} was committed before it")
-        for token in ready.reads_failed:
-            self.reading.pop(token)
+        for request_id in ready.reads_failed:
+            self.reading.pop(request_id)
         for dst, index in ready.send_snapshot:
             if index not in host.snapshots:
                 self.fail(f"{host.nid} is to send a snapshot at {index} that it has not")
@@ -175,22 +175,22 @@ class World:
         if ready.restore is not None:
             self.saw_state(host)
 
-    def _completed(self, host: Walker, token: int, what: str, index: int) -> None:
-        if self.open.pop(token, 0) != host.nid:
-            self.fail(f"{token} was answered twice")
-        self.responses[token] = what
-        if what == "committed" and self.log.get(index, (0, None, 0))[2] != token:
-            self.fail(f"{token} is not at {index}")
-        if what in ("lost", "refused") and token in self.committed_tokens:
-            self.fail(f"{token} is {what}, and stands at {self.committed_tokens[token]}")
+    def _completed(self, host: Walker, request_id: int, what: str, index: int) -> None:
+        if self.open.pop(request_id, 0) != host.nid:
+            self.fail(f"{request_id} was answered twice")
+        self.responses[request_id] = what
+        if what == "committed" and self.log.get(index, (0, None, 0))[2] != request_id:
+            self.fail(f"{request_id} is not at {index}")
+        if what in ("lost", "refused") and request_id in self.committed_ids:
+            self.fail(f"{request_id} is {what}, and stands at {self.committed_ids[request_id]}")
 
     def saw_applied(self, host: Walker, entry: Entry) -> None:
         """A node applied an entry."""
         index = entry.index
-        token = 0
+        request_id = 0
         if len(entry.payload) >= 8:
-            token = int.from_bytes(bytes(entry.payload[:8]), "big")
-        fact = (entry.chain, entry.ballot, token)
+            request_id = int.from_bytes(bytes(entry.payload[:8]), "big")
+        fact = (entry.chain, entry.ballot, request_id)
         if index not in self.log:
             if self.log and index != max(self.log) + 1:
                 self.fail(f"{index} is committed and {max(self.log)} was the last one")
@@ -200,12 +200,14 @@ class World:
             self.log[index] = fact
             self.states[index] = host.state
             self.heights.append((self.now, index))
-            if token:
-                if token in self.committed_tokens:
-                    self.fail(f"{token} stands at {self.committed_tokens[token]} and {index}")
-                if self.responses.get(token) in ("lost", "refused"):
-                    self.fail(f"{token} was {self.responses[token]} and is at {index}")
-                self.committed_tokens[token] = index
+            if request_id:
+                if request_id in self.committed_ids:
+                    self.fail(
+                        f"{request_id} stands at {self.committed_ids[request_id]} and {index}"
+                    )
+                if self.responses.get(request_id) in ("lost", "refused"):
+                    self.fail(f"{request_id} was {self.responses[request_id]} and is at {index}")
+                self.committed_ids[request_id] = index
             if entry.kind == KIND_SEAL and entry.ballot.epoch == self.epoch.number:
                 self.sealed = index
         elif self.log[index] != fact:
@@ -335,10 +337,10 @@ class World:
         if host is None or host.core is None:
             return
         for _ in range(self.rng.choice((1, 1, 3))):
-            self.token += 1
-            self.open[self.token] = host.nid
-            payload = self.token.to_bytes(8, "big") + bytes(self.rng.randrange(120))
-            host.core.propose(self.clock(host.nid), payload, self.token)
+            self.request_id += 1
+            self.open[self.request_id] = host.nid
+            payload = self.request_id.to_bytes(8, "big") + bytes(self.rng.randrange(120))
+            host.core.propose(self.clock(host.nid), payload, self.request_id)
         if self.rng.random() < 0.8:
             self._after(host)
 
@@ -346,9 +348,9 @@ class World:
         leaders = [host for host in self.up() if host.core and host.core.status.role == "leader"]
         host = self.rng.choice(leaders) if leaders and self.rng.random() < 0.6 else self.awake()
         if host is not None and host.core is not None:
-            self.token += 1
-            self.reading[self.token] = (host.nid, max(self.log, default=0))
-            host.core.read(self.clock(host.nid), self.token)
+            self.request_id += 1
+            self.reading[self.request_id] = (host.nid, max(self.log, default=0))
+            host.core.read(self.clock(host.nid), self.request_id)
             if self.rng.random() < 0.8:
                 self._after(host)
 
@@ -359,10 +361,12 @@ class World:
 
     def crash(self, host: Walker) -> None:
         host.crash(self.rng.randint(0, len(host.flying)))
-        for token in [token for token, nid in self.open.items() if nid == host.nid]:
-            del self.open[token]
-        for token in [token for token, (nid, _) in self.reading.items() if nid == host.nid]:
-            del self.reading[token]
+        for request_id in [request_id for request_id, nid in self.open.items() if nid == host.nid]:
+            del self.open[request_id]
+        for request_id in [
+            request_id for request_id, (nid, _) in self.reading.items() if nid == host.nid
+        ]:
+            del self.reading[request_id]
 
     def do_restart(self) -> None:
         down = [host for host in self.hosts.values() if host.core is None]
@@ -440,10 +444,10 @@ class World:
     def do_seal(self) -> None:
         host = self.awake()
         if host is not None and host.core is not None:
-            self.token += 1
-            self.open[self.token] = host.nid
-            payload = self.token.to_bytes(8, "big")
-            host.core.seal(self.clock(host.nid), payload, self.token)
+            self.request_id += 1
+            self.open[self.request_id] = host.nid
+            payload = self.request_id.to_bytes(8, "big")
+            host.core.seal(self.clock(host.nid), payload, self.request_id)
             self._after(host)
 
     def do_rot(self) -> None:
@@ -501,10 +505,10 @@ class World:
                 half = end
                 for host in self.up():
                     assert host.core is not None
-                    self.token += 1
-                    self.open[self.token] = host.nid
-                    payload = self.token.to_bytes(8, "big")
-                    host.core.propose(self.clock(host.nid), payload, self.token)
+                    self.request_id += 1
+                    self.open[self.request_id] = host.nid
+                    payload = self.request_id.to_bytes(8, "big")
+                    host.core.propose(self.clock(host.nid), payload, self.request_id)
                     self._after(host)
             if self._is_quiet():
                 break
@@ -553,7 +557,7 @@ class World:
         leaders = [status for status in statuses if status.role == "leader"]
         if len(leaders) != 1 or self.open or self.reading:
             return False
-        if not self.sealed and len(self.log) == 0 and not self.committed_tokens:
+        if not self.sealed and len(self.log) == 0 and not self.committed_ids:
             pass
         if any(status.role not in ("leader", "follower") for status in statuses):
             return False

@@ -20,8 +20,8 @@ from waypost._consensus.core.contract import (
     Hard,
     Nid,
     Ns,
+    RequestId,
     Snap,
-    Token,
     Write,
 )
 from waypost._consensus.core.entry import parse
@@ -97,9 +97,9 @@ class Node:
         if snap.index:
             self.applied = list(self.disk.snapshots[snap.index][2])
         self.is_up = True
-        self.done: dict[Token, Done] = {}
-        self.reads: dict[Token, int] = {}
-        self.reads_failed: set[Token] = set()
+        self.done: dict[RequestId, Done] = {}
+        self.reads: dict[RequestId, int] = {}
+        self.reads_failed: set[RequestId] = set()
         self.statuses: list[MemberStatus] = []
         self.member = Member(
             self.nid,
@@ -141,14 +141,14 @@ class Node:
             if step.entries or step.restore is not None:
                 self.member.applied(cluster.now, len(self.applied))
             for done in step.done:
-                assert done.token not in self.done
-                self.done[done.token] = done
+                assert done.request_id not in self.done
+                self.done[done.request_id] = done
                 if done.what == "committed":
                     cluster.acknowledged(self, done)
-            for token, index in step.reads:
+            for request_id, index in step.reads:
                 assert index <= len(self.applied), "a read was confirmed above what is applied"
-                self.reads[token] = index
-                cluster.read_served(token, index)
+                self.reads[request_id] = index
+                cluster.read_served(request_id, index)
             self.reads_failed.update(step.reads_failed)
             for to, index in step.send_snapshot:
                 cluster.send_snapshot(self, to, index)
@@ -276,12 +276,12 @@ class Cluster:
         """What was committed, as anyone saw it first."""
         self.kinds: list[tuple[int, int]] = []
         """Kind and epoch of each entry of the log."""
-        self.acked: dict[Token, int] = {}
-        self.reads_begun: dict[Token, int] = {}
+        self.acked: dict[RequestId, int] = {}
+        self.reads_begun: dict[RequestId, int] = {}
         self.cut: set[frozenset[Nid]] = set()
         self.external_logs = ExternalLogs(self)
         self._make = make_core
-        self._last_token = 0
+        self._last_request_id = 0
 
     def make_core(self, nid: Nid, epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
         if self._make is not None:
@@ -293,9 +293,9 @@ class Cluster:
         for nid in nids:
             self.nodes[nid] = Node(self, nid)
 
-    def token(self) -> Token:
-        self._last_token += 1
-        return self._last_token
+    def request_id(self) -> RequestId:
+        self._last_request_id += 1
+        return self._last_request_id
 
     # What is always to be true
 
@@ -315,10 +315,12 @@ class Cluster:
 
     def acknowledged(self, node: Node, done: Done) -> None:
         assert 0 < done.index <= len(self.log), "acknowledged, and nobody applied it"
-        self.acked[done.token] = done.index
+        self.acked[done.request_id] = done.index
 
-    def read_served(self, token: Token, index: int) -> None:
-        assert index >= self.reads_begun[token], "a read missed what was acknowledged before it"
+    def read_served(self, request_id: RequestId, index: int) -> None:
+        assert index >= self.reads_begun[request_id], (
+            "a read missed what was acknowledged before it"
+        )
 
     # The network
 
@@ -411,25 +413,25 @@ class Cluster:
             self.nodes[nid].drain()
             self.nodes[nid].sync()
 
-    def append(self, nid: Nid, payload: bytes = b"x") -> Token:
-        token = self.token()
-        self.nodes[nid].member.append(self.now, payload, token)
+    def append(self, nid: Nid, payload: bytes = b"x") -> RequestId:
+        request_id = self.request_id()
+        self.nodes[nid].member.append(self.now, payload, request_id)
         self.nodes[nid].drain()
-        return token
+        return request_id
 
-    def read(self, nid: Nid) -> Token:
-        token = self.token()
-        self.reads_begun[token] = max(self.acked.values(), default=0)
-        self.nodes[nid].member.read(self.now, token)
+    def read(self, nid: Nid) -> RequestId:
+        request_id = self.request_id()
+        self.reads_begun[request_id] = max(self.acked.values(), default=0)
+        self.nodes[nid].member.read(self.now, request_id)
         self.nodes[nid].drain()
-        return token
+        return request_id
 
-    def change(self, nid: Nid, engine: str, *nids: Nid, first_leader: Nid = 0) -> Token:
-        token = self.token()
+    def change(self, nid: Nid, engine: str, *nids: Nid, first_leader: Nid = 0) -> RequestId:
+        request_id = self.request_id()
         node = self.nodes[nid]
-        node.member.change(self.now, engine, members(*nids), first_leader, {}, token)
+        node.member.change(self.now, engine, members(*nids), first_leader, {}, request_id)
         node.drain()
-        return token
+        return request_id
 
     def leader(self) -> Nid:
         """Who leads the newest epoch that anybody leads; 0: nobody."""

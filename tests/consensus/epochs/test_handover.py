@@ -33,9 +33,9 @@ def lives(cluster: Cluster, number: int, payload: bytes = b"alive") -> Nid:
     cluster.run(5_000, until=leads)
     leader = cluster.leader()
     assert is_at(cluster, leader, number)
-    token = cluster.append(leader, payload)
+    request_id = cluster.append(leader, payload)
     cluster.run(1_000)
-    assert cluster.nodes[leader].done[token].what == "committed"
+    assert cluster.nodes[leader].done[request_id].what == "committed"
     return leader
 
 
@@ -60,7 +60,7 @@ def test_batches_that_come_while_the_seal_is_on_its_way_are_answered_in_the_next
     cluster.run(500, until=lambda: held[-1] in cluster.nodes[1].done)
     assert cluster.now - begun < 20_000_000, "no election was waited for"
     done = cluster.nodes[1].done
-    assert [done[token].what for token in (before, change, *held)] == ["committed"] * 5
+    assert [done[request_id].what for request_id in (before, change, *held)] == ["committed"] * 5
     assert done[before].index < done[change].index < done[held[0]].index
     cluster.run(100)
     assert read in cluster.nodes[1].reads
@@ -125,9 +125,9 @@ def test_an_old_leader_serves_no_read_after_a_second_one_has_committed_the_seal(
     cluster.run(2_000, until=lambda: is_at(cluster, 2, 2) and is_at(cluster, 3, 2))
     assert cluster.nodes[2].status.epoch.seal_ballot.node == 1
     assert one.status.epoch.number == 1
-    token = cluster.append(2, b"only in the new epoch")
+    request_id = cluster.append(2, b"only in the new epoch")
     cluster.run(20)
-    assert cluster.nodes[2].done[token].what == "committed"
+    assert cluster.nodes[2].done[request_id].what == "committed"
     read = cluster.read(1)
     cluster.run(1_000)
     assert read not in one.reads
@@ -420,7 +420,7 @@ def test_a_learner_leaves_a_node_that_hears_nothing_itself() -> None:
     request = cluster.nodes[4].member._catch_up._target
     cluster.cut_off(request, 4)
     cluster.run(3_000)
-    token = cluster.append(cluster.leader(), b"moved on")
+    request_id = cluster.append(cluster.leader(), b"moved on")
     cluster.run(500)
-    assert cluster.nodes[cluster.leader()].done[token].what == "committed"
+    assert cluster.nodes[cluster.leader()].done[request_id].what == "committed"
     assert cluster.nodes[4].applied == cluster.log

@@ -19,10 +19,10 @@ def alone() -> Cluster:
 
 def test_a_cluster_of_one_commits_and_is_released() -> None:
     cluster = alone()
-    token = cluster.append(1)
+    request_id = cluster.append(1)
     cluster.run(10)
     node = cluster.nodes[1]
-    assert node.done[token].what == "committed"
+    assert node.done[request_id].what == "committed"
     assert node.status.released
     assert len(node.applied) == 1  # nothing came before: it is released as it begins
 
@@ -35,9 +35,9 @@ def test_a_restart_goes_on_in_the_same_epoch() -> None:
     node.crash(0)
     node.start()
     cluster.run(10)
-    token = cluster.append(1)
+    request_id = cluster.append(1)
     cluster.run(10)
-    assert node.done[token].what == "committed"
+    assert node.done[request_id].what == "committed"
     assert len(node.applied) == 2
 
 
@@ -73,9 +73,9 @@ def test_leadership_moves_from_one_cluster_of_one_to_another() -> None:
     assert two.status.role == "leader"
     assert two.status.epoch.number == 2
     assert two.status.released
-    token = cluster.append(2)
+    request_id = cluster.append(2)
     cluster.run(10)
-    assert two.done[token].what == "committed"
+    assert two.done[request_id].what == "committed"
     assert one.status.role == "learner"
     assert one.is_retired
     assert one.applied == two.applied

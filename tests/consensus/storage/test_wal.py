@@ -273,15 +273,15 @@ def test_a_core_of_one_keeps_its_answers_over_power_losses() -> None:
         core = SoloCore(1, boot)
         for index, expected in completed.items():
             assert bytes(core.entries(index, index)[0].payload) == expected
-        for token in range(20):
-            body = payload(300, run * 100 + token)
-            core.propose(token, body, token)
+        for request_id in range(20):
+            body = payload(300, run * 100 + request_id)
+            core.propose(request_id, body, request_id)
             found = core.ready()
             assert found is not None
             assert found.write is not None
-            if token % 7 == 6:
+            if request_id % 7 == 6:
                 break
-            core.persisted(token, wal.write([found.write]))
+            core.persisted(request_id, wal.write([found.write]))
             found = core.ready()
             assert found is not None
             completed[found.done[0].index] = body

@@ -120,8 +120,8 @@ async def test_a_read_waits_its_time_and_no_longer(monkeypatch: pytest.MonkeyPat
 async def test_who_reads_in_a_loop_lets_others_have_their_turn() -> None:
     async with scenario() as (_, _):
 
-        def confirm(token: int) -> None:
-            alone.caught_up(token)
+        def confirm(request_id: int) -> None:
+            alone.caught_up(request_id)
 
         alone = LinearizableReads(confirm, asyncio.get_running_loop())
         is_over = False

@@ -9,15 +9,15 @@ async def test_each_unanswered_write_times_out_at_its_own_deadline(
 ) -> None:
     writes = pending.AwaitedWrites()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.01)
-    ticket, completed = writes.expect()
+    request_id, completed = writes.expect()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 0.05)
-    late_ticket, late = writes.expect()
+    late_id, late = writes.expect()
     monkeypatch.setattr(pending, "WRITE_TIMEOUT_S", 600)
     _, patient = writes.expect()
-    writes.completed(ticket, 7, [1])
+    writes.completed(request_id, 7, [1])
 
     with pytest.raises(TimedOut, match="may still be"):
         await late
-    writes.completed(late_ticket, 8, [1])
+    writes.completed(late_id, 8, [1])
     assert (await completed).revision == 7
     assert not patient.done()

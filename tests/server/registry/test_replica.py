@@ -28,11 +28,11 @@ class RecordingOwner:
         self.responses: list[tuple[int, int, list[Outcome]]] = []
         self.failures: list[tuple[int, str]] = []
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
-        self.responses.append((ticket, revision, outcomes))
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        self.responses.append((request_id, revision, outcomes))
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
-        self.failures.append((ticket, error.code))
+    def failed(self, request_id: int, error: WaypostError) -> None:
+        self.failures.append((request_id, error.code))
 
 
 def register(n: int) -> list[Command]:
@@ -44,8 +44,8 @@ def test_what_was_offered_together_is_one_entry_and_each_owner_hears_of_its_own(
     replica.offer(encode_part(register(1)), register(1), first, 11)
     replica.offer(encode_part(register(2) * 2), register(2) * 2, second, 22)
 
-    token, payload = replica.seal(1_000)
-    applied = replica.committed(7, payload, token)
+    batch_id, payload = replica.seal(1_000)
+    applied = replica.committed(7, payload, batch_id)
 
     assert [c.record.instance.id for c in applied.entry.unpacked(["orders"])] == ["o-1", "o-2"]
     assert [(t, r) for t, r, _ in first.responses] == [(11, 7)]
@@ -57,18 +57,18 @@ def test_what_was_offered_together_is_one_entry_and_each_owner_hears_of_its_own(
 def test_what_a_transaction_told_is_not_overwritten_at_the_revision_that_it_told() -> None:
     replica, owner = Replica(Catalog()), RecordingOwner()
 
-    def offer(ticket: int, command: Command) -> None:
-        replica.offer(encode_part([command]), [command], owner, ticket)
+    def offer(request_id: int, command: Command) -> None:
+        replica.offer(encode_part([command]), [command], owner, request_id)
 
     def commit(index: int) -> None:
-        token, payload = replica.seal(1_000)
-        replica.committed(index, payload, token)
+        batch_id, payload = replica.seal(1_000)
+        replica.committed(index, payload, batch_id)
 
     offer(1, PutKey("k", b"before"))
     offer(2, Transact([PutKey("k", b"mine")]))
     offer(3, PutKey("k", b"yours"))
     commit(1)
-    assert [ticket for ticket, _, _ in owner.responses] == [1, 2]
+    assert [request_id for request_id, _, _ in owner.responses] == [1, 2]
     commit(2)
     outcome = owner.responses[1][2][0]
     assert isinstance(outcome, bytes)
@@ -85,9 +85,9 @@ def test_what_a_transaction_told_is_not_overwritten_at_the_revision_that_it_told
 def test_a_node_that_did_not_propose_an_entry_applies_the_same_from_its_bytes() -> None:
     leader, follower = Replica(Catalog()), Replica(Catalog())
     leader.offer(encode_part(register(1)), register(1), RecordingOwner(), 1)
-    token, payload = leader.seal(1_000)
+    batch_id, payload = leader.seal(1_000)
 
-    leader.committed(1, payload, token)
+    leader.committed(1, payload, batch_id)
     follower.committed(1, payload, 0)
 
     assert follower.catalog.service("orders") == leader.catalog.service("orders")
@@ -99,8 +99,8 @@ def test_a_repeated_write_is_answered_with_the_revision_and_the_outcomes_of_the_
     for index, owner in ((5, first), (6, second)):
         leader.offer(encode_part(register(2)), register(2), owner, 1)
         leader.offer(encode_part(register(1)), register(1), owner, 2, Origin("c-1", 77))
-        token, payload = leader.seal(1_000)
-        leader.committed(index, payload, token)
+        batch_id, payload = leader.seal(1_000)
+        leader.committed(index, payload, batch_id)
         follower.committed(index, payload, 0)
 
     assert first.responses == [(1, 5, [5]), (2, 5, [6])]
@@ -113,8 +113,8 @@ def test_a_refused_command_is_an_outcome_and_does_not_stop_the_others() -> None:
     commands: list[Command] = [Deregister("orders", "nobody"), *register(1)]
     replica.offer(encode_part(commands), commands, owner, 1)
 
-    token, payload = replica.seal(0)
-    replica.committed(1, payload, token)
+    batch_id, payload = replica.seal(0)
+    replica.committed(1, payload, batch_id)
 
     refused, incarnation = owner.responses[0][2]
     assert isinstance(refused, Refused)
@@ -126,9 +126,9 @@ def test_a_refused_command_is_an_outcome_and_does_not_stop_the_others() -> None:
 def test_those_who_wait_for_a_batch_that_failed_hear_why(error: WaypostError) -> None:
     replica, owner = Replica(Catalog()), RecordingOwner()
     replica.offer(encode_part(register(1)), register(1), owner, 5)
-    token, _ = replica.seal(0)
+    batch_id, _ = replica.seal(0)
 
-    replica.refused(token, error)
+    replica.refused(batch_id, error)
 
     assert owner.failures == [(5, error.code)]
     assert replica.waiting_commands == 0
@@ -138,16 +138,16 @@ def test_what_is_too_much_for_one_entry_leaves_in_several() -> None:
     replica, owner = Replica(Catalog()), RecordingOwner()
     small, large = b"s" * 300_000, b"l" * (BATCH_BYTES_MAX + 1)
     sizes: list[list[int]] = []
-    for ticket, part in enumerate((small, small, small, small, large, small)):
-        replica.offer(part, [], owner, ticket)
+    for request_id, part in enumerate((small, small, small, small, large, small)):
+        replica.offer(part, [], owner, request_id)
 
     while replica.has_open_batch:
-        token, payload = replica.seal(0)
+        batch_id, payload = replica.seal(0)
         sizes.append([payload.count(b"s"), payload.count(b"l")])
-        replica.refused(token, Unavailable("no"))
+        replica.refused(batch_id, Unavailable("no"))
 
     assert sizes == [[900_000, 0], [300_000, 0], [0, BATCH_BYTES_MAX + 1], [300_000, 0]]
-    assert [ticket for ticket, _ in owner.failures] == list(range(6)), "in their order"
+    assert [request_id for request_id, _ in owner.failures] == list(range(6)), "in their order"
     assert replica.waiting_bytes == 0
 
 
@@ -165,14 +165,14 @@ def test_every_ticket_gets_exactly_one_answer_whatever_the_order_of_things(
         elif step == "seal" and replica.has_open_batch:
             sealed.append(replica.seal(0))
         elif step == "commit" and sealed:
-            token, payload = sealed.pop(0)
+            batch_id, payload = sealed.pop(0)
             index += 1
-            replica.committed(index, payload, token)
+            replica.committed(index, payload, batch_id)
         elif step == "refuse" and sealed:
             replica.refused(sealed.pop(0)[0], Unavailable("no"))
 
     replica.refuse_all(Unavailable("the end"))
 
-    tickets = [t for t, _, _ in owner.responses] + [t for t, _ in owner.failures]
-    assert sorted(tickets) == list(range(1, offered + 1))
+    request_ids = [t for t, _, _ in owner.responses] + [t for t, _ in owner.failures]
+    assert sorted(request_ids) == list(range(1, offered + 1))
     assert replica.waiting_commands == replica.waiting_bytes == 0

@@ -14,11 +14,11 @@ class RecordingOwner:
         self.responses: list[tuple[int, int, list[Outcome]]] = []
         self.errors: list[tuple[int, WaypostError]] = []
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
-        self.responses.append((ticket, revision, outcomes))
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        self.responses.append((request_id, revision, outcomes))
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
-        self.errors.append((ticket, error))
+    def failed(self, request_id: int, error: WaypostError) -> None:
+        self.errors.append((request_id, error))
 
 
 class World:
@@ -43,9 +43,9 @@ class World:
             self.now = min(until, self.now + 50_000_000)
             self.forwarding.tick(self.now, leader)
 
-    def offer(self, ticket: int, seq: int = 0) -> None:
+    def offer(self, request_id: int, seq: int = 0) -> None:
         origin = Origin("c", seq) if seq else None
-        self.forwarding.offer(encode_part(PART), PART, self.owner, ticket, origin)
+        self.forwarding.offer(encode_part(PART), PART, self.owner, request_id, origin)
 
 
 def test_what_waits_leaves_together_and_is_answered_when_it_is_applied_here() -> None:
@@ -58,7 +58,7 @@ def test_what_waits_leaves_together_and_is_answered_when_it_is_applied_here() ->
     assert nid == 5
     assert forward.parts == [encode_part(PART)] * 2
     assert forward.origins == [None, Origin("c", 9)]
-    world.forwarding.forwarded(Forwarded(forward.token, 30, [[0], [1]], [30, 12]), 29)
+    world.forwarding.forwarded(Forwarded(forward.request_id, 30, [[0], [1]], [30, 12]), 29)
     assert world.owner.responses == []
     world.forwarding.applied(30)
 
@@ -75,13 +75,13 @@ def test_when_the_leader_is_lost_only_what_has_an_origin_is_said_again() -> None
     world.forwarding.leader_lost(but=6)
     world.forwarding.flush(6)
 
-    ((ticket, error),) = world.owner.errors
-    assert ticket == 1
+    ((request_id, error),) = world.owner.errors
+    assert request_id == 1
     assert isinstance(error, TimedOut)
     nid, again = world.sent[-1]
     assert nid == 6
     assert again.origins == [Origin("c", 9)]
-    world.forwarding.forwarded(Forwarded(again.token, 31, [[0]]), 31)
+    world.forwarding.forwarded(Forwarded(again.request_id, 31, [[0]]), 31)
     assert world.owner.responses == [(2, 31, [0])]
 
 
@@ -94,8 +94,8 @@ def test_a_late_answer_of_the_lost_leader_answers_nobody_twice() -> None:
     world.forwarding.flush(6)
     second = world.sent[1][1]
 
-    world.forwarding.forwarded(Forwarded(second.token, 31, [[0]]), 31)
-    world.forwarding.forwarded(Forwarded(first.token, 30, [[0]]), 31)
+    world.forwarding.forwarded(Forwarded(second.request_id, 31, [[0]]), 31)
+    world.forwarding.forwarded(Forwarded(first.request_id, 30, [[0]]), 31)
 
     assert world.owner.responses == [(2, 31, [0])]
 
@@ -171,20 +171,22 @@ def test_what_the_leader_sheds_is_shed_and_what_it_refuses_is_said_again() -> No
     world.forwarding.flush(5)
     world.offer(2)
     world.forwarding.flush(5)
-    shed, refused = (forward.token for _, forward in world.sent)
+    shed, refused = (forward.request_id for _, forward in world.sent)
 
     world.forwarding.forward_failed(ForwardFailed(shed, "overloaded", "too much"))
     world.forwarding.forward_failed(ForwardFailed(refused, "unavailable", "not the leader"))
     world.forwarding.flush(6)
 
-    assert [(ticket, type(error)) for ticket, error in world.owner.errors] == [(1, Overloaded)]
+    assert [(request_id, type(error)) for request_id, error in world.owner.errors] == [
+        (1, Overloaded)
+    ]
     assert world.sent[-1][0] == 6
 
 
 def test_a_large_backlog_leaves_in_several_messages_and_a_bounded_number_at_once() -> None:
     world = World()
-    for ticket in range(60_000):
-        world.offer(ticket)
+    for request_id in range(60_000):
+        world.offer(request_id)
 
     world.forwarding.flush(5)
 
@@ -199,6 +201,6 @@ def test_an_answer_to_an_earlier_process_of_this_node_answers_nothing_of_this_on
         world.forwarding.flush(5)
     ((_, forward),) = before.sent
 
-    now.forwarding.forwarded(Forwarded(forward.token, 3, [[3]]), 3)
+    now.forwarding.forwarded(Forwarded(forward.request_id, 3, [[3]]), 3)
 
     assert now.owner.responses == []

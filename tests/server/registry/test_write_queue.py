@@ -43,17 +43,17 @@ class RefusingLog:
         self.sent: list[tuple[int, int, bytes]] = []
         self.writes.forwarding.send = self.send
 
-    def append(self, payload: bytes, token: int) -> None:
+    def append(self, payload: bytes, request_id: int) -> None:
         self.refused += 1
-        self.writes.refused(token, Unavailable("it hands over"), is_certain=True)
+        self.writes.refused(request_id, Unavailable("it hands over"), is_certain=True)
         self.writes.settled()
 
     def send(self, nid: int, kind: int, body: bytes) -> bool:
         self.sent.append((nid, kind, body))
         return True
 
-    def barrier(self, token: int) -> None:
-        raise AssertionError(token)
+    def barrier(self, request_id: int) -> None:
+        raise AssertionError(request_id)
 
     def time(self) -> float:
         return 0.0
@@ -69,10 +69,10 @@ class RefusingLog:
     def cancel(self) -> None:
         raise AssertionError("nobody changes his mind")
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
-        raise AssertionError(ticket)
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        raise AssertionError(request_id)
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         raise error
 
     def run(self) -> None:
@@ -104,8 +104,8 @@ class LeadingLog(RefusingLog):
         super().__init__()
         self.appended: list[tuple[bytes, int]] = []
 
-    def append(self, payload: bytes, token: int) -> None:
-        self.appended.append((payload, token))
+    def append(self, payload: bytes, request_id: int) -> None:
+        self.appended.append((payload, request_id))
 
 
 def test_the_leader_answers_a_follower_once_when_every_part_is_committed() -> None:
@@ -116,13 +116,13 @@ def test_the_leader_answers_a_follower_once_when_every_part_is_committed() -> No
     log.writes.take(3, FORWARD, encode(Forward(4, parts, [None, Origin("c", 9)])))
     log.run()
     assert log.sent == []
-    ((payload, token),) = log.appended
-    log.replica.committed(30, payload, token)
+    ((payload, request_id),) = log.appended
+    log.replica.committed(30, payload, request_id)
 
     ((nid, kind, response),) = log.sent
     assert (nid, kind) == (3, FORWARDED)
     done = decode_forwarded(response)
-    assert (done.token, done.index, done.revisions) == (4, 30, [])
+    assert (done.request_id, done.index, done.revisions) == (4, 30, [])
     (put,), (removed,) = done.outcomes
     assert put == 1
     assert isinstance(removed, Refused)

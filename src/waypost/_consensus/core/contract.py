@@ -85,17 +85,17 @@ __all__ = [
     "Ns",
     "Outcome",
     "Ready",
+    "RequestId",
     "Role",
     "Seq",
     "Snap",
     "Status",
-    "Token",
     "Write",
 ]
 
 Seq = int
 """The sequence number of a write. Each core counts from 1, without gaps."""
-Token = int
+RequestId = int
 """A request id chosen by the driver. The core returns exactly one result for each id."""
 
 FOREVER: Ns = (1 << 63) - 1
@@ -216,7 +216,7 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     * unknown: The entry may still be committed. Session deduplication makes a retry safe.
     """
 
-    token: Token
+    request_id: RequestId
     what: Outcome
     index: Index = 0
     hint: Nid = 0
@@ -235,9 +235,9 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     write: Write | None = None
     """A write to submit to the disk. The driver calls ``persisted`` once the write is durable."""
     done: tuple[Done, ...] = ()
-    reads: tuple[tuple[Token, Index], ...] = ()
+    reads: tuple[tuple[RequestId, Index], ...] = ()
     """Confirmed reads. Each read may be served as soon as its index has been applied."""
-    reads_failed: tuple[Token, ...] = ()
+    reads_failed: tuple[RequestId, ...] = ()
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
     """Snapshots to send out of band. The driver calls ``snapshot_sent`` after each transfer."""
     restore: Snap | None = None
@@ -268,15 +268,15 @@ class Core(Protocol):
         """Handle a message from a peer."""
         ...
 
-    def propose(self, now: Ns, payload: bytes, token: Token) -> None:
+    def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Propose a batch of commands. The result is reported in ``Ready.done``."""
         ...
 
-    def seal(self, now: Ns, payload: bytes, token: Token) -> None:
+    def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Propose the Seal entry that ends this epoch. The result is reported in ``Ready.done``."""
         ...
 
-    def read(self, now: Ns, token: Token) -> None:
+    def read(self, now: Ns, request_id: RequestId) -> None:
         """Request an index for a linearizable read. Several reads may share one request."""
         ...
 

@@ -31,10 +31,10 @@ from waypost._consensus.core.contract import (
     Ns,
     Outcome,
     Ready,
+    RequestId,
     Seq,
     Snap,
     Status,
-    Token,
     Write,
 )
 from waypost._consensus.core.entry import encode
@@ -62,7 +62,7 @@ class ExternalRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class _PendingRequest(msgspec.Struct, frozen=True, gc=False):
-    token: Token
+    request_id: RequestId
     is_read: bool
     size: int
     until: Ns
@@ -105,8 +105,8 @@ class ExternalCore:
         self._beat = now
         self._send: list[tuple[Nid, Message]] = []
         self._done: list[Done] = []
-        self._reads: list[tuple[Token, Index]] = []
-        self._reads_failed: list[Token] = []
+        self._reads: list[tuple[RequestId, Index]] = []
+        self._reads_failed: list[RequestId] = []
         self._status_is_due = True
         self._handed: Index = boot.snap.index
 
@@ -184,11 +184,11 @@ class ExternalCore:
             self._opening = 0
         self._waiting_bytes -= request.size
         if not request.is_read:
-            self._done.append(Done(request.token, what, index, self._me, why))
+            self._done.append(Done(request.request_id, what, index, self._me, why))
         elif what == "committed":
-            self._reads.append((request.token, index))
+            self._reads.append((request.request_id, index))
         else:
-            self._reads_failed.append(request.token)
+            self._reads_failed.append(request.request_id)
 
     # Core interface
 
@@ -234,19 +234,21 @@ class ExternalCore:
         if isinstance(message, Ack):
             self._matches[src] = max(message.match, self._matches.get(src, 0))
 
-    def propose(self, now: Ns, payload: bytes, token: Token) -> None:
+    def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Queue a batch for the external log."""
-        self._send_request(now, KIND_BATCH, payload, token)
+        self._send_request(now, KIND_BATCH, payload, request_id)
 
-    def seal(self, now: Ns, payload: bytes, token: Token) -> None:
+    def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Queue the Seal entry for the external log."""
-        self._send_request(now, KIND_SEAL, payload, token)
+        self._send_request(now, KIND_SEAL, payload, request_id)
 
-    def read(self, now: Ns, token: Token) -> None:
+    def read(self, now: Ns, request_id: RequestId) -> None:
         """Queue a request for the external log's last index."""
-        self._send_request(now, None, b"", token)
+        self._send_request(now, None, b"", request_id)
 
-    def _send_request(self, now: Ns, kind: int | None, payload: bytes, token: Token) -> None:
+    def _send_request(
+        self, now: Ns, kind: int | None, payload: bytes, request_id: RequestId
+    ) -> None:
         self._see(now)
         size = len(payload)
         is_full = (
@@ -256,18 +258,22 @@ class ExternalCore:
         is_read = kind is None
         if self._log.seal or (not is_read and (is_full or not self._has_space)):
             if is_read:
-                self._reads_failed.append(token)
+                self._reads_failed.append(request_id)
             else:
-                self._done.append(Done(token, "refused", 0, self._me))
+                self._done.append(Done(request_id, "refused", 0, self._me))
             return
         is_opening = kind == KIND_BATCH and not payload
         if is_opening and (self._opening or self._log.last >= self._first):
-            self._done.append(Done(token, "refused", 0, self._me))  # The epoch is opened only once.
+            self._done.append(
+                Done(request_id, "refused", 0, self._me)
+            )  # The epoch is opened only once.
             return
         self._last_number += 1
         if is_opening:
             self._opening = self._last_number
-        self._pending[self._last_number] = _PendingRequest(token, is_read, size, now + TAKEN_WITHIN)
+        self._pending[self._last_number] = _PendingRequest(
+            request_id, is_read, size, now + TAKEN_WITHIN
+        )
         self._waiting_bytes += size
         self._outbox.append(ExternalRequest(self._last_number, kind, payload))
 

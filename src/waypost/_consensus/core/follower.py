@@ -8,7 +8,7 @@ An ack is sent only when it carries new information, which for most appends is a
 durable. If an ack is lost, the next heartbeat triggers another.
 """
 
-from waypost._consensus.core.contract import Token
+from waypost._consensus.core.contract import RequestId
 from waypost._consensus.core.entry import NO_BALLOT, Ballot, Index, Nid, Ns
 from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import Ack, Append, Read, ReadAt
@@ -96,21 +96,21 @@ class Follower:
         if self.leader and self.match > self._acked:
             self._is_ack_due = self._is_ack_urgent = True
 
-    def read(self, token: Token) -> None:
+    def read(self, request_id: RequestId) -> None:
         """Queue a read for the leader to confirm. Fail it if there is no leader or no capacity."""
         state = self._state
         if self.leader and len(self.pending_reads) < state.settings.reads_max:
-            self.pending_reads.read(token)
+            self.pending_reads.read(request_id)
         else:
-            state.reads_failed.append(token)
+            state.reads_failed.append(request_id)
 
     def on_read_at(self, message: ReadAt) -> None:
         """Handle the leader's response to a read index request."""
-        tokens = self.pending_reads.take_confirmed(message.number)
+        request_ids = self.pending_reads.take_confirmed(message.number)
         if message.ok:
-            self._state.reads += [(token, message.index) for token in tokens]
+            self._state.reads += [(request_id, message.index) for request_id in request_ids]
         else:
-            self._state.reads_failed += tokens
+            self._state.reads_failed += request_ids
 
     def lose_leader(self) -> None:
         """Forget the current leader and fail the pending reads."""

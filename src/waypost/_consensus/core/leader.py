@@ -9,7 +9,7 @@ A new ``Leader`` is created for each ballot, so no state carries over from an ea
 Only durable entries count toward a quorum, even on the leader itself.
 """
 
-from waypost._consensus.core.contract import Token
+from waypost._consensus.core.contract import RequestId
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import Ack, Append, Handoff, LogHello, LogHelloAck, ReadAt
@@ -202,35 +202,35 @@ class Leader:
 
     # Reads
 
-    def read(self, requester: Nid, token: Token) -> None:
+    def read(self, requester: Nid, request_id: RequestId) -> None:
         """Queue a read for the next heartbeat round. ``requester`` is 0 for a local read."""
         state = self._state
         if state.sealed or len(self._rounds) >= state.settings.reads_max:
-            self._respond(requester, token, ok=False)
+            self._respond(requester, request_id, ok=False)
         else:
-            self._rounds.read(requester, token, state.commit)
+            self._rounds.read(requester, request_id, state.commit)
 
     def serve(self) -> None:
         """Respond to the reads that a quorum has confirmed."""
         if self._state.sealed:
             self.fail_reads()
             return
-        for requester, token, index in self._rounds.take(self.barrier, self._state.commit):
-            self._respond(requester, token, ok=True, index=index)
+        for requester, request_id, index in self._rounds.take(self.barrier, self._state.commit):
+            self._respond(requester, request_id, ok=True, index=index)
 
     def fail_reads(self) -> None:
         """Fail all pending reads, because this leader can no longer confirm them."""
-        for requester, token in self._rounds.give_up():
-            self._respond(requester, token, ok=False)
+        for requester, request_id in self._rounds.give_up():
+            self._respond(requester, request_id, ok=False)
 
-    def _respond(self, requester: Nid, token: int, *, ok: bool, index: Index = 0) -> None:
+    def _respond(self, requester: Nid, request_id: int, *, ok: bool, index: Index = 0) -> None:
         state = self._state
         if requester:
-            state.send(requester, ReadAt(self.ballot, token, ok, index))
+            state.send(requester, ReadAt(self.ballot, request_id, ok, index))
         elif ok:
-            state.reads.append((token, index))
+            state.reads.append((request_id, index))
         else:
-            state.reads_failed.append(token)
+            state.reads_failed.append(request_id)
 
     def _begin_round(self) -> None:
         self._rounds.begin(self._state.now, self._state.commit)

@@ -5,7 +5,7 @@
 
 from collections.abc import Callable
 
-from waypost._consensus.core.contract import FOREVER, Boot, Hard, Message, Snap, Token
+from waypost._consensus.core.contract import FOREVER, Boot, Hard, Message, RequestId, Snap
 from waypost._consensus.core.election_timeout import ElectionTimeout
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.epoch import Epoch
@@ -92,8 +92,8 @@ class MemberState:
         self.proposals = PendingProposals(me)
         self.freshness = Freshness()
         self.outbox: list[tuple[Nid, Message]] = []
-        self.reads: list[tuple[Token, Index]] = []
-        self.reads_failed: list[Token] = []
+        self.reads: list[tuple[RequestId, Index]] = []
+        self.reads_failed: list[RequestId] = []
         self.send_snapshot: list[tuple[Nid, Index]] = []
         self.restore: Snap | None = None
 

@@ -11,7 +11,7 @@ committed, and its result is *unknown* if that takes too long.
 
 from collections import deque
 
-from waypost._consensus.core.contract import FOREVER, Done, Token
+from waypost._consensus.core.contract import FOREVER, Done, RequestId
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
 
@@ -24,34 +24,34 @@ class PendingProposals:
     def __init__(self, me: Nid) -> None:
         self._me = me
         # (index, request id, payload size)
-        self._waiting: deque[tuple[Index, Token, int]] = deque()
-        self._orphans: list[tuple[Index, Ballot, Token]] = []
+        self._waiting: deque[tuple[Index, RequestId, int]] = deque()
+        self._orphans: list[tuple[Index, Ballot, RequestId]] = []
         self.done: list[Done] = []
         self.uncommitted_bytes = 0
         self.deadline: Ns = FOREVER
         """The time at which the remaining orphans are reported as *unknown*."""
 
-    def refuse(self, token: Token, hint: Nid) -> None:
+    def refuse(self, request_id: RequestId, hint: Nid) -> None:
         """Reject a proposal that was never added to the log."""
-        self.done.append(Done(token, "refused", 0, hint))
+        self.done.append(Done(request_id, "refused", 0, hint))
 
-    def expect(self, index: Index, token: Token, size: int) -> None:
+    def expect(self, index: Index, request_id: RequestId, size: int) -> None:
         """Track a proposal that was appended at ``index``."""
-        self._waiting.append((index, token, size))
+        self._waiting.append((index, request_id, size))
         self.uncommitted_bytes += size
 
     def committed(self, upto: Index) -> None:
         """Report this leader's proposals up to index ``upto`` as committed."""
         waiting = self._waiting
         while waiting and waiting[0][0] <= upto:
-            index, token, size = waiting.popleft()
+            index, request_id, size = waiting.popleft()
             self.uncommitted_bytes -= size
-            self.done.append(Done(token, "committed", index, self._me))
+            self.done.append(Done(request_id, "committed", index, self._me))
 
     def orphan(self, ballot: Ballot, until: Ns) -> None:
         """Turn the pending proposals into orphans when the leader steps down."""
         if self._waiting:
-            self._orphans += [(index, ballot, token) for index, token, _ in self._waiting]
+            self._orphans += [(index, ballot, request_id) for index, request_id, _ in self._waiting]
             self._orphans.sort()
             self._waiting.clear()
             self.uncommitted_bytes = 0
@@ -61,35 +61,35 @@ class PendingProposals:
         """Resolve the orphans up to index ``commit``."""
         if not self._orphans or self._orphans[0][0] > commit:
             return
-        rest: list[tuple[Index, Ballot, Token]] = []
-        for index, ballot, token in self._orphans:
+        rest: list[tuple[Index, Ballot, RequestId]] = []
+        for index, ballot, request_id in self._orphans:
             if index > commit:
-                rest.append((index, ballot, token))
+                rest.append((index, ballot, request_id))
             elif index <= log.base:
-                self.done.append(Done(token, "unknown", 0, leader))
+                self.done.append(Done(request_id, "unknown", 0, leader))
             elif log.ballot_at(index) == ballot:
-                self.done.append(Done(token, "committed", index, leader))
+                self.done.append(Done(request_id, "committed", index, leader))
             else:
-                self.done.append(Done(token, "lost", 0, leader))
+                self.done.append(Done(request_id, "lost", 0, leader))
         self._keep(rest)
 
     def lose_beyond(self, seal: Index, leader: Nid) -> None:
         """Report all proposals after index ``seal``, where the epoch ends, as *lost*."""
         while self._waiting and self._waiting[-1][0] > seal:
-            _, token, size = self._waiting.pop()
+            _, request_id, size = self._waiting.pop()
             self.uncommitted_bytes -= size
-            self.done.append(Done(token, "lost", 0, leader))
-        for index, _, token in self._orphans:
+            self.done.append(Done(request_id, "lost", 0, leader))
+        for index, _, request_id in self._orphans:
             if index > seal:
-                self.done.append(Done(token, "lost", 0, leader))
+                self.done.append(Done(request_id, "lost", 0, leader))
         self._keep([orphan for orphan in self._orphans if orphan[0] <= seal])
 
     def give_up(self, leader: Nid) -> None:
         """Report all orphans as *unknown* after their deadline has passed."""
-        self.done += [Done(token, "unknown", 0, leader) for _, _, token in self._orphans]
+        self.done += [Done(request_id, "unknown", 0, leader) for _, _, request_id in self._orphans]
         self._keep([])
 
-    def _keep(self, orphans: list[tuple[Index, Ballot, Token]]) -> None:
+    def _keep(self, orphans: list[tuple[Index, Ballot, RequestId]]) -> None:
         self._orphans = orphans
         if not orphans:
             self.deadline = FOREVER

@@ -11,7 +11,7 @@ The read index is the commit index when the read arrived, or the leader's barrie
 
 from collections import deque
 
-from waypost._consensus.core.contract import FOREVER, Token
+from waypost._consensus.core.contract import FOREVER, RequestId
 from waypost._consensus.core.entry import Index, Nid, Ns
 
 
@@ -55,9 +55,9 @@ class ReadRounds:
         self.newest += 1
         self._pending.append((self.newest, now, commit))
 
-    def read(self, requester: Nid, token: int, index: Index) -> None:
+    def read(self, requester: Nid, request_id: int, index: Index) -> None:
         """Queue a read for the next round."""
-        self._waiting.append((self.newest + 1, requester, token, index))
+        self._waiting.append((self.newest + 1, requester, request_id, index))
 
     def confirm(self, round_: int) -> None:
         """Record that a quorum has acknowledged ``round_``."""
@@ -74,13 +74,13 @@ class ReadRounds:
             return []
         confirmed: list[tuple[Nid, int, Index]] = []
         while waiting and waiting[0][0] <= self.confirmed:
-            _, requester, token, index = waiting.popleft()
-            confirmed.append((requester, token, max(index, barrier)))
+            _, requester, request_id, index = waiting.popleft()
+            confirmed.append((requester, request_id, max(index, barrier)))
         return confirmed
 
     def give_up(self) -> list[tuple[Nid, int]]:
         """Remove and return all waiting reads so that the caller can fail them."""
-        waiting = [(requester, token) for _, requester, token, _ in self._waiting]
+        waiting = [(requester, request_id) for _, requester, request_id, _ in self._waiting]
         self._waiting.clear()
         return waiting
 
@@ -93,32 +93,32 @@ class FollowerReads:
     matches no request.
     """
 
-    __slots__ = ("_number", "_requested", "_tokens", "until")
+    __slots__ = ("_number", "_request_ids", "_requested", "until")
 
     def __init__(self, first_number: int) -> None:
         self._number = first_number
-        self._requested: list[Token] = []  # Reads covered by the request in flight.
-        self._tokens: list[Token] = []  # Reads waiting for the next request.
+        self._requested: list[RequestId] = []  # Reads covered by the request in flight.
+        self._request_ids: list[RequestId] = []  # Reads waiting for the next request.
         self.until: Ns = FOREVER
         """The time at which the request in flight times out."""
 
     def __len__(self) -> int:
-        return len(self._requested) + len(self._tokens)
+        return len(self._requested) + len(self._request_ids)
 
-    def read(self, token: Token) -> None:
+    def read(self, request_id: RequestId) -> None:
         """Queue a read for the next request."""
-        self._tokens.append(token)
+        self._request_ids.append(request_id)
 
     def next(self, until: Ns) -> int:
         """Start the next request and return its number, or return 0 if no request is due."""
-        if self._requested or not self._tokens:
+        if self._requested or not self._request_ids:
             return 0
-        self._requested, self._tokens = self._tokens, []
+        self._requested, self._request_ids = self._request_ids, []
         self._number += 1
         self.until = until
         return self._number
 
-    def take_confirmed(self, number: int) -> list[Token]:
+    def take_confirmed(self, number: int) -> list[RequestId]:
         """Remove and return the reads of request ``number``, or no reads if it is outdated."""
         if number != self._number:
             return []
@@ -126,10 +126,10 @@ class FollowerReads:
         self.until = FOREVER
         return requested
 
-    def give_up(self) -> list[Token]:
+    def give_up(self) -> list[RequestId]:
         """Remove and return all waiting reads so that the caller can fail them."""
-        waiting = self._requested + self._tokens
-        self._requested, self._tokens, self.until = [], [], FOREVER
+        waiting = self._requested + self._request_ids
+        self._requested, self._request_ids, self.until = [], [], FOREVER
         return waiting
 
 

@@ -8,7 +8,7 @@ Raft: Have we reached consensus on distributed consensus?", 2020).
 
 from collections.abc import Sequence
 
-from waypost._consensus.core.contract import Message, Ready, Seq, Snap, Status, Token
+from waypost._consensus.core.contract import Message, Ready, RequestId, Seq, Snap, Status
 from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, Entry, Index, Nid, Ns
 from waypost._consensus.core.messages import (
     Ack,
@@ -102,22 +102,22 @@ class ReplicatedCore(Roles):
             case Repaired():
                 self._repair.on_repaired(message)
 
-    def propose(self, now: Ns, payload: bytes, token: Token) -> None:
+    def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Append a batch. Reject it if this node is not the leader, is full, or has a Seal."""
-        self._append(now, KIND_BATCH, payload, token)
+        self._append(now, KIND_BATCH, payload, request_id)
 
-    def seal(self, now: Ns, payload: bytes, token: Token) -> None:
+    def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Append the Seal entry that ends this epoch. Later proposals are rejected."""
-        self._append(now, KIND_SEAL, payload, token)
+        self._append(now, KIND_SEAL, payload, request_id)
 
-    def _append(self, now: Ns, kind: int, payload: bytes, token: Token) -> None:
+    def _append(self, now: Ns, kind: int, payload: bytes, request_id: RequestId) -> None:
         self._set_time(now)
         state, leader = self._state, self._leader
         proposals, size = state.proposals, len(payload)
         if leader is None:
-            proposals.refuse(token, self._follower.leader)
+            proposals.refuse(request_id, self._follower.leader)
         elif leader.target:
-            proposals.refuse(token, leader.target)
+            proposals.refuse(request_id, leader.target)
         elif (
             state.log.seal
             or not state.has_space
@@ -126,19 +126,19 @@ class ReplicatedCore(Roles):
                 and proposals.uncommitted_bytes + size > state.settings.uncommitted_bytes_max
             )
         ):
-            proposals.refuse(token, state.me)
+            proposals.refuse(request_id, state.me)
         else:
-            proposals.expect(self._put(kind, payload), token, size)
+            proposals.expect(self._put(kind, payload), request_id, size)
 
-    def read(self, now: Ns, token: Token) -> None:
+    def read(self, now: Ns, request_id: RequestId) -> None:
         """Request a read index. A leader confirms it with a quorum, and a follower forwards it."""
         self._set_time(now)
         if self._state.sealed:
-            self._state.reads_failed.append(token)
+            self._state.reads_failed.append(request_id)
         elif self._leader is not None:
-            self._leader.read(0, token)
+            self._leader.read(0, request_id)
         else:
-            self._follower.read(token)
+            self._follower.read(request_id)
 
     def transfer(self, now: Ns, to: Nid) -> None:
         """Transfer leadership if this node is the leader. Proposals are rejected meanwhile."""

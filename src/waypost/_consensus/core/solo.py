@@ -26,10 +26,10 @@ from waypost._consensus.core.contract import (
     Nid,
     Ns,
     Ready,
+    RequestId,
     Seq,
     Snap,
     Status,
-    Token,
     Write,
 )
 from waypost._consensus.core.entry import encode
@@ -65,7 +65,7 @@ class SoloCore:
         self._uncommitted_bytes = 0
         self._uncommitted_bytes_max = uncommitted_bytes_max
         # (index, request id, payload size)
-        self._waiting: deque[tuple[Index, Token, int]] = deque()
+        self._waiting: deque[tuple[Index, RequestId, int]] = deque()
         self._unwritten: list[Entry] = []
         self._seq: Seq = 0
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
@@ -73,8 +73,8 @@ class SoloCore:
         self._hard_is_due = True
         self._status_is_due = True
         self._done: list[Done] = []
-        self._reads: list[tuple[Token, Index]] = []
-        self._reads_failed: list[Token] = []
+        self._reads: list[tuple[RequestId, Index]] = []
+        self._reads_failed: list[RequestId] = []
 
     def _find_seal(self) -> Index:
         """Return the index of this epoch's Seal, or 0."""
@@ -120,18 +120,18 @@ class SoloCore:
             f"is node {self._me}. Check the address that the sender uses."
         )
 
-    def propose(self, now: Ns, payload: bytes, token: Token) -> None:
+    def propose(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Append a batch, unless the epoch is sealed, the disk is full or the backlog is too large.
 
         The size limit does not apply if no other proposal is pending.
         """
-        self._append(now, KIND_BATCH, payload, token)
+        self._append(now, KIND_BATCH, payload, request_id)
 
-    def seal(self, now: Ns, payload: bytes, token: Token) -> None:
+    def seal(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Append the Seal entry that ends this epoch. Later proposals are rejected."""
-        self._append(now, KIND_SEAL, payload, token)
+        self._append(now, KIND_SEAL, payload, request_id)
 
-    def _append(self, now: Ns, kind: int, payload: bytes, token: Token) -> None:
+    def _append(self, now: Ns, kind: int, payload: bytes, request_id: RequestId) -> None:
         self._set_time(now)
         size = len(payload)
         waiting = self._uncommitted_bytes
@@ -140,19 +140,19 @@ class SoloCore:
             or not self._has_space
             or (waiting and waiting + size > self._uncommitted_bytes_max)
         ):
-            self._done.append(Done(token, "refused", 0, self._me))
+            self._done.append(Done(request_id, "refused", 0, self._me))
             return
         entry = encode(self._last + 1, self._ballot, kind, payload, self._chain)
         self._last = entry.index
         self._chain = entry.chain
         self._log.append(entry)
         self._unwritten.append(entry)
-        self._waiting.append((entry.index, token, size))
+        self._waiting.append((entry.index, request_id, size))
         self._uncommitted_bytes = waiting + size
         if kind == KIND_SEAL:
             self._seal = entry.index
 
-    def read(self, now: Ns, token: Token) -> None:
+    def read(self, now: Ns, request_id: RequestId) -> None:
         """Confirm a read immediately at the commit index, since no later entry has been revealed.
 
         Reads fail once the epoch is sealed, because the next epoch may have continued on other
@@ -160,9 +160,9 @@ class SoloCore:
         """
         self._set_time(now)
         if self._is_sealed:
-            self._reads_failed.append(token)
+            self._reads_failed.append(request_id)
         else:
-            self._reads.append((token, self._commit))
+            self._reads.append((request_id, self._commit))
 
     def transfer(self, now: Ns, to: Nid) -> None:
         """Raise ``Invalid`` unless ``to`` is this node, which is the only member."""
@@ -187,9 +187,9 @@ class SoloCore:
         self._commit = commit = min(self._durable, self._seal or self._durable)
         waiting = self._waiting
         while waiting and waiting[0][0] <= commit:
-            index, token, size = waiting.popleft()
+            index, request_id, size = waiting.popleft()
             self._uncommitted_bytes -= size
-            self._done.append(Done(token, "committed", index, self._me))
+            self._done.append(Done(request_id, "committed", index, self._me))
             if index == self._seal:
                 self._status_is_due = True
 

@@ -43,8 +43,8 @@ from waypost._consensus.epochs.known_epochs import KnownEpochs
 from waypost._consensus.epochs.learner_log import LearnerLog, count_before, unreadable
 from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import InEpoch
+from waypost._consensus.epochs.pending_requests import OPENING_ENTRY, PendingRequests
 from waypost._consensus.epochs.step import Step
-from waypost._consensus.epochs.tokens import OPENING_ENTRY, Tokens
 from waypost.errors import ProtocolViolation
 
 SEAL_TIMEOUT: Ns = 300_000_000
@@ -69,13 +69,13 @@ class Handover:
         applied: Index,
         make_core: MakeCore,
         outbox: Outbox,
-        tokens: Tokens,
+        requests: PendingRequests,
     ) -> None:
         self._me = me
         self.known = KnownEpochs(me, lineage, boot.epoch, boot.left)
         self._make_core = make_core
         self._outbox = outbox
-        self._tokens = tokens
+        self._requests = requests
         self._now: Ns = 0
         self.snap = boot.snap
         self.hard = boot.hard
@@ -182,18 +182,18 @@ class Handover:
         if ready.status is not None:
             self._outbox.status_is_due = True
             self._propose_opening_entry(core)
-        tokens = self._tokens
+        requests = self._requests
         if ready.reads:
-            tokens.confirmed(ready.reads)
-        done = tokens.take_results(core, self._now, ready.done) if ready.done else ()
+            requests.confirmed(ready.reads)
+        done = requests.take_results(core, self._now, ready.done) if ready.done else ()
         entries = self._hand_out() if self.handed < self.commit else ()
         return Step(
             send=self._outbox.pass_gate(self._wrap(ready.send)) if ready.send else (),
             write=write,
             entries=entries,
             done=done,
-            reads=tokens.take_reads(self.handed) if tokens.has_confirmed else (),
-            reads_failed=tokens.failed(ready.reads_failed) if ready.reads_failed else (),
+            reads=requests.take_reads(self.handed) if requests.has_confirmed else (),
+            reads_failed=requests.failed(ready.reads_failed) if ready.reads_failed else (),
             send_snapshot=ready.send_snapshot,
             restore=ready.restore,
         )
@@ -233,7 +233,7 @@ class Handover:
     # Delivering committed entries
 
     def _handing_out(self) -> Step:
-        return Step(entries=self._hand_out(), reads=self._tokens.take_reads(self.handed))
+        return Step(entries=self._hand_out(), reads=self._requests.take_reads(self.handed))
 
     def _hand_out(self) -> tuple[Entry, ...]:
         """Return the newly committed entries, ending at the current epoch's Seal at the latest."""
@@ -316,7 +316,7 @@ class Handover:
         self._stop_core()
         if not self._try_start():
             self._write(Write(self._seq, left=epoch))
-        self._tokens.enter_epoch(self.core, self._now, epoch.first_leader)
+        self._requests.enter_epoch(self.core, self._now, epoch.first_leader)
 
     def _stop_core(self) -> None:
         """Drain the core's remaining output, then replace the core with a learner log."""
@@ -432,7 +432,7 @@ class Handover:
                 "different histories. Check their data directories."
             )
         if coming is not None and self.known.coming is None:
-            self._tokens.enter_epoch(self.core, self._now, coming.first_leader)
+            self._requests.enter_epoch(self.core, self._now, coming.first_leader)
         self._leave_if_sealed()
 
     def compact(self, snap: Snap) -> None:

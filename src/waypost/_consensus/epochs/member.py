@@ -21,7 +21,17 @@ Paxos" (2008); OmniPaxos (EuroSys 2023); Delos (OSDI 2020).
 
 from collections.abc import Callable, Mapping
 
-from waypost._consensus.core.contract import FOREVER, Boot, Done, Index, Nid, Ns, Seq, Snap, Token
+from waypost._consensus.core.contract import (
+    FOREVER,
+    Boot,
+    Done,
+    Index,
+    Nid,
+    Ns,
+    RequestId,
+    Seq,
+    Snap,
+)
 from waypost._consensus.core.epoch import Epoch, Peer, Proposed, encode_proposed
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.announcement import Announcement
@@ -39,6 +49,7 @@ from waypost._consensus.epochs.peer_messages import (
     PeerMessage,
     ReadIndexRequest,
 )
+from waypost._consensus.epochs.pending_requests import PendingRequests
 from waypost._consensus.epochs.read_index import ReadIndexRequests
 from waypost._consensus.epochs.seal_conditions import (
     LivePeers,
@@ -47,7 +58,6 @@ from waypost._consensus.epochs.seal_conditions import (
     validate_next_epoch,
 )
 from waypost._consensus.epochs.step import MemberStatus, Step
-from waypost._consensus.epochs.tokens import Tokens
 from waypost.errors import ProtocolViolation
 
 __all__ = ["MakeCore", "Member", "MemberStatus", "Step"]
@@ -74,7 +84,7 @@ class Member:
         self._lineage = lineage
         self._now = now
         self._outbox = Outbox()
-        self._tokens = Tokens(me, lineage, self._outbox)
+        self._requests = PendingRequests(me, lineage, self._outbox)
         self._log = Handover(
             me,
             boot,
@@ -82,14 +92,14 @@ class Member:
             applied=applied,
             make_core=make_core,
             outbox=self._outbox,
-            tokens=self._tokens,
+            requests=self._requests,
         )
         self._known = self._log.known
         self._catch_up = CatchUp(self._log, self._outbox, settings.election, draw)
         self._source = CatchUpSource(self._log, self._outbox, settings.heartbeat, settings.election)
         self._announcement = Announcement()
         self._read_index = ReadIndexRequests(
-            lineage, settings.election, draw, self._outbox, self._tokens
+            lineage, settings.election, draw, self._outbox, self._requests
         )
         self._acted_on = (0, False)
         """The newest epoch number at the last ``_follow_up``, and whether a core was running."""
@@ -175,21 +185,23 @@ class Member:
         if self._log.core is not None:
             self._log.core.peer_ended(now, nid)
 
-    def append(self, now: Ns, payload: bytes, token: Token) -> None:
+    def append(self, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Propose a batch, after any pending Seal. The result is reported in ``Step.done``."""
         self._set_time(now)
         core = self._log.core
-        self._tokens.append(core, now, payload, token, 0 if core is not None else self._leader)
+        self._requests.append(
+            core, now, payload, request_id, 0 if core is not None else self._leader
+        )
 
-    def read(self, now: Ns, token: Token) -> None:
+    def read(self, now: Ns, request_id: RequestId) -> None:
         """Request a read index. Several linearizable reads may share one request."""
         self._set_time(now)
         core = self._log.core
         if core is not None:
-            self._tokens.read(core, now, token)
+            self._requests.read(core, now, request_id)
         else:
             leader = self._leader
-            self._read_index.request(now, leader if leader != self._me else 0, token)
+            self._read_index.request(now, leader if leader != self._me else 0, request_id)
 
     def change(
         self,
@@ -198,7 +210,7 @@ class Member:
         members: Mapping[Nid, Peer],
         first_leader: Nid,
         settings: Mapping[str, str],
-        token: Token,
+        request_id: RequestId,
     ) -> None:
         """Seal this epoch and start the next with the given engine and members.
 
@@ -208,10 +220,10 @@ class Member:
         self._set_time(now)
         core, epoch = self._log.core, self._known.started
         if core is None or epoch is None or (status := core.status).role != "leader":
-            self._outbox.done.append(Done(token, "refused", 0, self._leader))
+            self._outbox.done.append(Done(request_id, "refused", 0, self._leader))
             return
         validate_next_epoch(epoch, engine, members, first_leader)
-        require_released(self._known, is_sealing=self._tokens.is_sealing or status.sealed > 0)
+        require_released(self._known, is_sealing=self._requests.is_sealing or status.sealed > 0)
         require_ready_majority(
             epoch,
             members,
@@ -224,7 +236,7 @@ class Member:
         proposed = Proposed(
             epoch.number + 1, engine, dict(sorted(members.items())), first_leader, dict(settings)
         )
-        self._tokens.seal(core, now, encode_proposed(proposed), token)
+        self._requests.seal(core, now, encode_proposed(proposed), request_id)
 
     def transfer(self, now: Ns, to: Nid) -> None:
         """Transfer leadership to ``to`` if this node is the leader."""
@@ -321,8 +333,8 @@ class Member:
     def _last_step(self) -> Step | None:
         """Return a step with the remaining messages and results, or None if there are none."""
         outbox = self._outbox
-        if self._tokens.has_confirmed:
-            outbox.reads += self._tokens.take_reads(self._log.handed)
+        if self._requests.has_confirmed:
+            outbox.reads += self._requests.take_reads(self._log.handed)
         if not outbox.status_is_due:
             return outbox.last_step(None, is_retired=False)
         outbox.status_is_due = False
@@ -376,7 +388,7 @@ class Member:
             case Fetched():
                 self._catch_up.on_fetched(now, src, message)
             case ReadIndexRequest():
-                self._tokens.read_for(self._log.core, now, src, message.number)
+                self._requests.read_for(self._log.core, now, src, message.number)
             case IndexAt():
                 self._read_index.on_response(message.number, message.index)
         self._follow_up()

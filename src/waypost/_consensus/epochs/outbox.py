@@ -6,7 +6,7 @@ epoch's core are held back until the start of the epoch is durable.
 
 from collections import deque
 
-from waypost._consensus.core.contract import Done, Index, Nid, Seq, Snap, Token, Write
+from waypost._consensus.core.contract import Done, Index, Nid, RequestId, Seq, Snap, Write
 from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
 from waypost._consensus.epochs.step import MemberStatus, Step
 
@@ -19,8 +19,8 @@ class Outbox:
         """The sequence number of the last write."""
         self.durable_seq: Seq = 0
         self.done: list[Done] = []
-        self.reads: list[tuple[Token, Index]] = []
-        self.reads_failed: list[Token] = []
+        self.reads: list[tuple[RequestId, Index]] = []
+        self.reads_failed: list[RequestId] = []
         self.send_snapshot: list[tuple[Nid, Index]] = []
         self.status_is_due = True
         self._steps: deque[Step] = deque()

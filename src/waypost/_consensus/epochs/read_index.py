@@ -7,10 +7,10 @@ matches no request.
 
 from collections.abc import Callable
 
-from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns, Token
+from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns, RequestId
 from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import ReadIndexRequest
-from waypost._consensus.epochs.tokens import Tokens
+from waypost._consensus.epochs.pending_requests import PendingRequests
 
 TIMEOUT_ELECTIONS = 2
 """The request timeout, in election timeouts.
@@ -23,23 +23,28 @@ class ReadIndexRequests:
     """Tracks the read index requests that are waiting for a response."""
 
     def __init__(
-        self, lineage: int, election: Ns, draw: Callable[[], float], outbox: Outbox, tokens: Tokens
+        self,
+        lineage: int,
+        election: Ns,
+        draw: Callable[[], float],
+        outbox: Outbox,
+        requests: PendingRequests,
     ) -> None:
         self._lineage = lineage
         self._timeout = TIMEOUT_ELECTIONS * election
         self._outbox = outbox
-        self._tokens = tokens
+        self._requests = requests
         self._number = int(draw() * (1 << 52))
-        self._pending: dict[int, tuple[Token, Ns]] = {}  # oldest first
+        self._pending: dict[int, tuple[RequestId, Ns]] = {}  # oldest first
         self.deadline: Ns = FOREVER
 
-    def request(self, now: Ns, leader: Nid, token: Token) -> None:
+    def request(self, now: Ns, leader: Nid, request_id: RequestId) -> None:
         """Request a read index from the leader, or fail the read if no leader is known."""
         if leader == 0:
-            self._outbox.reads_failed.append(token)
+            self._outbox.reads_failed.append(request_id)
             return
         self._number += 1
-        self._pending[self._number] = (token, now + self._timeout)
+        self._pending[self._number] = (request_id, now + self._timeout)
         self.deadline = min(self.deadline, now + self._timeout)
         self._outbox.send(leader, ReadIndexRequest(self._lineage, self._number))
 
@@ -49,16 +54,16 @@ class ReadIndexRequests:
         if request is None:
             return
         if index:
-            self._tokens.confirmed_by_leader(request[0], index)
+            self._requests.confirmed_by_leader(request[0], index)
         else:
             self._outbox.reads_failed.append(request[0])
 
     def tick(self, now: Ns) -> None:
         """Fail the requests that have timed out."""
-        for number, (token, until) in list(self._pending.items()):
+        for number, (request_id, until) in list(self._pending.items()):
             if now < until:
                 break
             del self._pending[number]
-            self._outbox.reads_failed.append(token)
+            self._outbox.reads_failed.append(request_id)
         first = next(iter(self._pending.values()), None)
         self.deadline = FOREVER if first is None else first[1]

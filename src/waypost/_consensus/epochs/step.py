@@ -11,9 +11,9 @@ from waypost._consensus.core.contract import (
     Index,
     Nid,
     Ns,
+    RequestId,
     Role,
     Snap,
-    Token,
     Write,
 )
 from waypost._consensus.core.epoch import Epoch, Peer
@@ -67,9 +67,9 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     """
     done: tuple[Done, ...] = ()
     """The results of proposals. The entry of each committed proposal is in ``entries``."""
-    reads: tuple[tuple[Token, Index], ...] = ()
+    reads: tuple[tuple[RequestId, Index], ...] = ()
     """Reads that may be served once this step's entries have been applied."""
-    reads_failed: tuple[Token, ...] = ()
+    reads_failed: tuple[RequestId, ...] = ()
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
     """The nodes that need the latest snapshot. The driver calls ``snapshot_sent`` for each."""
     restore: Snap | None = None

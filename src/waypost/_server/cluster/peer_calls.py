@@ -57,7 +57,7 @@ class PeerCalls:
         self._handlers: dict[str, CallHandler] = {}
         self._waiting: dict[int, tuple[int, asyncio.Future[bytes]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._last_token = 0
+        self._last_request_id = 0
 
     def serve(self, method: str, handler: CallHandler) -> None:
         """Answer this verb from now on."""
@@ -66,19 +66,19 @@ class PeerCalls:
     async def call(
         self, nid: int, method: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
     ) -> bytes:
-        self._last_token += 1
-        token = self._last_token
+        self._last_request_id += 1
+        request_id = self._last_request_id
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._waiting[token] = (nid, future)
+        self._waiting[request_id] = (nid, future)
         try:
-            if not self._send(nid, CALL, peer_frames.encode(PeerCall(token, method, body))):
+            if not self._send(nid, CALL, peer_frames.encode(PeerCall(request_id, method, body))):
                 raise Unavailable(f"node {nid:08x} is out of reach: ask again in a moment")
             async with asyncio.timeout(within_s):
                 return await future
         except TimeoutError:
             raise Unavailable(f"node {nid:08x} did not answer within {within_s:g} s") from None
         finally:
-            del self._waiting[token]
+            del self._waiting[request_id]
 
     def send_oneway(self, nid: int, method: str, body: bytes) -> None:
         """Call a verb, and do not wait for what comes of it."""
@@ -90,7 +90,7 @@ class PeerCalls:
             self._begin(src, peer_frames.decode_call(body))
         elif kind == CALL_RESPONSE:
             response = peer_frames.decode_call_response(body)
-            self._resolve(src, response.token, response.body, None)
+            self._resolve(src, response.request_id, response.body, None)
         elif kind == CALL_FAULT:
             fault = peer_frames.decode_call_fault(body)
             kind_of = ERRORS_BY_CODE.get(fault.code, Unavailable)
@@ -99,7 +99,7 @@ class PeerCalls:
                 if kind_of is Invalid
                 else kind_of(fault.message)
             )
-            self._resolve(src, fault.token, b"", error)
+            self._resolve(src, fault.request_id, b"", error)
 
     def lost(self, nid: int) -> None:
         """Fail the calls to a node that was lost."""
@@ -111,8 +111,8 @@ class PeerCalls:
         for task in self._tasks:
             task.cancel()
 
-    def _resolve(self, src: int, token: int, body: bytes, error: WaypostError | None) -> None:
-        nid, future = self._waiting.get(token, (0, None))
+    def _resolve(self, src: int, request_id: int, body: bytes, error: WaypostError | None) -> None:
+        nid, future = self._waiting.get(request_id, (0, None))
         if future is None or future.done() or nid != src:
             return
         if error is None:
@@ -123,7 +123,7 @@ class PeerCalls:
     def _begin(self, src: int, call: PeerCall) -> None:
         if len(self._tasks) >= CALLS_MAX:
             overloaded = Overloaded(f"{CALLS_MAX} calls are open at this node")
-            self._send(src, CALL_FAULT, _fault(call.token, overloaded))
+            self._send(src, CALL_FAULT, _fault(call.request_id, overloaded))
             return
         task = asyncio.get_running_loop().create_task(self._respond(src, call))
         self._tasks.add(task)
@@ -136,15 +136,15 @@ class PeerCalls:
                 raise Unavailable(f"this node does not know how to {call.method}: upgrade it")
             body = await handler(src, call.body)
         except WaypostError as error:
-            await self._send_response(src, CALL_FAULT, _fault(call.token, error))
+            await self._send_response(src, CALL_FAULT, _fault(call.request_id, error))
         except Exception:  # the caller waits for an answer
             log.exception("the call %r of node %08x failed unexpectedly", call.method, src)
             mistake = Unavailable(
                 f"{call.method} failed at the node that was asked, whose log says why"
             )
-            await self._send_response(src, CALL_FAULT, _fault(call.token, mistake))
+            await self._send_response(src, CALL_FAULT, _fault(call.request_id, mistake))
         else:
-            response = CallResponse(call.token, body)
+            response = CallResponse(call.request_id, body)
             await self._send_response(src, CALL_RESPONSE, peer_frames.encode(response))
 
     async def _send_response(self, src: int, kind: int, body: bytes) -> None:
@@ -155,6 +155,6 @@ class PeerCalls:
             await asyncio.sleep(RESPONSE_TIMEOUT_S / SEND_TRIES)
 
 
-def _fault(token: int, error: WaypostError) -> bytes:
-    fault = CallFault(token, error.code, error.message, getattr(error, "field", ""))
+def _fault(request_id: int, error: WaypostError) -> bytes:
+    fault = CallFault(request_id, error.code, error.message, getattr(error, "field", ""))
     return peer_frames.encode(fault)

@@ -174,19 +174,19 @@ class MemberEngine:
 
     # Requests of the node
 
-    def append(self, payload: bytes, token: int) -> None:
+    def append(self, payload: bytes, request_id: int) -> None:
         """Propose one entry."""
-        if self._can_take(token):
-            self._feed(self._member.append, payload, token)
+        if self._can_take(request_id):
+            self._feed(self._member.append, payload, request_id)
 
-    def barrier(self, token: int) -> None:
+    def barrier(self, request_id: int) -> None:
         """Call ``caught_up(token)`` once everything that is committed by now has been applied."""
-        if self._can_take(token):
-            self._feed(self._member.read, token)
+        if self._can_take(request_id):
+            self._feed(self._member.read, request_id)
 
-    def _can_take(self, token: int) -> bool:
+    def _can_take(self, request_id: int) -> bool:
         if self._failure is not None:
-            self._sink.refused(token, self._refusal())
+            self._sink.refused(request_id, self._refusal())
         return self._failure is None
 
     async def change(
@@ -194,14 +194,14 @@ class MemberEngine:
     ) -> None:
         """Start another epoch; returns when the Seal of the present one is committed."""
         self._last_change -= 1
-        token = self._last_change
+        request_id = self._last_change
         future: asyncio.Future[None] = self._loop.create_future()
-        self._changes[token] = future
+        self._changes[request_id] = future
         try:
-            self._feed(self._member.change, engine, members, first_leader, settings, token)
+            self._feed(self._member.change, engine, members, first_leader, settings, request_id)
             await future
         finally:
-            self._changes.pop(token, None)
+            self._changes.pop(request_id, None)
 
     async def require_private_log(self) -> None:
         """Raise ``Invalid`` if the log is an external one to which strangers can write."""
@@ -378,7 +378,7 @@ class MemberEngine:
 
     def change_completed(self, done: Done) -> None:
         """Answer the request for a change of epochs, if it still waits."""
-        change = self._changes.get(done.token)
+        change = self._changes.get(done.request_id)
         if change is None or change.done():
             return
         if done.what == "committed":
@@ -390,13 +390,13 @@ class MemberEngine:
         """Tell the node why a batch was refused, or that its outcome is unknown."""
         is_in_doubt = done.what == "unknown"
         error = done.why or self._refusal(is_in_doubt=is_in_doubt)
-        self._sink.refused(done.token, error, is_certain=not is_in_doubt)
+        self._sink.refused(done.request_id, error, is_certain=not is_in_doubt)
 
-    def read_failed(self, token: int) -> None:
+    def read_failed(self, request_id: int) -> None:
         error = self._refusal()
         if self._failure is None and self._external is not None:
             error = Unavailable("no majority of etcd confirmed the read: retry in a moment")
-        self._sink.refused(token, error)
+        self._sink.refused(request_id, error)
 
     def not_applied(self, error: Exception) -> None:
         """Stop, because without this entry the state would differ from that of the peers."""

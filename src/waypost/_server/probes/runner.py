@@ -463,12 +463,12 @@ class _ProposedOpinion:
         self._entry = entry
         self._probe_in = probe_in
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         self._entry.is_proposing = False
         self._entry.streak = 0
         if self._entry.follows and self._entry.is_late:
             self._probe_in(self._entry, 0)
 
-    def failed(self, ticket: int, error: WaypostError) -> None:  # noqa: ARG002
+    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         self._entry.is_proposing = False
         log.debug("%s: not committed: %s", self._entry.key, error)

@@ -38,14 +38,14 @@ class EngineStatus(msgspec.Struct, frozen=True, gc=False):
 class Sink(Protocol):
     """What an engine tells its node."""
 
-    def committed(self, index: int, payload: bytes | memoryview, token: int) -> None:
+    def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply the entry at ``index``.
 
         ``token`` is 0 unless this engine's ``append`` proposed the entry.
         """
         ...
 
-    def refused(self, token: int, error: WaypostError, *, is_certain: bool = False) -> None:
+    def refused(self, request_id: int, error: WaypostError, *, is_certain: bool = False) -> None:
         """The append or the barrier under ``token`` failed.
 
         If ``is_certain``, the entry is not in the log and never will be.  Otherwise it may still be
@@ -53,7 +53,7 @@ class Sink(Protocol):
         """
         ...
 
-    def caught_up(self, token: int) -> None:
+    def caught_up(self, request_id: int) -> None:
         """Everything that was committed before ``barrier(token)`` has been handed over."""
         ...
 
@@ -100,11 +100,11 @@ class OrderedLog(Protocol):
         """The node id of the leader; 0 if there is none or it is not known."""
         ...
 
-    def append(self, payload: bytes, token: int) -> None:
+    def append(self, payload: bytes, request_id: int) -> None:
         """Propose one entry."""
         ...
 
-    def barrier(self, token: int) -> None:
+    def barrier(self, request_id: int) -> None:
         """Call ``caught_up`` once everything that is committed by now has been applied."""
         ...
 

@@ -180,9 +180,9 @@ class Node:
         commands, size = self.writes.waiting()
         self.admission.admit(kind, commands, size)
 
-    def committed(self, index: int, payload: bytes | memoryview, token: int) -> None:
+    def committed(self, index: int, payload: bytes | memoryview, request_id: int) -> None:
         """Apply a committed entry, answer its clients, and tell the watchers."""
-        applied = self.replica.committed(index, payload, token)
+        applied = self.replica.committed(index, payload, request_id)
         self.commands_applied += sum(map(len, applied.outcomes))
         self.observers.applied(index, applied, self.catalog)
         self._liveness.applied(applied)
@@ -191,16 +191,16 @@ class Node:
         if applied.has_new_access:
             self._notify_access_change()
 
-    def refused(self, token: int, error: WaypostError, *, is_certain: bool = False) -> None:
+    def refused(self, request_id: int, error: WaypostError, *, is_certain: bool = False) -> None:
         """A write or a read failed; unless ``is_certain``, the write may still be applied."""
-        if token < 0:
-            self.freshness.reads.refused(token, error)
+        if request_id < 0:
+            self.freshness.reads.refused(request_id, error)
         else:
-            self.writes.refused(token, error, is_certain=is_certain)
+            self.writes.refused(request_id, error, is_certain=is_certain)
 
-    def caught_up(self, token: int) -> None:
+    def caught_up(self, request_id: int) -> None:
         """Everything that the reads under ``token`` must see has been applied."""
-        self.freshness.reads.caught_up(token)
+        self.freshness.reads.caught_up(request_id)
 
     def ended(self, error: WaypostError) -> None:
         """The log failed for good: refuse everything that waits, and everything that comes."""

@@ -108,7 +108,7 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Writes that a follower received, as their doors encoded them."""
 
-    token: int
+    request_id: int
     parts: list[bytes]
     origins: list[Origin | None]
     """Parallel to ``parts``; empty if no part has one."""
@@ -119,7 +119,7 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The writes were committed.  The follower answers once it has applied ``index`` itself."""
 
-    token: int
+    request_id: int
     index: int
     outcomes: list[list[Outcome]]
     revisions: list[int] = []
@@ -129,7 +129,7 @@ class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class ForwardFailed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The writes were refused, or their outcome is unknown (``timed-out``)."""
 
-    token: int
+    request_id: int
     code: str
     message: str
 
@@ -137,7 +137,7 @@ class ForwardFailed(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class PeerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request with one answer; ``waypost._server.cluster.peer_calls`` has the verbs."""
 
-    token: int
+    request_id: int
     method: str
     body: bytes = b""
 
@@ -145,14 +145,14 @@ class PeerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class CallResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The answer to a ``PeerCall``."""
 
-    token: int
+    request_id: int
     body: bytes = b""
 
 
 class CallFault(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Why a ``PeerCall`` failed: the code and the message of an error."""
 
-    token: int
+    request_id: int
     code: str
     message: str
     field: str = ""

@@ -27,21 +27,21 @@ class RecordingFollower:
         self.end: WaypostError | None = None
         self._changed = asyncio.Event()
 
-    def entry(self, index: int, kind: int, payload: bytes, token: int) -> None:
-        self.entries.append((index, kind, payload, token))
+    def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
+        self.entries.append((index, kind, payload, request_id))
         self._changed.set()
 
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
         self.restores.append((index, b"".join(chunks)))
         self._changed.set()
 
-    def refused(self, token: int, error: WaypostError) -> None:
-        assert token not in self.refusals
-        self.refusals[token] = error
+    def refused(self, request_id: int, error: WaypostError) -> None:
+        assert request_id not in self.refusals
+        self.refusals[request_id] = error
         self._changed.set()
 
-    def caught_up(self, token: int) -> None:
-        self.passed.append(token)
+    def caught_up(self, request_id: int) -> None:
+        self.passed.append(request_id)
         self._changed.set()
 
     def settled(self) -> None: ...
@@ -55,8 +55,8 @@ class RecordingFollower:
         return [payload for _, _, payload, _ in self.entries]
 
     @property
-    def tokens(self) -> list[int]:
-        return [token for *_, token in self.entries if token]
+    def request_ids(self) -> list[int]:
+        return [request_id for *_, request_id in self.entries if request_id]
 
     async def count(self, number: int) -> None:
         """Wait for so many entries."""
@@ -126,13 +126,13 @@ class Writer:
         """Follow the log from where it was found."""
         await self.log.start(self._found)
 
-    async def append(self, payload: bytes, token: int) -> None:
+    async def append(self, payload: bytes, request_id: int) -> None:
         """Append, and wait for the answer."""
-        self.log.append(payload, token)
+        self.log.append(payload, request_id)
         await self.follower.until(
             lambda: (
-                token in self.follower.tokens
-                or token in self.follower.refusals
+                request_id in self.follower.request_ids
+                or request_id in self.follower.refusals
                 or self.follower.end
             )
         )

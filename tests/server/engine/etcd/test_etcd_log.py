@@ -29,7 +29,7 @@ async def test_two_writers_hear_all_entries_in_the_same_order(settings: EtcdSett
         for each, letter in ((a, b"a"), (b, b"b")):
             own = [p for p in each.follower.payloads if p.startswith(letter)]
             assert own == [letter + b"%d" % n for n in range(1, 51)], "its own order is kept"
-            assert each.follower.tokens == list(range(1, 51))
+            assert each.follower.request_ids == list(range(1, 51))
             assert not each.follower.refusals
 
 
@@ -92,7 +92,7 @@ async def test_a_lost_answer_is_not_a_second_entry(settings: EtcdSettings) -> No
         client.losses = 0
 
         assert a.follower.payloads == [b"%d" % n for n in range(1, 21)]
-        assert a.follower.tokens == list(range(1, 21))
+        assert a.follower.request_ids == list(range(1, 21))
     async with writer(settings, "a") as again:
         assert again.follower.payloads == [b"%d" % n for n in range(1, 21)]
 
@@ -127,9 +127,9 @@ async def test_an_answer_lost_for_good_is_told_as_unknown_and_the_next_entry_goe
         await a.append(b"2", 2)
 
         assert a.follower.payloads == [b"1", b"2"]
-        completed = set(a.follower.tokens) | set(a.follower.refusals)
+        completed = set(a.follower.request_ids) | set(a.follower.refusals)
         assert completed == {1, 2}
-        assert not set(a.follower.tokens) & set(a.follower.refusals), "one answer each"
+        assert not set(a.follower.request_ids) & set(a.follower.refusals), "one answer each"
         assert all(isinstance(e, TimedOut) for e in a.follower.refusals.values())
 
 
@@ -140,9 +140,9 @@ async def test_nothing_enters_after_a_seal(settings: EtcdSettings) -> None:
         for n in range(3, 20):
             a.log.append(b"after %d" % n, n)
             b.log.append(b"after %d" % n, n)
-        await a.follower.until(lambda: len(a.follower.tokens) + len(a.follower.refusals) == 19)
+        await a.follower.until(lambda: len(a.follower.request_ids) + len(a.follower.refusals) == 19)
         await b.follower.until(lambda: b.log.is_sealed)
-        await b.follower.until(lambda: len(b.follower.tokens) + len(b.follower.refusals) == 17)
+        await b.follower.until(lambda: len(b.follower.request_ids) + len(b.follower.refusals) == 17)
 
         assert a.follower.payloads == b.follower.payloads
         assert a.follower.entries[-1][1] == KIND_SEAL
@@ -188,7 +188,7 @@ async def test_what_etcd_would_not_take_is_refused_by_its_size(settings: EtcdSet
         await a.append(bytes(BATCH_BYTES_MAX), 1)
         await a.append(bytes(BATCH_BYTES_MAX + 1), 2)
 
-        assert a.follower.tokens == [1]
+        assert a.follower.request_ids == [1]
         assert isinstance(a.follower.refusals[2], Invalid)
         assert str(BATCH_BYTES_MAX) in str(a.follower.refusals[2])
 

@@ -16,10 +16,10 @@ class FakeContacts:
     def __init__(self) -> None:
         self.result: asyncio.Future[list[Outcome]] = asyncio.get_running_loop().create_future()
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         self.result.set_result(outcomes)
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         self.result.set_exception(error)
 
 

@@ -47,15 +47,17 @@ async def test_a_killed_etcd_that_comes_back_has_every_acknowledged_entry_once(
                 await a.follower.count(20)
                 server.kill()
                 await asyncio.to_thread(server.start)
-        await a.follower.until(lambda: len(a.follower.tokens) + len(a.follower.refusals) == 100)
+        await a.follower.until(
+            lambda: len(a.follower.request_ids) + len(a.follower.refusals) == 100
+        )
         live = list(a.follower.payloads)
 
-        assert not set(a.follower.tokens) & set(a.follower.refusals)
+        assert not set(a.follower.request_ids) & set(a.follower.refusals)
         assert all(isinstance(e, TimedOut) for e in a.follower.refusals.values())
         assert len(set(live)) == len(live), "no entry twice"
     async with writer(_settings(server)) as again:
         assert again.follower.payloads == live
-        assert {b"%d" % n for n in a.follower.tokens} <= set(again.follower.payloads)
+        assert {b"%d" % n for n in a.follower.request_ids} <= set(again.follower.payloads)
 
 
 async def test_without_a_majority_writes_and_linearizable_reads_fail_and_say_so(
@@ -80,7 +82,7 @@ async def test_without_a_majority_writes_and_linearizable_reads_fail_and_say_so(
         cluster[1].start(wait=False)
         await asyncio.to_thread(cluster[1].wait)
         await a.append(b"4", 4)
-        assert a.follower.tokens == [1, 4]
+        assert a.follower.request_ids == [1, 4]
         await until(lambda: a.log.is_writable)  # the watch may tell it before the answer does
         assert a.follower.payloads in ([b"1", b"4"], [b"1", b"2", b"4"])
 
@@ -94,7 +96,7 @@ async def test_a_member_that_stands_still_is_left_for_another(cluster: list[Etcd
                 await a.append(b"%d" % n, n)
             a.log.barrier(99)
             await a.follower.until(lambda: 99 in a.follower.passed)
-            assert a.follower.tokens == list(range(1, 10))
+            assert a.follower.request_ids == list(range(1, 10))
             assert a.follower.payloads == [b"%d" % n for n in range(1, 10)]
         finally:
             cluster[0].go_on()

@@ -87,7 +87,7 @@ async def test_a_certificate_that_etcd_trusts_gets_in(
 
     async with writer(settings) as a:
         await a.append(b"1", 1)
-        assert a.follower.tokens == [1]
+        assert a.follower.request_ids == [1]
 
 
 async def test_without_a_certificate_or_tls_nobody_gets_in(

@@ -386,20 +386,20 @@ class ConnectedClient(GrpcConnection):
         self._writes.offers += 1
         return True
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         try:
             unwrap(outcomes[0])
         except WaypostError as error:
-            self.failed(ticket, error)
+            self.failed(request_id, error)
         else:
             self._in_flight -= 1
             self._writes.offer_completed()
-            self.respond(ticket, _REGISTERED)
+            self.respond(request_id, _REGISTERED)
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         self._in_flight -= 1
         self._writes.offer_completed()
-        self._refuse(ticket, InstanceRequest, error)
+        self._refuse(request_id, InstanceRequest, error)
 
     # Sessions
 

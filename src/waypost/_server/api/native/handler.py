@@ -231,15 +231,15 @@ class RequestHandler:
             self._connection.write_began()
             principal.offer(commands, self, frame_id, origin)
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """A write of this connection was committed."""
         self._connection.write_ended()
-        self._connection.send(wire.OUTCOMES, ticket, wire.encode((revision, outcomes)))
+        self._connection.send(wire.OUTCOMES, request_id, wire.encode((revision, outcomes)))
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         """A write of this connection was refused whole, or its fate is unknown."""
         self._connection.write_ended()
-        self._connection.fault(ticket, error)
+        self._connection.fault(request_id, error)
 
     def _prepare(self, commands: list[ClientCommand]) -> bool:
         """Validate each, and give it its form for the log; tell whether any adds something."""
@@ -516,7 +516,9 @@ class RequestHandler:
         else:
             self._principal.offer([command], owner, frame_id)
 
-    def attached(self, attach: Attach, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def attached(
+        self, attach: Attach, request_id: int, revision: int, outcomes: list[Outcome]
+    ) -> None:
         """The log has answered an ATTACH of this connection."""
         self._attaching = ""
         node, connection = self._node, self._connection
@@ -531,13 +533,13 @@ class RequestHandler:
                 node.sessions.disconnected(connection, attach.session, node.clock())
         holds = self._registry.holdings(attach.session)
         connection.send(
-            wire.OUTCOMES, ticket, wire.encode(wire.Attached(revision, outcomes, holds))
+            wire.OUTCOMES, request_id, wire.encode(wire.Attached(revision, outcomes, holds))
         )
 
-    def not_attached(self, ticket: int, error: WaypostError) -> None:
+    def not_attached(self, request_id: int, error: WaypostError) -> None:
         """An ATTACH of this connection failed whole."""
         self._attaching = ""
-        self.failed(ticket, error)
+        self.failed(request_id, error)
 
     def _detach(self, frame_id: int, session: str) -> None:
         session = self._id_of(session)
@@ -678,13 +680,13 @@ class Attaching:
         self._handler = handler
         self._attach = attach
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed."""
-        self._handler.attached(self._attach, ticket, revision, outcomes)
+        self._handler.attached(self._attach, request_id, revision, outcomes)
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         """It was not, or may not have been."""
-        self._handler.not_attached(ticket, error)
+        self._handler.not_attached(request_id, error)
 
 
 class Detaching:
@@ -696,14 +698,14 @@ class Detaching:
         self._handler = handler
         self._session = session
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed, or the session had ended before."""
         self._handler.detached(self._session)
-        self._handler.completed(ticket, revision, outcomes)
+        self._handler.completed(request_id, revision, outcomes)
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         """It was not, or may not have been: the session stands as far as this node knows."""
-        self._handler.failed(ticket, error)
+        self._handler.failed(request_id, error)
 
 
 def checked_of(reads: ReadView, service: str) -> wire.Checked:

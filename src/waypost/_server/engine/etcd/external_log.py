@@ -204,7 +204,7 @@ class EtcdEpoch:
 
     # Follower
 
-    def entry(self, index: int, kind: int, payload: bytes, token: int) -> None:
+    def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
         if self.is_over:
             return
         core = self._core
@@ -217,7 +217,7 @@ class EtcdEpoch:
             return
         if kind == KIND_SEAL and not self._me.has_disk:
             raise Unavailable("the log is sealed, and goes on elsewhere: start anew")
-        core.entry(self._engine.now(), index, kind, payload, token)
+        core.entry(self._engine.now(), index, kind, payload, request_id)
         self._engine.external_log_changed()
 
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
@@ -232,20 +232,20 @@ class EtcdEpoch:
         if not self.is_over:
             engine.snapshot_staged(self._me.nid, snap, epoch)
 
-    def refused(self, token: int, error: WaypostError) -> None:
+    def refused(self, request_id: int, error: WaypostError) -> None:
         """Pass a refusal on; a token of 0 is the expirer's."""
         if self.is_over:
             return
-        if not token:
+        if not request_id:
             log.warning("sessions of a lost node were not expired, and will be: %s", error)
             return
         what: Outcome = "unknown" if isinstance(error, TimedOut) else "refused"
-        self._core.completed(self._engine.now(), token, what, error)
+        self._core.completed(self._engine.now(), request_id, what, error)
         self._engine.external_log_changed()
 
-    def caught_up(self, token: int) -> None:
+    def caught_up(self, request_id: int) -> None:
         if not self.is_over:
-            self._core.confirmed(self._engine.now(), token)
+            self._core.confirmed(self._engine.now(), request_id)
             self._engine.external_log_changed()
 
     def settled(self) -> None:

@@ -30,13 +30,13 @@ _RETRY_S: Final = 0.1
 _LEAVE_S: Final = 2.0
 RESPONSE_TIMEOUT_S: Final = 15.0
 """Of an entry that waits behind others which are given up one after the other: never longer."""
-_NO_TOKEN: Final = (0, 0.0)
+_NO_REQUEST: Final = (0, 0.0)
 
 
 class EntryReceiver(Protocol):
     """Who the entries are for."""
 
-    def entry(self, index: int, kind: int, payload: bytes, token: int) -> None:
+    def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
         """The entry at ``index``; ``token`` is 0 unless this log's ``append`` proposed it."""
         ...
 
@@ -47,11 +47,11 @@ class EntryReceiver(Protocol):
         """
         ...
 
-    def refused(self, token: int, error: WaypostError) -> None:
+    def refused(self, request_id: int, error: WaypostError) -> None:
         """What was appended or asked for did not happen (``TimedOut``: or may have, or may yet)."""
         ...
 
-    def caught_up(self, token: int) -> None:
+    def caught_up(self, request_id: int) -> None:
         """All that was committed before ``barrier(token)`` has been handed over."""
         ...
 
@@ -90,7 +90,7 @@ class EtcdLog:
         self._clock = clock
         self._follower = follower
         self.writer = Writer(client, keys, node, self)
-        self._tokens: dict[bytes, tuple[int, float]] = {}
+        self._request_ids: dict[bytes, tuple[int, float]] = {}
         self._barriers: list[int] = []
         self._passing: list[tuple[int, int, list[int]]] = []
         self._read_wanted = asyncio.Event()
@@ -162,36 +162,36 @@ class EtcdLog:
     def append(
         self,
         payload: bytes,
-        token: int,
+        request_id: int,
         *,
         kind: int = KIND_BATCH,
         guard: tuple[bytes, int] | None = None,
     ) -> None:
         """Propose an entry; with a guard only as long as that key was created at that revision."""
         if self._failure is not None:
-            self._follower.refused(token, self._failure)
+            self._follower.refused(request_id, self._failure)
         elif self.is_sealed:
             error = Unavailable("the log is sealed, and goes on elsewhere: retry in a moment")
-            self._follower.refused(token, error)
+            self._follower.refused(request_id, error)
         else:
-            item = new_item(token, kind, payload, guard)
-            self._tokens[item.ulid] = token, time.monotonic() + RESPONSE_TIMEOUT_S
+            item = new_item(request_id, kind, payload, guard)
+            self._request_ids[item.ulid] = request_id, time.monotonic() + RESPONSE_TIMEOUT_S
             self.writer.put(item)
 
-    def barrier(self, token: int) -> None:
+    def barrier(self, request_id: int) -> None:
         """Ask for ``caught_up(token)``: a linearizable read."""
         if self._failure is not None:
-            self._follower.refused(token, self._failure)
+            self._follower.refused(request_id, self._failure)
             return
-        self._barriers.append(token)
+        self._barriers.append(request_id)
         self._read_wanted.set()
 
     # What the writer tells
 
     def not_put(self, item: Item, error: WaypostError) -> None:
         """Pass on that an item is not in the log, or may not be."""
-        if self._tokens.pop(item.ulid, None) is not None:
-            self._follower.refused(item.token, error)
+        if self._request_ids.pop(item.ulid, None) is not None:
+            self._follower.refused(item.request_id, error)
 
     def settled(self) -> None:
         """Pass on that the next batch can be taken."""
@@ -235,9 +235,9 @@ class EtcdLog:
         self.position = Position(entry.version, entry.mod_revision)
         self.bytes_since_snapshot += len(entry.payload)
         self.entries_since_snapshot += 1
-        token, _ = self._tokens.pop(entry.ulid, _NO_TOKEN)
+        request_id, _ = self._request_ids.pop(entry.ulid, _NO_REQUEST)
         self.is_sealed = entry.kind == KIND_SEAL
-        self._follower.entry(self._index(entry.version), entry.kind, entry.payload, token)
+        self._follower.entry(self._index(entry.version), entry.kind, entry.payload, request_id)
 
     async def _read_on(self) -> None:
         """Read what the watch can no longer tell."""
@@ -254,7 +254,7 @@ class EtcdLog:
         begun, init = found.snapshot, found.init
         if found.chunks:
             # What became of our own entries below a snapshot is in it, but not their outcomes.
-            self._forget_tokens(TimedOut("the change was overtaken: ask for the state"))
+            self._fail_requests(TimedOut("the change was overtaken: ask for the state"))
             index, chain = (init.s, init.chain) if begun is None else (begun.index, begun.chain)
             await self._follower.restored(index, chain, found.chunks)
         if begun is not None:
@@ -277,8 +277,8 @@ class EtcdLog:
             except TimeoutError:
                 pass
             self._read_wanted.clear()
-            self._forget_late_tokens()
-            tokens, self._barriers = self._barriers, []
+            self._fail_late_requests()
+            request_ids, self._barriers = self._barriers, []
             requested_at, requested_ns = asyncio.get_running_loop().time(), self._clock()
             known = self.position.version  # the watch may run ahead of the answer
             try:
@@ -291,8 +291,8 @@ class EtcdLog:
                 )
             except (Unavailable, Compacted) as error:
                 failed = Unavailable(f"no majority of etcd confirmed the read: {error}")
-                for token in tokens:
-                    self._follower.refused(token, failed)
+                for request_id in request_ids:
+                    self._follower.refused(request_id, failed)
                 self.writer.on_no_response(requested_at)
                 continue
             self.writer.on_response()
@@ -300,8 +300,8 @@ class EtcdLog:
             if seal.create_revision and not head.create_revision:
                 # Everyone else has left, and what is left is a tombstone.
                 over = Unavailable("the log has ended, and goes on elsewhere: retry in a moment")
-                for token in tokens:
-                    self._follower.refused(token, over)
+                for request_id in request_ids:
+                    self._follower.refused(request_id, over)
                 continue
             self.writer.check_owner(owner)
             if head.version < known:
@@ -309,15 +309,15 @@ class EtcdLog:
                     f"etcd: {self.keys.prefix}/head stands at version {head.version}, and this "
                     f"node has seen {known}: etcd was restored from a backup"
                 )
-            self._passing.append((head.version, requested_ns, tokens))
+            self._passing.append((head.version, requested_ns, request_ids))
             self._pass_barriers()
 
     def _pass_barriers(self) -> None:
         while self._passing and self._passing[0][0] <= self.position.version:
-            _, requested_ns, tokens = self._passing.pop(0)
+            _, requested_ns, request_ids = self._passing.pop(0)
             self.fresh_ns = requested_ns
-            for token in tokens:
-                self._follower.caught_up(token)
+            for request_id in request_ids:
+                self._follower.caught_up(request_id)
 
     # Ends
 
@@ -331,25 +331,25 @@ class EtcdLog:
                 )
                 log.critical("this node can follow the log in etcd no more: %r", error)
                 self._failure = failure
-                self._tokens.clear()
+                self._request_ids.clear()
                 self._barriers, self._passing = [], []
                 self._follower.ended(failure)
 
-    def _forget_tokens(self, error: WaypostError) -> None:
-        tokens, self._tokens = self._tokens, {}
-        for token, _ in tokens.values():
-            self._follower.refused(token, error)
+    def _fail_requests(self, error: WaypostError) -> None:
+        request_ids, self._request_ids = self._request_ids, {}
+        for request_id, _ in request_ids.values():
+            self._follower.refused(request_id, error)
 
-    def _forget_late_tokens(self) -> None:
+    def _fail_late_requests(self) -> None:
         """Answer for what etcd has taken and the watch does not bring."""
         now = time.monotonic()
-        while self._tokens:
-            ulid, (token, until) = next(iter(self._tokens.items()))
+        while self._request_ids:
+            ulid, (request_id, until) = next(iter(self._request_ids.items()))
             if until > now:
                 return
-            del self._tokens[ulid]
+            del self._request_ids[ulid]
             error = TimedOut("etcd has not told the change: ask for the state before retrying")
-            self._follower.refused(token, error)
+            self._follower.refused(request_id, error)
 
     def _index(self, version: int) -> int:
         return self.base + version - 1

@@ -37,7 +37,7 @@ _TAKE_OVERS: Final = 4
 class Item(msgspec.Struct, frozen=True):
     """One entry to be put."""
 
-    token: int
+    request_id: int
     ulid: bytes
     kind: int
     payload: bytes
@@ -228,9 +228,11 @@ class Writer:
         return True
 
 
-def new_item(token: int, kind: int, payload: bytes, guard: tuple[bytes, int] | None = None) -> Item:
+def new_item(
+    request_id: int, kind: int, payload: bytes, guard: tuple[bytes, int] | None = None
+) -> Item:
     """Make an item, with a ulid of its own."""
-    return Item(token, new_ulid(), kind, payload, guard)
+    return Item(request_id, new_ulid(), kind, payload, guard)
 
 
 def _unknown(why: str) -> TimedOut:

@@ -69,7 +69,7 @@ class WritingNode(Protocol):
         part: bytes,
         commands: list[Command],
         owner: Owner,
-        ticket: int,
+        request_id: int,
         origin: Origin | None = None,
         protocol: str = "",
     ) -> None:
@@ -155,7 +155,7 @@ class Principal:
         self,
         commands: list[Command],
         owner: Owner,
-        ticket: int,
+        request_id: int,
         origin: Origin | None = None,
         protocol: str = "",
         is_second: bool = False,
@@ -173,13 +173,13 @@ class Principal:
             try:
                 usage.begin_write(len(commands), len(part))
             except Overloaded as error:
-                owner.failed(ticket, error)
+                owner.failed(request_id, error)
                 return
         write = _PrincipalWrite(self, commands, len(part), owner, origin, protocol, is_second)
         if origin is not None:
             # The log remembers that it refused a first attempt, so the second one needs a name.
             origin = Origin(f"{name}/{origin.client}{'!' * is_second}", origin.seq)
-        self._node.offer(part, whole, write, ticket, origin, protocol)
+        self._node.offer(part, whole, write, request_id, origin, protocol)
 
 
 _OPERATOR: Final = Identity(OPERATOR, Grants(admin=True), 0)
@@ -218,34 +218,34 @@ class _PrincipalWrite(msgspec.Struct):  # not gc=False: it refers to the node th
     protocol: str
     is_second: bool
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """It was committed, or refused because the identity has changed."""
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
         first = outcomes[0]
         if type(first) is not Refused or first.code != IDENTITY_CHANGED:
-            self.owner.completed(ticket, revision, outcomes)
+            self.owner.completed(request_id, revision, outcomes)
         elif self.is_second:
-            self.owner.failed(ticket, Denied(first.message))
+            self.owner.failed(request_id, Denied(first.message))
         else:
-            self._decide_anew(ticket)
+            self._decide_anew(request_id)
 
-    def _decide_anew(self, ticket: int) -> None:
+    def _decide_anew(self, request_id: int) -> None:
         try:
             self.principal.refresh()
             self.principal.require(self.commands)
         except WaypostError as error:
-            self.owner.failed(ticket, error)
+            self.owner.failed(request_id, error)
         else:
             self.principal.offer(
-                self.commands, self.owner, ticket, self.origin, self.protocol, is_second=True
+                self.commands, self.owner, request_id, self.origin, self.protocol, is_second=True
             )
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         """It was not committed, or may not have been."""
         if self.principal.usage is not None:
             self.principal.usage.end_write(len(self.commands), self.size)
-        self.owner.failed(ticket, error)
+        self.owner.failed(request_id, error)
 
 
 def principal_of(node: WritingNode, token: str, *, is_local: bool = False) -> Principal | None:

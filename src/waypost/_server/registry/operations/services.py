@@ -391,11 +391,11 @@ async def write_for(node: Node, principal: Principal | None, commands: list[Comm
     if principal is not None:
         principal.require(commands)
     node.admit("deregister" if _LEAVING.issuperset(map(type, commands)) else "register")
-    ticket, done = node.awaited.expect()
+    request_id, done = node.awaited.expect()
     if principal is None:
-        node.offer(encode_part(commands), commands, node.awaited, ticket, None, PROTOCOL.get())
+        node.offer(encode_part(commands), commands, node.awaited, request_id, None, PROTOCOL.get())
     else:
-        principal.offer(commands, node.awaited, ticket, None, PROTOCOL.get())
+        principal.offer(commands, node.awaited, request_id, None, PROTOCOL.get())
     return await done
 
 

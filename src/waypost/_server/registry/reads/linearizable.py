@@ -45,8 +45,8 @@ class LinearizableReads:
     def __init__(self, start_read: Callable[[int], None], timers: Timers) -> None:
         self._start_read = start_read
         self._timers = timers
-        self._last_token = 0
-        self._token = 0  # of the present round; 0 if there is none
+        self._last_request_id = 0
+        self._request_id = 0  # of the present round; 0 if there is none
         self._present: list[_Waiter] = []  # reads in the present round
         self._next: list[_Waiter] = []  # reads for the next round
         self._starting: Timer | None = None
@@ -68,26 +68,26 @@ class LinearizableReads:
         self._next.append((self._timers.time() + BARRIER_TIMEOUT_S, reader))
         if self._watchdog is None:
             self._watchdog = self._timers.call_later(BARRIER_TIMEOUT_S, self._expire)
-        if not self._token and self._starting is None:
+        if not self._request_id and self._starting is None:
             # After this turn of the event loop, so that all reads of the turn share the round.
             self._starting = self._timers.call_later(0, self._start_due_round)
 
-    def caught_up(self, token: int) -> None:
+    def caught_up(self, request_id: int) -> None:
         """The round ``token`` is confirmed."""
-        if token != self._token:
+        if request_id != self._request_id:
             return
-        self._token = 0
+        self._request_id = 0
         for _, reader in self._present:
             if not reader.done():
                 reader.set_result(None)
         self._present = []
         self._start_round()
 
-    def refused(self, token: int, error: WaypostError) -> None:
+    def refused(self, request_id: int, error: WaypostError) -> None:
         """The round ``token`` failed: start another one if that may help, or fail its reads."""
-        if token != self._token:
+        if request_id != self._request_id:
             return
-        self._token = 0
+        self._request_id = 0
         failed, self._present = self._present, []
         if isinstance(error, Unavailable):
             log.debug("a read is tried again: %s", error)
@@ -100,7 +100,7 @@ class LinearizableReads:
     def refuse_all(self, error: WaypostError) -> None:
         """Fail every read, now and later."""
         self._failure = error
-        self._token = 0
+        self._request_id = 0
         _fail(self._present + self._next, error)
         self._present, self._next = [], []
         for timer in (self._starting, self._watchdog):
@@ -109,12 +109,12 @@ class LinearizableReads:
 
     def _start_round(self) -> None:
         """Start the next round if reads wait for it and none is under way."""
-        if self._token or self._starting is not None or not self._next:
+        if self._request_id or self._starting is not None or not self._next:
             return
         self._present, self._next = self._next, []
-        self._last_token -= 1
-        self._token = self._last_token
-        self._start_read(self._token)
+        self._last_request_id -= 1
+        self._request_id = self._last_request_id
+        self._start_read(self._request_id)
 
     def _start_due_round(self) -> None:
         self._starting = None

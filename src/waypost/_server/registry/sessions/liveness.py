@@ -179,8 +179,8 @@ class _ProposedExpiry:
         self._liveness = liveness
         self._command = command
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
         self._liveness.committed(self._command)
 
-    def failed(self, ticket: int, error: WaypostError) -> None:  # noqa: ARG002
+    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         self._liveness.failed(self._command, error)

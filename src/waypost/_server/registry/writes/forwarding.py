@@ -69,7 +69,7 @@ class Forwarding:
         """Waiting writes that an earlier leader may have committed."""
         # The leader may still answer writes that an earlier process of this node forwarded, so this
         # process uses other tokens.
-        self._last_token = clock()
+        self._last_request_id = clock()
         self._ticked_ns = clock()
         self.waiting_commands = 0
         self.waiting_bytes = 0
@@ -89,13 +89,13 @@ class Forwarding:
         part: bytes,
         commands: Commands,
         owner: Owner,
-        ticket: int,
+        request_id: int,
         origin: Origin | None,
         protocol: str = "",
     ) -> None:
         if not self._open.items:
             self._since_ns = self._clock()
-        self._open.items.append((part, commands, owner, ticket, origin, protocol))
+        self._open.items.append((part, commands, owner, request_id, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 
@@ -104,33 +104,33 @@ class Forwarding:
         while leader and self._open.items and len(self._sent) < UNDER_WAY_MAX:
             proposal = self._open
             self._open = proposal.cut(PART_BYTES_MAX, PARTS_MAX)
-            self._last_token += 1
+            self._last_request_id += 1
             forward = Forward(
-                self._last_token, proposal.parts, proposal.origins, proposal.protocols
+                self._last_request_id, proposal.parts, proposal.origins, proposal.protocols
             )
             body = peer_frames.encode(forward)
             if not self.send(leader, FORWARD, body):
                 self._put_first(proposal)
                 return
             now = self._clock()
-            self._sent[self._last_token] = _Sent(leader, proposal, self._since_ns, now)
+            self._sent[self._last_request_id] = _Sent(leader, proposal, self._since_ns, now)
 
     # Answers of the leader
 
     def forwarded(self, message: Forwarded, applied: int) -> None:
         """The leader has committed one of our batches."""
-        sent = self._sent.pop(message.token, None)
+        sent = self._sent.pop(message.request_id, None)
         if sent is None:
             return  # it was given up or answered before
         if message.index <= applied:
             self._respond(sent.proposal, message)
         else:
-            entry = (message.index, message.token, sent.proposal, message)
+            entry = (message.index, message.request_id, sent.proposal, message)
             heapq.heappush(self._committed, entry)
 
     def forward_failed(self, message: ForwardFailed) -> None:
         """The leader has refused one of our batches, or does not know its outcome."""
-        sent = self._sent.pop(message.token, None)
+        sent = self._sent.pop(message.request_id, None)
         if sent is None:
             return
         kind = ERRORS_BY_CODE.get(message.code, Unavailable)
@@ -152,9 +152,9 @@ class Forwarding:
 
     def leader_lost(self, but: int = 0) -> None:
         """Repeat or fail what was sent to a former leader, that is any ``but`` this one."""
-        for token, sent in list(self._sent.items()):
+        for request_id, sent in list(self._sent.items()):
             if sent.leader != but:
-                del self._sent[token]
+                del self._sent[request_id]
                 self._repeat_or_fail(sent)
 
     def tick(self, now_ns: int, leader: int) -> None:
@@ -165,9 +165,9 @@ class Forwarding:
             for sent in self._sent.values():
                 sent.sent_ns += stall_ns
                 sent.since_ns += stall_ns
-        for token, sent in list(self._sent.items()):
+        for request_id, sent in list(self._sent.items()):
             if now_ns - sent.sent_ns > RESPONSE_TIMEOUT_NS:
-                del self._sent[token]
+                del self._sent[request_id]
                 self._repeat_or_fail(sent)
         if self._open.items and now_ns - self._since_ns > HOLD_NS:
             self._give_up()
@@ -277,31 +277,33 @@ class Forwarding:
 class RemoteOwner:
     """Collects the outcomes of the writes in one ``Forward``, and answers the node that sent it."""
 
-    __slots__ = ("_index", "_missing", "_outcomes", "_revisions", "_send", "_src", "_token")
+    __slots__ = ("_index", "_missing", "_outcomes", "_request_id", "_revisions", "_send", "_src")
 
-    def __init__(self, send: Send, src: int, token: int, parts: int) -> None:
+    def __init__(self, send: Send, src: int, request_id: int, parts: int) -> None:
         self._send = send
         self._src = src
-        self._token = token
+        self._request_id = request_id
         self._missing = parts
         self._outcomes: list[list[Outcome]] = [[]] * parts
         self._revisions = [0] * parts
         self._index = 0
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
-        self._outcomes[ticket] = outcomes
-        self._revisions[ticket] = revision
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        self._outcomes[request_id] = outcomes
+        self._revisions[request_id] = revision
         self._index = max(self._index, revision)
         self._missing -= 1
         if self._missing == 0:
             revisions = self._revisions
             same = all(each == self._index for each in revisions)
-            done = Forwarded(self._token, self._index, self._outcomes, [] if same else revisions)
+            done = Forwarded(
+                self._request_id, self._index, self._outcomes, [] if same else revisions
+            )
             self._send(self._src, FORWARDED, peer_frames.encode(done))
 
-    def failed(self, ticket: int, error: WaypostError) -> None:  # noqa: ARG002
+    def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
         """The batch was refused, or one of its parts failed: the whole batch counts as failed."""
         if self._missing >= 0:
             self._missing = -1
-            failed = ForwardFailed(self._token, error.code, error.message)
+            failed = ForwardFailed(self._request_id, error.code, error.message)
             self._send(self._src, FORWARD_FAILED, peer_frames.encode(failed))

@@ -64,7 +64,7 @@ class WriteQueue:
         part: bytes,
         commands: Commands,
         owner: Owner,
-        ticket: int,
+        request_id: int,
         origin: Origin | None = None,
         protocol: str = "",
     ) -> None:
@@ -73,12 +73,12 @@ class WriteQueue:
         A write with an origin takes effect once, however often and wherever it is offered.
         """
         if self.failure is not None:
-            owner.failed(ticket, self.failure)
+            owner.failed(request_id, self.failure)
             return
         if self.leads:
-            self._replica.offer(part, commands, owner, ticket, origin, protocol)
+            self._replica.offer(part, commands, owner, request_id, origin, protocol)
         else:
-            self.forwarding.offer(part, commands, owner, ticket, origin, protocol)
+            self.forwarding.offer(part, commands, owner, request_id, origin, protocol)
         if not self._is_flush_due:
             self.flush_soon()
 
@@ -104,8 +104,8 @@ class WriteQueue:
         if not self.leads:
             self.forwarding.flush(self.leader_nid)
         elif self._replica.has_open_batch and not log.is_busy:
-            token, payload = self._replica.seal(self.cluster_ms(self._clock()), self._wall_ms())
-            log.append(payload, token)
+            batch_id, payload = self._replica.seal(self.cluster_ms(self._clock()), self._wall_ms())
+            log.append(payload, batch_id)
 
     def cluster_ms(self, now_ns: int) -> int:
         """The cluster time, which continues from the highest stamp that was applied here."""
@@ -149,21 +149,21 @@ class WriteQueue:
         """Give up writes that have waited too long for a leader."""
         self.forwarding.tick(now_ns, 0 if self.leads else self.leader_nid)
 
-    def refused(self, token: int, error: WaypostError, *, is_certain: bool) -> None:
+    def refused(self, batch_id: int, error: WaypostError, *, is_certain: bool) -> None:
         """The log refused the batch ``token``; unless ``is_certain``, it may still be applied."""
         is_for_another = type(error) is (Unavailable if is_certain else TimedOut)
         if self.failure is None and is_for_another:
-            self._retry_later(self._replica.take_back(token), error, is_certain=is_certain)
+            self._retry_later(self._replica.take_back(batch_id), error, is_certain=is_certain)
         else:
-            self._replica.refused(token, error)
+            self._replica.refused(batch_id, error)
 
     def _retry_later(self, proposal: Proposal, error: WaypostError, *, is_certain: bool) -> None:
         """Send the writes to the present leader if they may be repeated, and fail the others."""
         repeatable = Proposal()
         for item in proposal.items:
-            _, _, owner, ticket, origin, _ = item
+            _, _, owner, request_id, origin, _ = item
             if isinstance(owner, RemoteOwner) or not (is_certain or origin is not None):
-                owner.failed(ticket, error)
+                owner.failed(request_id, error)
             else:
                 repeatable.items.append(item)
         if repeatable.items:
@@ -192,7 +192,7 @@ class WriteQueue:
 
     def _take_forward(self, src: int, message: Forward) -> None:
         """Put writes that another node forwarded into the open batch, or refuse them."""
-        owner = RemoteOwner(self.forwarding.send, src, message.token, len(message.parts))
+        owner = RemoteOwner(self.forwarding.send, src, message.request_id, len(message.parts))
         waiting_bytes = self._replica.waiting_bytes
         if self._log is None or not self._log.can_append:
             owner.failed(0, Unavailable("this node does not lead"))

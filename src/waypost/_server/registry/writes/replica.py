@@ -38,14 +38,14 @@ BATCH_BYTES_MAX: Final = 1 << 20
 class Owner(Protocol):
     """Offers writes, and receives their outcomes."""
 
-    def completed(self, ticket: int, revision: int, outcomes: list[Outcome]) -> None:
+    def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """The write was committed at ``revision``; there is one outcome for each command.
 
         A write that was repeated has the revision and the outcomes of the first time.
         """
         ...
 
-    def failed(self, ticket: int, error: WaypostError) -> None:
+    def failed(self, request_id: int, error: WaypostError) -> None:
         """The write was refused (``Unavailable``), or its outcome is unknown (``TimedOut``)."""
         ...
 
@@ -101,13 +101,13 @@ class Proposal:
     def completed(self, revisions: Sequence[Revision], outcomes: Sequence[list[Outcome]]) -> None:
         """Tell the owner of each write its outcome."""
         for item, revision, came in zip(self.items, revisions, outcomes, strict=True):
-            _, _, owner, ticket, _, _ = item
-            owner.completed(ticket, revision, came)
+            _, _, owner, request_id, _, _ = item
+            owner.completed(request_id, revision, came)
 
     def failed(self, error: WaypostError) -> None:
         """Tell the owner of each write that it failed."""
-        for _, _, owner, ticket, _, _ in self.items:
-            owner.failed(ticket, error)
+        for _, _, owner, request_id, _, _ in self.items:
+            owner.failed(request_id, error)
 
 
 class Replica:
@@ -120,7 +120,7 @@ class Replica:
         self.waiting_bytes = 0
         self._open = Proposal()
         self._sealed: dict[int, tuple[Proposal, LogBatch]] = {}
-        self._last_token = 0
+        self._last_batch_id = 0
 
     @property
     def has_open_batch(self) -> bool:
@@ -132,7 +132,7 @@ class Replica:
         part: bytes,
         commands: Commands,
         owner: Owner,
-        ticket: int,
+        request_id: int,
         origin: Origin | None = None,
         protocol: str = "",
     ) -> None:
@@ -140,7 +140,7 @@ class Replica:
 
         A write with an origin takes effect once, however often and wherever it is offered.
         """
-        self._open.items.append((part, commands, owner, ticket, origin, protocol))
+        self._open.items.append((part, commands, owner, request_id, origin, protocol))
         self.waiting_commands += len(commands)
         self.waiting_bytes += len(part)
 
@@ -154,25 +154,25 @@ class Replica:
         batch = self._open
         assert batch.items, "nothing to seal"
         self._open = batch.cut(BATCH_BYTES_MAX, _up_to_a_transaction(batch.commands))
-        self._last_token += 1
+        self._last_batch_id += 1
         encoded, origins, protocols = batch.parts, batch.origins, batch.protocols
         parts: Sequence[Part] = encoded
         if not self.catalog.is_compiled:  # Python need not decode again what a door has decoded
             parts = [item[1] if type(item[1]) is list else item[0] for item in batch.items]
-        self._sealed[self._last_token] = (
+        self._sealed[self._last_batch_id] = (
             batch,
             LogBatch(stamp_ms, parts, origins, wall_ms, protocols),
         )
-        return self._last_token, encode_batch(stamp_ms, encoded, origins, wall_ms, protocols)
+        return self._last_batch_id, encode_batch(stamp_ms, encoded, origins, wall_ms, protocols)
 
-    def committed(self, index: int, payload: bytes | memoryview, token: int) -> Applied:
+    def committed(self, index: int, payload: bytes | memoryview, batch_id: int) -> Applied:
         """Apply the entry at ``index``, and answer its owners if this node proposed it.
 
         ``token`` is 0 for an entry of another node, or from before a restart.
         """
-        if token == 0:
+        if batch_id == 0:
             return apply_entry(self.catalog, index, decode_batch(payload))
-        proposal, batch = self._sealed.pop(token)
+        proposal, batch = self._sealed.pop(batch_id)
         applied = apply_entry(self.catalog, index, batch)
         self._uncount(proposal)
         revisions = [index] * len(proposal.items)
@@ -181,9 +181,9 @@ class Replica:
         proposal.completed(revisions, applied.outcomes)
         return applied
 
-    def take_back(self, token: int) -> Proposal:
+    def take_back(self, batch_id: int) -> Proposal:
         """Return the writes of a batch that is certainly not in the log, without failing them."""
-        proposal, _ = self._sealed.pop(token)
+        proposal, _ = self._sealed.pop(batch_id)
         self._uncount(proposal)
         return proposal
 
@@ -193,9 +193,9 @@ class Replica:
         self._uncount(proposal)
         return proposal
 
-    def refused(self, token: int, error: WaypostError) -> None:
+    def refused(self, batch_id: int, error: WaypostError) -> None:
         """Tell the owners of the batch ``token`` that it failed."""
-        proposal, _ = self._sealed.pop(token)
+        proposal, _ = self._sealed.pop(batch_id)
         self._fail(proposal, error)
 
     def refuse_all(self, error: WaypostError) -> None:

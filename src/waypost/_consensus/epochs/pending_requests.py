@@ -5,32 +5,32 @@ resolved here or moved to the next epoch. Batches that arrive while a Seal is pe
 for the next epoch instead of being rejected.
 """
 
-from waypost._consensus.core.contract import Core, Done, Index, Nid, Ns, Token
+from waypost._consensus.core.contract import Core, Done, Index, Nid, Ns, RequestId
 from waypost._consensus.epochs.outbox import Outbox
 from waypost._consensus.epochs.peer_messages import IndexAt
 
 HELD_BYTES_MAX = 16 << 20
 """Bounds the memory for held-back batches. It matches a core's limit for uncommitted payloads."""
-OPENING_ENTRY: Token = -1
+OPENING_ENTRY: RequestId = -1
 """The request id of an epoch's empty first entry. Committing that entry releases the epoch."""
-_FIRST_REMOTE: Token = 1 << 62
+_FIRST_REMOTE: RequestId = 1 << 62
 """Request ids above this value are reads on behalf of learners. Local ids never get this high."""
 
 
-class Tokens:
+class PendingRequests:
     """The requests on one node that have no result yet."""
 
     def __init__(self, me: Nid, lineage: int, outbox: Outbox) -> None:
         self._me = me
         self._lineage = lineage
         self._outbox = outbox
-        self._proposed: dict[Token, None] = {}
-        self._reading: dict[Token, None] = {}
-        self._confirmed: list[tuple[Token, Index]] = []  # Waiting for their index to apply.
-        self._remote: dict[Token, tuple[Nid, int]] = {}
+        self._proposed: dict[RequestId, None] = {}
+        self._reading: dict[RequestId, None] = {}
+        self._confirmed: list[tuple[RequestId, Index]] = []  # Waiting for their index to apply.
+        self._remote: dict[RequestId, tuple[Nid, int]] = {}
         self._last_remote = _FIRST_REMOTE
-        self._seal: Token | None = None
-        self._held: list[tuple[bytes, Token]] = []
+        self._seal: RequestId | None = None
+        self._held: list[tuple[bytes, RequestId]] = []
         self._held_bytes = 0
 
     @property
@@ -43,84 +43,86 @@ class Tokens:
         """True if confirmed reads are waiting for their index to be delivered."""
         return bool(self._confirmed)
 
-    def append(self, core: Core | None, now: Ns, payload: bytes, token: Token, hint: Nid) -> None:
+    def append(
+        self, core: Core | None, now: Ns, payload: bytes, request_id: RequestId, hint: Nid
+    ) -> None:
         """Propose a batch, hold it back while a Seal is pending, or reject it."""
         if core is None:
-            self._outbox.done.append(Done(token, "refused", 0, hint))
+            self._outbox.done.append(Done(request_id, "refused", 0, hint))
         elif self._seal is None:
-            self._proposed[token] = None
-            core.propose(now, payload, token)
+            self._proposed[request_id] = None
+            core.propose(now, payload, request_id)
         elif self._held_bytes + len(payload) > HELD_BYTES_MAX:
-            self._outbox.done.append(Done(token, "refused", 0, self._me))
+            self._outbox.done.append(Done(request_id, "refused", 0, self._me))
         else:
-            self._held.append((payload, token))
+            self._held.append((payload, request_id))
             self._held_bytes += len(payload)
 
-    def seal(self, core: Core, now: Ns, payload: bytes, token: Token) -> None:
+    def seal(self, core: Core, now: Ns, payload: bytes, request_id: RequestId) -> None:
         """Propose the Seal and start holding back new batches."""
-        self._seal = token
-        self._proposed[token] = None
-        core.seal(now, payload, token)
+        self._seal = request_id
+        self._proposed[request_id] = None
+        core.seal(now, payload, request_id)
 
-    def read(self, core: Core, now: Ns, token: Token) -> None:
+    def read(self, core: Core, now: Ns, request_id: RequestId) -> None:
         """Pass a read to the core for confirmation."""
-        self._reading[token] = None
-        core.read(now, token)
+        self._reading[request_id] = None
+        core.read(now, request_id)
 
     def read_for(self, core: Core | None, now: Ns, nid: Nid, number: int) -> None:
         """Confirm a read on behalf of a learner, or reject it if this node is not the leader."""
         if core is None or core.status.role != "leader":
             self._outbox.send(nid, IndexAt(self._lineage, number, 0))
             return
-        self._last_remote = token = self._last_remote + 1
-        self._remote[token] = (nid, number)
-        self.read(core, now, token)
+        self._last_remote = request_id = self._last_remote + 1
+        self._remote[request_id] = (nid, number)
+        self.read(core, now, request_id)
 
     # Results
 
     def take_results(self, core: Core, now: Ns, done: tuple[Done, ...]) -> tuple[Done, ...]:
         """Stop tracking the finished proposals and return the results meant for the driver."""
-        if len(done) == 1 and done[0].token != OPENING_ENTRY and self._seal is None:
-            del self._proposed[done[0].token]
+        if len(done) == 1 and done[0].request_id != OPENING_ENTRY and self._seal is None:
+            del self._proposed[done[0].request_id]
             return done
         ours: list[Done] = []
         is_lost = False
         for each in done:
-            if each.token != OPENING_ENTRY:
-                del self._proposed[each.token]
-                is_lost = is_lost or (each.token == self._seal and each.what != "committed")
+            if each.request_id != OPENING_ENTRY:
+                del self._proposed[each.request_id]
+                is_lost = is_lost or (each.request_id == self._seal and each.what != "committed")
                 ours.append(each)
         if is_lost:
             self._release_held(core, now, 0)
         return tuple(ours)
 
-    def confirmed(self, reads: tuple[tuple[Token, Index], ...]) -> None:
+    def confirmed(self, reads: tuple[tuple[RequestId, Index], ...]) -> None:
         """Record the reads that the core has confirmed, and respond to learners' reads."""
-        for token, index in reads:
-            del self._reading[token]
-            if token in self._remote:
-                nid, number = self._remote.pop(token)
+        for request_id, index in reads:
+            del self._reading[request_id]
+            if request_id in self._remote:
+                nid, number = self._remote.pop(request_id)
                 self._outbox.send(nid, IndexAt(self._lineage, number, index))
             else:
-                self._confirmed.append((token, index))
+                self._confirmed.append((request_id, index))
 
-    def confirmed_by_leader(self, token: Token, index: Index) -> None:
+    def confirmed_by_leader(self, request_id: RequestId, index: Index) -> None:
         """Record a local read that the leader has confirmed."""
-        self._confirmed.append((token, index))
+        self._confirmed.append((request_id, index))
 
-    def failed(self, reads: tuple[Token, ...]) -> tuple[Token, ...]:
+    def failed(self, reads: tuple[RequestId, ...]) -> tuple[RequestId, ...]:
         """Return the local reads among the failed ``reads``, and reject the learners' reads."""
-        ours: list[Token] = []
-        for token in reads:
-            del self._reading[token]
-            if token in self._remote:
-                nid, number = self._remote.pop(token)
+        ours: list[RequestId] = []
+        for request_id in reads:
+            del self._reading[request_id]
+            if request_id in self._remote:
+                nid, number = self._remote.pop(request_id)
                 self._outbox.send(nid, IndexAt(self._lineage, number, 0))
             else:
-                ours.append(token)
+                ours.append(request_id)
         return tuple(ours)
 
-    def take_reads(self, handed: Index) -> tuple[tuple[Token, Index], ...]:
+    def take_reads(self, handed: Index) -> tuple[tuple[RequestId, Index], ...]:
         """Remove and return the confirmed reads whose index is at most ``handed``."""
         if not self._confirmed:
             return ()
@@ -133,13 +135,13 @@ class Tokens:
 
     def enter_epoch(self, core: Core | None, now: Ns, hint: Nid) -> None:
         """Carry pending requests into the next epoch. ``core`` is None if none is running."""
-        self._outbox.done += [Done(token, "unknown") for token in self._proposed]
+        self._outbox.done += [Done(request_id, "unknown") for request_id in self._proposed]
         self._proposed.clear()
         if core is None:
             self._outbox.reads_failed += self.failed(tuple(self._reading))
         else:
-            for token in self._reading:
-                core.read(now, token)
+            for request_id in self._reading:
+                core.read(now, request_id)
         self._release_held(core, now, hint)
 
     def _release_held(self, core: Core | None, now: Ns, hint: Nid) -> None:
@@ -147,5 +149,5 @@ class Tokens:
         held, self._held = self._held, []
         self._held_bytes = 0
         self._seal = None
-        for payload, token in held:
-            self.append(core, now, payload, token, hint)
+        for payload, request_id in held:
+            self.append(core, now, payload, request_id, hint)

@@ -7,7 +7,7 @@ A payload may appear in the log as often as it was proposed, minus the proposals
 import msgspec
 
 from simulator.violation import Violation
-from waypost._consensus.core.contract import Done, Entry, Index, Nid, Token
+from waypost._consensus.core.contract import Done, Entry, Index, Nid, RequestId
 
 
 class ProcessHistory(msgspec.Struct):
@@ -20,26 +20,26 @@ class ProcessHistory(msgspec.Struct):
     applied: Index
     """The last batch that was applied, or the snapshot that the process started from."""
     seq: int = 0
-    pending: dict[Token, bytes] = {}
+    pending: dict[RequestId, bytes] = {}
     """The payloads of pending proposals by request id. Pending reads have an empty payload."""
 
 
-class TokenCheck:
+class RequestCheck:
     """Tracks the proposals and reads of all processes, and their results."""
 
     def __init__(self, shadow: list[Entry]) -> None:
         self._shadow = shadow
         self._chances: dict[bytes, int] = {}  # how often each payload may still be committed
 
-    def on_request(self, life: ProcessHistory, token: Token, payload: bytes = b"") -> None:
+    def on_request(self, life: ProcessHistory, request_id: RequestId, payload: bytes = b"") -> None:
         """Record that a process has submitted a proposal or a read."""
-        life.pending[token] = payload
+        life.pending[request_id] = payload
         if payload:
             self._chances[payload] = self._chances.get(payload, 0) + 1
 
     def on_response(self, life: ProcessHistory, done: Done) -> None:
         """Check that a proposal's result is correct and is reported only once."""
-        payload = _completed(life, done.token)
+        payload = _completed(life, done.request_id)
         if payload and done.what in ("refused", "lost"):
             self.spend(payload, 0)
         elif done.what == "committed":
@@ -61,9 +61,11 @@ class TokenCheck:
             )
         self._chances[payload] = chances - 1
 
-    def confirms(self, life: ProcessHistory, token: Token, index: Index, committed: Index) -> None:
+    def confirms(
+        self, life: ProcessHistory, request_id: RequestId, index: Index, committed: Index
+    ) -> None:
         """Check a read index against ``committed``, the commit index when the read started."""
-        _completed(life, token)
+        _completed(life, request_id)
         if index < committed:
             raise Violation(
                 "I8",
@@ -71,13 +73,15 @@ class TokenCheck:
                 "already committed when the read arrived",
             )
 
-    def fails_read(self, life: ProcessHistory, token: Token) -> None:
+    def fails_read(self, life: ProcessHistory, request_id: RequestId) -> None:
         """Record that a read has failed."""
-        _completed(life, token)
+        _completed(life, request_id)
 
 
-def _completed(life: ProcessHistory, token: Token) -> bytes:
-    payload = life.pending.pop(token, None)
+def _completed(life: ProcessHistory, request_id: RequestId) -> bytes:
+    payload = life.pending.pop(request_id, None)
     if payload is None:
-        raise Violation("G4", f"node {life.nid} answers token {token} twice, or without a request")
+        raise Violation(
+            "G4", f"node {life.nid} answers token {request_id} twice, or without a request"
+        )
     return payload
