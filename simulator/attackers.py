@@ -40,7 +40,7 @@ from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.permissions import session_of
 from waypost._server.catalog.state import Catalog
-from waypost._server.pki.node_keys import NodeProof, require_secret
+from waypost._server.pki.node_keys import PeerCredentials, require_secret
 from waypost._server.registry.auth.principals import OperatorPrincipal, Principal
 from waypost.errors import Denied, Invalid, Unauthenticated, WaypostError
 from waypost.model import Instance
@@ -52,7 +52,11 @@ ATTACKERS_EVERY: Final = 4
 """One seed in this many includes attackers."""
 _PAUSE: Final[Ns] = 15 * MS
 _FINGERPRINT: Final = "ours"
-_PROOFS: Final = (NodeProof(), NodeProof(b"his", "another"), NodeProof(b"his", _FINGERPRINT))
+_CREDENTIALS: Final = (
+    PeerCredentials(),
+    PeerCredentials(b"his", "another"),
+    PeerCredentials(b"his", _FINGERPRINT),
+)
 """Attacker credentials with no secret, another cluster's secret, and a stolen secret."""
 _OWNER, _THIEF, _REVOKED = _NAMES = ("owner", "thief", "revoked")
 """Each name serves as an identity, its token and the only service that it may register."""
@@ -94,9 +98,9 @@ class Attackers:
         others = sorted(epoch.members.keys() - {machine.nid})
         if not others:
             return
-        nid, proof = self._rng.choice(others), self._rng.choice(_PROOFS)
-        require_secret(proof, _FINGERPRINT)
-        process.catalog.trust.validate_peer(nid, proof.key, epoch.members)
+        nid, credentials = self._rng.choice(others), self._rng.choice(_CREDENTIALS)
+        require_secret(credentials, _FINGERPRINT)
+        process.catalog.trust.validate_peer(nid, credentials.key, epoch.members)
         if self.overheard and self._rng.random() < 0.5:
             replayed = self._rng.choice(self.overheard)
             machine.receive(now, replace(replayed, source=nid, target=machine.nid))

@@ -316,7 +316,7 @@ class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
     replaces: bool = False
 
 
-class AddProof(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
+class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
     """Give an identity another token, and end its earlier ones after a while.  Yields 0."""
 
     name: str
@@ -332,7 +332,7 @@ class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=Fa
     """Whether even the last admin may go, because the nodes have a secret."""
 
 
-class EndProofs(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
+class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
     """End the proofs whose time is over.  Yields how many those were."""
 
 
@@ -416,7 +416,7 @@ class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
     """It comes from an option of the node that was asked, so the entry must tell the others."""
 
 
-IdentityCommand = PutIdentity | AddProof | RevokeIdentity | EndProofs | SetAccess
+IdentityCommand = PutIdentity | AddCredential | RevokeIdentity | ExpireCredentials | SetAccess
 TrustCommand = Secure | Reopen | RotateSecret | FinishRotation | PutInvite | AdmitNode | DismissNode
 CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
 Command = (

@@ -19,7 +19,7 @@ from waypost.errors import Invalid, Unauthenticated
 from waypost.model import validate_service
 
 IDENTITIES_MAX: Final = 10_000
-PROOFS_MAX: Final = 4
+CREDENTIALS_MAX: Final = 4
 PATTERNS_MAX: Final = 256
 _PATTERN_CHARS_MAX: Final = 512
 ANYONE: Final = "anyone"
@@ -60,7 +60,7 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Whether it may do everything, and decides what others may."""
 
 
-class Proof(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What proves an identity: the hash of a token."""
 
     sha256: bytes
@@ -75,7 +75,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
     grants: Grants
     generation: int
     """Another number after each change of the grants or the proofs."""
-    proofs: tuple[Proof, ...] = ()
+    credentials: tuple[Credential, ...] = ()
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):

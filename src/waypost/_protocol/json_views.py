@@ -61,9 +61,11 @@ def instance_view(record: Record) -> InstanceView:
 
 
 def audit_line_view(line: bytes) -> bytes:
-    """Rename the stored key ``door`` of an audit line to its public name, ``protocol``.
+    """Replace the stored names in an audit line with their public names.
 
-    Audit files and native frames keep the original key, so that nodes of different versions write
-    identical lines.
+    Audit files and native frames keep the original names, so that nodes of different versions
+    write identical lines.
     """
+    line = line.replace(b'"what":"add-proof"', b'"what":"add-credential"', 1)
+    line = line.replace(b'"what":"end-proofs"', b'"what":"expire-credentials"', 1)
     return line.replace(b',"door":', b',"protocol":', 1)

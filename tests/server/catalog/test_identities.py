@@ -5,9 +5,9 @@ from tests.server.catalog.feed import Feed, instance
 from waypost._protocol.commands import (
     IDENTITY_CHANGED,
     ActFor,
-    AddProof,
+    AddCredential,
     Command,
-    EndProofs,
+    ExpireCredentials,
     PutIdentity,
     Refused,
     Register,
@@ -15,7 +15,7 @@ from waypost._protocol.commands import (
     SetAccess,
     Sweep,
 )
-from waypost._protocol.identities import PROOFS_MAX, Grants, Identity
+from waypost._protocol.identities import CREDENTIALS_MAX, Grants, Identity
 from waypost._server.catalog.snapshot_format import digest, dump, load
 
 ADMIN = PutIdentity("ann", Grants(admin=True), b"a" * 32)
@@ -42,7 +42,7 @@ def secured() -> Feed:
 def test_a_write_of_an_earlier_generation_has_no_effect_whatever_a_api_believed() -> None:
     feed = secured()
     earlier = as_now(feed, "orders")
-    feed.apply(as_now(feed, "ann"), AddProof("orders", b"n" * 32, 1))
+    feed.apply(as_now(feed, "ann"), AddCredential("orders", b"n" * 32, 1))
 
     late = feed.apply(earlier, Register(instance("o-1")), Register(instance("o-2")))
 
@@ -91,30 +91,32 @@ def test_who_an_identity_is_survives_a_snapshot() -> None:
     table = read.identities
     assert table.is_enforced
     assert table.has_admin
-    assert table.by_proof == {b"a" * 32: "ann", b"o" * 32: "orders"}
+    assert table.by_token_hash == {b"a" * 32: "ann", b"o" * 32: "orders"}
     assert code(Feed(read).apply(Register(instance()))[0]) == "denied"
 
 
 def test_a_token_ends_by_the_stamp_of_the_entry_that_ends_it() -> None:
     feed = secured()
-    feed.apply(as_now(feed, "ann"), AddProof("orders", b"n" * 32, 1_000))
+    feed.apply(as_now(feed, "ann"), AddCredential("orders", b"n" * 32, 1_000))
     assert feed.catalog.identities.next_end_ms == feed.now_ms + 1_000
 
-    assert feed.apply(EndProofs(), later_ms=999) == [0]
-    assert feed.apply(EndProofs(), later_ms=1) == [1]
+    assert feed.apply(ExpireCredentials(), later_ms=999) == [0]
+    assert feed.apply(ExpireCredentials(), later_ms=1) == [1]
 
-    assert list(feed.catalog.identities.by_proof) == [b"a" * 32, b"n" * 32]
+    assert list(feed.catalog.identities.by_token_hash) == [b"a" * 32, b"n" * 32]
     assert feed.catalog.identities.next_end_ms == 0
 
 
 def test_an_identity_has_a_few_tokens_and_the_oldest_makes_room() -> None:
     feed = secured()
-    for number in range(PROOFS_MAX + 1):
-        assert feed.apply(as_now(feed, "ann"), AddProof("orders", bytes([number]) * 32, 9)) == [0]
+    for number in range(CREDENTIALS_MAX + 1):
+        assert feed.apply(
+            as_now(feed, "ann"), AddCredential("orders", bytes([number]) * 32, 9)
+        ) == [0]
 
     orders: Identity = feed.catalog.identities.by_name["orders"]
-    assert [proof.sha256[0] for proof in orders.proofs] == [1, 2, 3, 4]
-    assert len(feed.catalog.identities.by_proof) == PROOFS_MAX + 1
+    assert [credential.sha256[0] for credential in orders.credentials] == [1, 2, 3, 4]
+    assert len(feed.catalog.identities.by_token_hash) == CREDENTIALS_MAX + 1
 
 
 def test_two_identities_never_have_the_same_token() -> None:
@@ -122,7 +124,7 @@ def test_two_identities_never_have_the_same_token() -> None:
     pay = PutIdentity("pay", Grants(), ORDERS.sha256)
 
     assert code(feed.apply(as_now(feed, "ann"), pay)[0]) == "rejected"
-    taken = AddProof("ann", ORDERS.sha256, 1)
+    taken = AddCredential("ann", ORDERS.sha256, 1)
     assert code(feed.apply(as_now(feed, "ann"), taken)[0]) == "rejected"
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from waypost._protocol import wire
 from waypost._protocol.commands import (
     ActFor,
-    AddProof,
+    AddCredential,
     AdmitNode,
     Attach,
     CheckKey,
@@ -23,8 +23,8 @@ from waypost._protocol.commands import (
     DropCheck,
     DropKey,
     DropNode,
-    EndProofs,
     Expire,
+    ExpireCredentials,
     FinishRotation,
     FireEvent,
     OnCheck,
@@ -95,11 +95,11 @@ COMMANDS: dict[type[Any], tuple[Any, set[str]]] = {
     Expire: (Expire(OWN, Attachment(1)), set()),
     Sweep: (Sweep(), set()),
     ReapCheck: (ReapCheck("orders", "o-1", "c", 1), set()),
-    EndProofs: (EndProofs(), set()),
+    ExpireCredentials: (ExpireCredentials(), set()),
     ActFor: (ActFor("ann", 1), set()),
     # Admins decide who may do what.
     PutIdentity: (PutIdentity("me", Grants(admin=True), b""), set()),
-    AddProof: (AddProof("ann", b"", 0), set()),
+    AddCredential: (AddCredential("ann", b"", 0), set()),
     RevokeIdentity: (RevokeIdentity("ann"), set()),
     SetAccess: (SetAccess(False), set()),
     Secure: (Secure("f"), set()),

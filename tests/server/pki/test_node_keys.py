@@ -10,7 +10,7 @@ import pytest
 from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import draw_cluster_secret
-from waypost._server.pki.node_keys import NodeKeys, proof_of
+from waypost._server.pki.node_keys import NodeKeys, peer_credentials
 from waypost.errors import Invalid
 
 WORDS = "correct horse battery staple correct horse battery staple"
@@ -31,14 +31,14 @@ async def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
         seen: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
         async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            seen.set_result(proof_of(writer.transport).key)
+            seen.set_result(peer_credentials(writer.transport).key)
             writer.close()
 
         listening = await asyncio.start_server(greet, "127.0.0.1", 0, ssl=server.accepts)
         async with listening:
             port = listening.sockets[0].getsockname()[1]
             reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client)
-            shown = proof_of(writer.transport).key
+            shown = peer_credentials(writer.transport).key
             try:
                 await reader.read()  # a server that refuses the client says so only now
                 if not seen.done():

@@ -11,7 +11,7 @@ from tests.server.catalog.feed import Feed
 
 from waypost._protocol.commands import (
     ActFor,
-    AddProof,
+    AddCredential,
     Deregister,
     LogBatch,
     PutIdentity,
@@ -55,7 +55,7 @@ def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
         BY,
         Register(instance, health="warning"),
         PutIdentity("pay", Grants(register=("pay",)), SECRET),
-        AddProof("pay", SECRET, 0),
+        AddCredential("pay", SECRET, 0),
         Transact([PutKey("db/password", SECRET)]),
         Deregister("orders", "i2"),
     ]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from tests.server.cluster.nodes import World, scenario
-from tests.server.cluster.test_proofs import secret, send_first_frame
+from tests.server.cluster.test_peer_credentials import secret, send_first_frame
 from tests.system.contract.clusters import eventually, until
 from tests.system.security.secured import administer, allow, connected, line_of
 
@@ -73,7 +73,10 @@ async def all_connected(world: World) -> None:
         for each in world.up.values():
             peers, fingerprint = each.node.peers.peers, world.up["a"].node.fingerprint
             links = [link for link in peers._links.values() if link.is_up]
-            if sum(link.proof.fingerprint == fingerprint for link in links) < len(world.up) - 1:
+            if (
+                sum(link.credentials.fingerprint == fingerprint for link in links)
+                < len(world.up) - 1
+            ):
                 return False
         return True
 

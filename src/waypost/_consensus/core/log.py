@@ -211,13 +211,13 @@ class Log:
             return False
         ours = self.at(index)
         if ours.frame:
-            is_proved = ours.chain == entry.chain
+            is_verified = ours.chain == entry.chain
         else:
             after = self.at(index + 1) if index < self.last else None
-            is_proved = after is not None and bool(after.frame) and after.prev == entry.chain
-        if is_proved:
+            is_verified = after is not None and bool(after.frame) and after.prev == entry.chain
+        if is_verified:
             self.replace(entry)
-        return is_proved
+        return is_verified
 
     def replace(self, entry: Entry) -> None:
         """Replace a faulty entry."""

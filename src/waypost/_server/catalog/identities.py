@@ -4,7 +4,7 @@ Whoever may do something is decided at a door, before the write is in the log.  
 for whom it is, and as of which generation of that identity: here it is refused if the identity has
 changed or is gone by now.  What is revoked first in the log is therefore never obeyed later.
 
-Invariants: no two identities have the same proof; ``by_proof`` lists exactly the proofs that there
+Invariants: no two identities have the same proof; ``by_token_hash`` lists exactly the proofs that there
 are; an enforced registry without operators keeps an admin whose token does not end.
 """
 
@@ -12,17 +12,23 @@ from msgspec.structs import replace
 
 from waypost._protocol.commands import (
     ActFor,
-    AddProof,
+    AddCredential,
     CloseLockSession,
     Detach,
-    EndProofs,
+    ExpireCredentials,
     Outcome,
     PutIdentity,
     Refused,
     RevokeIdentity,
     SetAccess,
 )
-from waypost._protocol.identities import IDENTITIES_MAX, PROOFS_MAX, WITHOUT_TOKEN, Identity, Proof
+from waypost._protocol.identities import (
+    CREDENTIALS_MAX,
+    IDENTITIES_MAX,
+    WITHOUT_TOKEN,
+    Credential,
+    Identity,
+)
 from waypost._server.catalog.instances import remove
 from waypost._server.catalog.leases import detach
 from waypost._server.catalog.lock_sessions import close_lock_session
@@ -40,8 +46,8 @@ def act_for(_: Catalog, command: ActFor) -> Outcome:
 def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     table, name = catalog.identities, command.name
     before = table.by_name.get(name)
-    proofs = () if before is None else before.proofs
-    is_known = not command.sha256 or any(each.sha256 == command.sha256 for each in proofs)
+    credentials = () if before is None else before.credentials
+    is_known = not command.sha256 or any(each.sha256 == command.sha256 for each in credentials)
     if before is not None and before.grants == command.grants and is_known:
         return 0
     if before is not None and not command.replaces:
@@ -58,8 +64,8 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
         if refused := _taken(catalog, command.sha256):
             return refused
         until_ms = catalog.now_ms + command.lives_ms if command.lives_ms else 0
-        proofs = (Proof(command.sha256, until_ms),)
-    identity = Identity(name, command.grants, catalog.next_serial(), proofs)
+        credentials = (Credential(command.sha256, until_ms),)
+    identity = Identity(name, command.grants, catalog.next_serial(), credentials)
     if refused := _no_admin_left(table, name, identity):
         return refused
     table.put(identity)
@@ -67,23 +73,23 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     return 1
 
 
-def add_proof(catalog: Catalog, command: AddProof) -> Outcome:
+def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
     table = catalog.identities
     before = table.by_name.get(command.name)
     if before is None or command.name in WITHOUT_TOKEN:
         return _unknown(command.name)
-    if before.proofs and before.proofs[-1].sha256 == command.sha256:
+    if before.credentials and before.credentials[-1].sha256 == command.sha256:
         return 0
     if refused := _taken(catalog, command.sha256):
         return refused
     end_ms = catalog.now_ms + command.others_live_ms
     older = [
         replace(each, until_ms=min(each.until_ms or end_ms, end_ms))
-        for each in before.proofs
+        for each in before.credentials
         if command.others_live_ms
     ]
-    proofs = (*older[-(PROOFS_MAX - 1) :], Proof(command.sha256))
-    table.put(replace(before, generation=catalog.next_serial(), proofs=proofs))
+    credentials = (*older[-(CREDENTIALS_MAX - 1) :], Credential(command.sha256))
+    table.put(replace(before, generation=catalog.next_serial(), credentials=credentials))
     _changed(catalog)
     return 0
 
@@ -108,13 +114,13 @@ def revoke_identity(catalog: Catalog, command: RevokeIdentity) -> Outcome:
     return before - catalog.services.instance_count
 
 
-def end_proofs(catalog: Catalog, _: EndProofs) -> Outcome:
+def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:
     table, count = catalog.identities, 0
     for identity in list(table.by_name.values()):
-        left = tuple(p for p in identity.proofs if not 0 < p.until_ms <= catalog.now_ms)
-        if len(left) < len(identity.proofs):
-            count += len(identity.proofs) - len(left)
-            table.put(replace(identity, generation=catalog.next_serial(), proofs=left))
+        left = tuple(p for p in identity.credentials if not 0 < p.until_ms <= catalog.now_ms)
+        if len(left) < len(identity.credentials):
+            count += len(identity.credentials) - len(left)
+            table.put(replace(identity, generation=catalog.next_serial(), credentials=left))
             _changed(catalog)
     return count
 
@@ -145,7 +151,7 @@ def _changed(catalog: Catalog) -> None:
 
 
 def _taken(catalog: Catalog, sha256: bytes) -> Refused | None:
-    owner = catalog.identities.by_proof.get(sha256)
+    owner = catalog.identities.by_token_hash.get(sha256)
     if owner is None:
         return None
     return Refused(Rejected.code, f"token: it is {owner!r}'s: give each identity its own")

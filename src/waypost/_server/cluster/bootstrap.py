@@ -30,7 +30,7 @@ from waypost._protocol import wire
 from waypost._protocol.addresses import Address
 from waypost._protocol.frames import GREETING_BYTES_MAX, FrameReader, encode_frame
 from waypost._protocol.host_port import split_host_port
-from waypost._server.pki.node_keys import NodeKeys, proof_of, require_secret
+from waypost._server.pki.node_keys import NodeKeys, peer_credentials, require_secret
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     BOOTSTRAP,
@@ -242,11 +242,11 @@ async def send_request(
         transport, _ = await asyncio.get_running_loop().create_connection(
             lambda: connection, host, port, **keys.dials
         )
-        proof = proof_of(transport)
-        require_secret(proof, keys.fingerprint)
+        credentials = peer_credentials(transport)
+        require_secret(credentials, keys.fingerprint)
         return await connection.send_request(
             question, peer_frames.decode_bootstrap_response
-        ), proof.key
+        ), credentials.key
 
 
 async def redeem_invite(address: Address, fingerprint: str, invited: Invited) -> Admitted:
@@ -320,7 +320,7 @@ class _BootstrapPeer(asyncio.Protocol):
             if kind != BOOTSTRAP:
                 why = "its log says why" if fingerprint else self._search.waiting
                 raise Unavailable(f"this node has no cluster yet: {why}")
-            require_secret(proof_of(self._transport), fingerprint)
+            require_secret(peer_credentials(self._transport), fingerprint)
             response = self._search.respond(peer_frames.decode_bootstrap_request(body))
         except WaypostError as error:
             fault = wire.Fault(error.code, error.message)

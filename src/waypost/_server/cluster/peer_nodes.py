@@ -17,7 +17,7 @@ from waypost._server.cluster.peer_calls import LOAD, RENEW, RESPONSE_TIMEOUT_S, 
 from waypost._server.cluster.security import ClusterSecurity
 from waypost._server.cluster.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from waypost._server.engine.member_engine import MemberEngine
-from waypost._server.pki.node_keys import proof_of
+from waypost._server.pki.node_keys import peer_credentials
 from waypost._server.registry.diagnostics.node_reports import REPORT, handle_peer_call
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
@@ -230,10 +230,10 @@ class Cluster:
 
     def handle_bootstrap(self, transport: asyncio.BaseTransport, body: bytes) -> bytes:
         """Answer a node that is looking for its cluster; raises ``Invalid`` for a stranger."""
-        proof = proof_of(transport)
-        self.peers.require_secret(proof)
+        credentials = peer_credentials(transport)
+        self.peers.require_secret(credentials)
         request = peer_frames.decode_bootstrap_request(body)
-        self.validate_peer(request.nid, proof.key)
+        self.validate_peer(request.nid, credentials.key)
         status = self._engine.member_status
         log.info("%s (%08x) at %s asks for its cluster", request.name, request.nid, request.address)
         epoch = encode_epoch(status.epoch) if status.epoch.number else b""

@@ -70,7 +70,7 @@ def restore(
     identities = catalog.identities
     if revoke_all:
         for identity in list(identities.by_name.values()):
-            identities.put(msgspec.structs.replace(identity, proofs=()))
+            identities.put(msgspec.structs.replace(identity, credentials=()))
     making = data_dir.absolute().with_name(f".{data_dir.name}.restoring")
     if making.exists():
         shutil.rmtree(making)  # from a restore that was interrupted
@@ -89,7 +89,7 @@ def restore(
         cluster=cluster,
         from_cluster=f"{source_info.cluster:016x}",
         contents=contents_of(catalog),
-        identities=sorted(set(identities.by_proof.values())),
+        identities=sorted(set(identities.by_token_hash.values())),
     )
 
 

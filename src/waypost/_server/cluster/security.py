@@ -153,7 +153,7 @@ class ClusterSecurity:
         await self._node.barrier()  # applying an earlier change would drop what is staged now
         if text:
             # Whoever can stage a secret here can make this node use it (``Peers.accept``).
-            if src not in self._engine.member_status.epoch.members or not self._peers.is_proven(
+            if src not in self._engine.member_status.epoch.members or not self._peers.is_verified(
                 src
             ):
                 raise Rejected("secret: only a member that has the present one may offer another")

@@ -35,7 +35,7 @@ class ClientCertificates:
             context.load_verify_locations(cadata=authorities)
             context.verify_mode = ssl.CERT_OPTIONAL
 
-    def proofs_of(self, verified: bytes) -> list[bytes]:
+    def token_hashes_of(self, verified: bytes) -> list[bytes]:
         """The hashes that a certificate stands for, once TLS has verified it."""
         certificate = x509.load_der_x509_certificate(verified)
         if any(is_signed_by(certificate, key.public_key()) for key in self._signers):

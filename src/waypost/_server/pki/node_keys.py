@@ -41,7 +41,7 @@ _NODE: Final = "node.pem"
 _OPTIONAL: Final = "reopened"
 
 
-class NodeProof(NamedTuple):
+class PeerCredentials(NamedTuple):
     """What the other side of a connection has proved; both are empty if it has proved nothing."""
 
     key: bytes = b""
@@ -221,22 +221,22 @@ def secret_path(data_dir: str | Path) -> Path:
     return Path(data_dir) / KEYS / _PRESENT
 
 
-def proof_of(transport: asyncio.BaseTransport) -> NodeProof:
+def peer_credentials(transport: asyncio.BaseTransport) -> PeerCredentials:
     """What the node at the other end has proved in the handshake."""
     tls = transport.get_extra_info("ssl_object")
     shown = None if tls is None else tls.getpeercert(binary_form=True)
     if not shown:
-        return NodeProof()
+        return PeerCredentials()
     certificate = x509.load_der_x509_certificate(shown)
     key, fingerprint = certificate.public_key(), registry_of_node(certificate)
     if not fingerprint or not isinstance(key, ec.EllipticCurvePublicKey):
-        return NodeProof()
-    return NodeProof(key_hash(key), fingerprint)
+        return PeerCredentials()
+    return PeerCredentials(key_hash(key), fingerprint)
 
 
-def require_secret(proof: NodeProof, fingerprint: str) -> None:
+def require_secret(credentials: PeerCredentials, fingerprint: str) -> None:
     """Raise ``Invalid`` unless another node has the same secret as this one, or both have none."""
-    if proof.fingerprint == fingerprint:
+    if credentials.fingerprint == fingerprint:
         return
     raise Invalid(
         "secret: the nodes of this cluster prove who they are: start this one with the same "

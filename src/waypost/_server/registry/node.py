@@ -258,9 +258,10 @@ class Node:
         """How long the last token works, for each identity whose tokens all end."""
         table = self.catalog.identities
         return {
-            name: self.left_ms(max(proof.until_ms for proof in identity.proofs))
+            name: self.left_ms(max(credential.until_ms for credential in identity.credentials))
             for name, identity in (table.by_name.items() if table.next_end_ms else ())
-            if identity.proofs and all(proof.until_ms for proof in identity.proofs)
+            if identity.credentials
+            and all(credential.until_ms for credential in identity.credentials)
         }
 
     # Freshness

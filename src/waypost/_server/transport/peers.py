@@ -31,7 +31,12 @@ import msgspec
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
 from waypost._protocol.host_port import split_host_port
-from waypost._server.pki.node_keys import NodeKeys, NodeProof, proof_of, require_secret
+from waypost._server.pki.node_keys import (
+    NodeKeys,
+    PeerCredentials,
+    peer_credentials,
+    require_secret,
+)
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
     PEER_BYTES_MAX,
@@ -150,33 +155,33 @@ class Peers:
     def reconsider(self) -> None:
         """End the connections of peers that are no longer trusted; replace those that must be."""
         for inbound in (*self._inbound.values(), *self._replaced):
-            if not self._is_trusted(inbound.hello.nid, inbound.proof):
+            if not self._is_trusted(inbound.hello.nid, inbound.credentials):
                 inbound.abort()
-            elif self._is_outdated(inbound.proof):
+            elif self._is_outdated(inbound.credentials):
                 is_expected = inbound.hello.nid in self._wanted
                 self._loop.call_later(REPLACE_S if is_expected else 0, inbound.abort)
         for nid, link in self._links.items():
-            if link.is_up and not self._is_trusted(nid, link.proof):
+            if link.is_up and not self._is_trusted(nid, link.credentials):
                 link.abort()
-            elif link.is_up and self._is_outdated(link.proof) and nid not in self._successors:
+            elif link.is_up and self._is_outdated(link.credentials) and nid not in self._successors:
                 self._successors[nid] = PeerLink(self, nid, link.address)
                 self._loop.call_later(REPLACE_S, self._replace_link, self._successors[nid])
 
-    def is_proven(self, nid: int) -> bool:
+    def is_verified(self, nid: int) -> bool:
         """Whether a peer is connected by the present secret, if there is one, and still trusted."""
         inbound = self._inbound.get(nid)
-        if inbound is None or inbound.proof.fingerprint != self.keys.fingerprint:
+        if inbound is None or inbound.credentials.fingerprint != self.keys.fingerprint:
             return False
-        return self._is_trusted(nid, inbound.proof)
+        return self._is_trusted(nid, inbound.credentials)
 
-    def _is_outdated(self, proof: NodeProof) -> bool:
-        is_excused = self.takes_plain and not proof.key
-        return proof.fingerprint != self.keys.fingerprint and not is_excused
+    def _is_outdated(self, credentials: PeerCredentials) -> bool:
+        is_excused = self.takes_plain and not credentials.key
+        return credentials.fingerprint != self.keys.fingerprint and not is_excused
 
-    def _is_trusted(self, nid: int, proof: NodeProof) -> bool:
+    def _is_trusted(self, nid: int, credentials: PeerCredentials) -> bool:
         try:
-            if proof.key:
-                self._listener.validate_peer(nid, proof.key)
+            if credentials.key:
+                self._listener.validate_peer(nid, credentials.key)
         except Invalid:
             return False
         return True
@@ -195,7 +200,7 @@ class Peers:
     def dial_options(self, nid: int) -> dict[str, Any]:
         """How to connect to a peer: by TLS, unless it may come without the secret and has."""
         inbound = self._inbound.get(nid)
-        is_plain = self.takes_plain and inbound is not None and not inbound.proof.key
+        is_plain = self.takes_plain and inbound is not None and not inbound.credentials.key
         return {} if is_plain else self.keys.dials
 
     def last_contact_ns(self, nid: int) -> int:
@@ -234,13 +239,15 @@ class Peers:
     def accept(self, transport: asyncio.Transport, body: bytes) -> None:
         """Take over a connection whose first frame is ``PEER_HELLO``, or refuse it."""
         try:
-            proof = proof_of(transport)
+            credentials = peer_credentials(transport)
             # A peer dials with a new secret only once the log has decided on it.  This node may not
             # be able to learn that from the log, since the others refuse its old secret by now.
-            self.keys.use_staged(proof.fingerprint)
-            self.require_secret(proof)
-            hello = msgspec.structs.replace(peer_frames.decode_peer_hello(body), key=proof.key)
-            self._listener.validate_peer(hello.nid, proof.key)
+            self.keys.use_staged(credentials.fingerprint)
+            self.require_secret(credentials)
+            hello = msgspec.structs.replace(
+                peer_frames.decode_peer_hello(body), key=credentials.key
+            )
+            self._listener.validate_peer(hello.nid, credentials.key)
             self._check(hello)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             _refuse(transport, Invalid(f"peer hello: {error}", field="hello"))
@@ -253,12 +260,14 @@ class Peers:
             _refuse(transport, error)
             return
         before = self._inbound.pop(hello.nid, None)
-        if before is not None and before.proof != proof:  # its last frames may be on their way
+        if (
+            before is not None and before.credentials != credentials
+        ):  # its last frames may be on their way
             self._replaced.add(before)
             self._loop.call_later(REPLACE_S, before.abort)
         elif before is not None:
             before.abort()
-        inbound = _Inbound(self, hello, proof, transport)
+        inbound = _Inbound(self, hello, credentials, transport)
         self._inbound[hello.nid] = inbound
         self._last_contact_ns[hello.nid] = self._clock()
         transport.set_protocol(inbound)
@@ -268,15 +277,15 @@ class Peers:
         if link is not None:
             link.connect_now()
 
-    def require_secret(self, proof: NodeProof) -> None:
+    def require_secret(self, credentials: PeerCredentials) -> None:
         """Raise ``Invalid`` unless a node has proved the secret, or need not."""
-        if self._is_outdated(proof):
-            require_secret(proof, self.keys.fingerprint)
+        if self._is_outdated(credentials):
+            require_secret(credentials, self.keys.fingerprint)
 
-    def require_peer(self, nid: int, proof: NodeProof) -> None:
+    def require_peer(self, nid: int, credentials: PeerCredentials) -> None:
         """Raise ``Invalid`` unless a node has proved to be this one, or need not."""
-        self.require_secret(proof)
-        self._listener.validate_peer(nid, proof.key)
+        self.require_secret(credentials)
+        self._listener.validate_peer(nid, credentials.key)
 
     def refused(self, error: Invalid) -> None:
         """A peer has refused this node."""
@@ -390,7 +399,7 @@ class PeerLink(asyncio.Protocol):
     def __init__(self, peers: Peers, nid: int, address: str) -> None:
         self.nid = nid
         self.address = address
-        self.proof = NodeProof()
+        self.credentials = PeerCredentials()
         self.is_up = False
         self._peers = peers
         self._transport: asyncio.Transport | None = None
@@ -446,8 +455,8 @@ class PeerLink(asyncio.Protocol):
             transport, _ = await self._loop.create_connection(lambda: self, host, port, **options)
             if transport.is_closing():
                 raise ConnectionResetError("closed by the peer")
-            self.proof = proof_of(transport)
-            self._peers.require_secret(self.proof)
+            self.credentials = peer_credentials(transport)
+            self._peers.require_secret(self.credentials)
             hello = msgspec.structs.replace(self._peers.me, wants=self.nid)
             transport.write(encode_frame(PEER_HELLO, 0, peer_frames.encode(hello)))
             welcome = await self._welcomed
@@ -455,7 +464,7 @@ class PeerLink(asyncio.Protocol):
             raise Invalid(
                 f"{self.address} is node {welcome.name!r} ({welcome.nid:08x}) now", field="nid"
             )
-        self._peers.require_peer(self.nid, self.proof)
+        self._peers.require_peer(self.nid, self.credentials)
         self._why = ""
         self.is_up = True
         self._peers.link_up(self)
@@ -548,10 +557,14 @@ class _Inbound(asyncio.Protocol):
     """A connection that a peer has opened.  It only receives on it."""
 
     def __init__(
-        self, peers: Peers, hello: PeerHello, proof: NodeProof, transport: asyncio.Transport
+        self,
+        peers: Peers,
+        hello: PeerHello,
+        credentials: PeerCredentials,
+        transport: asyncio.Transport,
     ) -> None:
         self.hello = hello
-        self.proof = proof
+        self.credentials = credentials
         self._peers = peers
         self._transport = transport
         self._reader = FrameReader(PEER_BYTES_MAX)

@@ -139,15 +139,15 @@ async def test_a_login_token_may_stand_in_a_header(world: World):
 
 
 async def test_a_hash_from_a_backup_makes_no_login_token_even_without_a_secret(world: World):
-    node, proof = (
+    node, token_hash = (
         world.server.server.node,
         sha256_of(await allow(world.server.server, "ann")),
     )
     with patch.object(logins, "_keys", return_value=[b""]):
-        forged = logins.login_token(node, "ann", proof)
+        forged = logins.login_token(node, "ann", token_hash)
 
-    assert logins.proof_of(node, forged)[0] == logins.UNKNOWN_PROOF
-    assert logins.proof_of(node, logins.login_token(node, "ann", proof))[0] == proof
+    assert logins.token_hash_of(node, forged)[0] == logins.UNKNOWN_TOKEN_HASH
+    assert logins.token_hash_of(node, logins.login_token(node, "ann", token_hash))[0] == token_hash
 
 
 @pytest.mark.parametrize("is_secured", [True])

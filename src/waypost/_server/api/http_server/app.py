@@ -107,7 +107,7 @@ class HttpApi(ABC, Generic[_Route]):
     Browsers ask for it without a token.  The origin is not checked, so every route must be a read.
     """
     has_login = False
-    """Whether its clients say who they are in a way of their own: see ``proofs_of``."""
+    """Whether its clients say who they are in a way of their own: see ``token_hashes_of``."""
 
     def __init__(self, router: Router[_Route], reads: ReadView) -> None:
         self.router = router
@@ -172,7 +172,7 @@ class HttpApi(ABC, Generic[_Route]):
         path: str = scope["path"]
         return path
 
-    async def proofs_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
+    async def token_hashes_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
         """The hashes of the access tokens that a request's login stands for."""
         return []
 

@@ -79,8 +79,8 @@ class ApiDispatcher:
             scope = self._proxies.as_sent(scope)
         try:
             has_login = api.has_login and self.mode != "open"
-            proofs = await api.proofs_of(Request(scope, receive)) if has_login else []
-            principal = self._principal_of(scope, proofs)
+            token_hashes = await api.token_hashes_of(Request(scope, receive)) if has_login else []
+            principal = self._principal_of(scope, token_hashes)
         except ClientGone:
             return
         except WaypostError as error:
@@ -105,7 +105,7 @@ class ApiDispatcher:
         finally:
             del self._requests[task]
 
-    def _principal_of(self, scope: Scope, proofs: Sequence[bytes] = ()) -> Principal | None:
+    def _principal_of(self, scope: Scope, token_hashes: Sequence[bytes] = ()) -> Principal | None:
         """Find out for whom a request is; raises the error that refuses it."""
         principal: Principal | None = scope.get("operator")
         if principal is None and self.mode != "open" and scope["path"] not in _FOR_EVERYBODY:
@@ -114,7 +114,8 @@ class ApiDispatcher:
             client_info.address, client_info.is_exposed = scope["client"][0], scope["is_exposed"]
             client_info.is_relayed = not sender_of(client_info.address, headers)
             principal = client_info.identify(
-                token_of(scope, headers) if self.mode == "enforced" else sent_token(headers), proofs
+                token_of(scope, headers) if self.mode == "enforced" else sent_token(headers),
+                token_hashes,
             )
         if principal is None or not principal.has_token:  # a page in a browser has none
             self._hosts.check(scope)

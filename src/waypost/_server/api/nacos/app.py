@@ -23,10 +23,10 @@ from waypost._server.api.http_server.tokens import sent_token
 from waypost._server.api.nacos.catalog_view import POLL_MS, CatalogView, HostList, page_of
 from waypost._server.api.nacos.logins import (
     LOGIN_S,
-    UNKNOWN_PROOF,
+    UNKNOWN_TOKEN_HASH,
     is_login_token,
     login_token,
-    proof_of,
+    token_hash_of,
 )
 from waypost._server.api.nacos.parameters import NacosParameters, read_parameters
 from waypost._server.api.nacos.payloads import message_of
@@ -99,19 +99,19 @@ class NacosApi(HttpApi[_Route]):
     def path_of(self, scope: Scope) -> str:
         return super().path_of(scope).lstrip("/").removeprefix("nacos").rstrip("/")
 
-    async def proofs_of(self, request: Request) -> list[bytes]:
+    async def token_hashes_of(self, request: Request) -> list[bytes]:
         given = await read_parameters(request)
         if self.path_of(request.scope) in _LOGINS:
-            proof = sha256_of(given.password)
-            is_right = self._node.catalog.identities.by_proof.get(proof) == given.username
-            return [proof if is_right else UNKNOWN_PROOF]
+            token_hash = sha256_of(given.password)
+            is_right = self._node.catalog.identities.by_token_hash.get(token_hash) == given.username
+            return [token_hash if is_right else UNKNOWN_TOKEN_HASH]
         token = given.access_token or request.headers.get("accesstoken")
         if is_login_token(bearer := sent_token(request.headers)):
             token = bearer
             # Otherwise the header would also be read as an access token, and refused.
             others = [each for each in request.headers.raw if each[0] != b"authorization"]
             request.scope["headers"] = others
-        return [proof_of(self._node, token)[0]] if token else []
+        return [token_hash_of(self._node, token)[0]] if token else []
 
     async def call(
         self,
@@ -143,9 +143,9 @@ class NacosApi(HttpApi[_Route]):
 
     async def _log_in(self, given: NacosParameters) -> object:
         """A registry that is not enforced takes any password, such as that of the former Nacos."""
-        principal, proof = PRINCIPAL.get(), sha256_of(given.password)
+        principal, token_hash = PRINCIPAL.get(), sha256_of(given.password)
         return {
-            "accessToken": login_token(self._node, given.username, proof),
+            "accessToken": login_token(self._node, given.username, token_hash),
             "tokenTtl": LOGIN_S,
             "globalAdmin": principal is not None and principal.identity.grants.admin,
             "username": given.username,

@@ -18,7 +18,7 @@ from waypost._protocol.commands import Attach, Detach, Outcome, encode_part
 from waypost._server.api.nacos import configs, payloads
 from waypost._server.api.nacos.catalog_view import page_of
 from waypost._server.api.nacos.grpc_connection import CALLS_MAX, GrpcConnection
-from waypost._server.api.nacos.logins import proof_of
+from waypost._server.api.nacos.logins import token_hash_of
 from waypost._server.api.nacos.payloads import InstanceRequest, Message, success
 from waypost._server.api.nacos.standby import Standby
 from waypost._server.api.nacos.subscriptions import (
@@ -166,8 +166,8 @@ class ConnectedClient(GrpcConnection):
         known, ends_ms, principal = self._login
         if token == known and node.wall_ms() < ends_ms:
             return principal
-        proof, ends_ms = proof_of(node, token)
-        principal = self._client_info.identify("", [proof] if token else [])
+        token_hash, ends_ms = token_hash_of(node, token)
+        principal = self._client_info.identify("", [token_hash] if token else [])
         principal = self._principals.setdefault(
             None if principal is None else principal.sha256, principal
         )

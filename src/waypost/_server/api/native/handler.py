@@ -458,7 +458,7 @@ class RequestHandler:
         if not body:
             return self._node.certificate
         principal, secret = self._principal, self._node.keys.present
-        if secret is None or principal is None or not principal.identity.proofs:
+        if secret is None or principal is None or not principal.identity.credentials:
             raise Rejected(
                 "certificate: it stands for a token: set $WAYPOST to the whole line that 'waypost "
                 "allow' printed for this client"

@@ -153,9 +153,9 @@ class XdsServer:
             else:
                 raise Denied("this port is internal: use the one for xDS by TLS")
             client_info.is_relayed = not sender_of(client_info.address, metadata)
-            proofs = self._certificates.proofs_of(shown) if shown else []
+            token_hashes = self._certificates.token_hashes_of(shown) if shown else []
             try:
-                principal = client_info.identify(sent_token(metadata), proofs)
+                principal = client_info.identify(sent_token(metadata), token_hashes)
             except WaypostError as error:
                 client_info.note_refusal(error)
                 raise

@@ -5,10 +5,10 @@ from typing import Final
 from waypost._protocol.commands import (
     IDENTITY_CHANGED,
     ActFor,
-    AddProof,
+    AddCredential,
     Command,
-    EndProofs,
     Expire,
+    ExpireCredentials,
     PutIdentity,
     ReapCheck,
     Refused,
@@ -22,19 +22,19 @@ from waypost._protocol.identities import OPERATOR, Identity
 from waypost.errors import Denied
 from waypost.model import Revision
 
-_OF_NODES: Final = frozenset((Suspect, Expire, Sweep, ReapCheck, ReportCheck, EndProofs))
+_OF_NODES: Final = frozenset((Suspect, Expire, Sweep, ReapCheck, ReportCheck, ExpireCredentials))
 """Commands that nodes give of their own accord, and so for nobody."""
-_OF_ADMINS: Final = frozenset((PutIdentity, AddProof, RevokeIdentity, SetAccess))
+_OF_ADMINS: Final = frozenset((PutIdentity, AddCredential, RevokeIdentity, SetAccess))
 
 
 class IdentityTable:
     """All identities, by their names and by their proofs."""
 
-    __slots__ = ("by_name", "by_proof", "has_admin", "is_enforced", "next_end_ms", "revision")
+    __slots__ = ("by_name", "by_token_hash", "has_admin", "is_enforced", "next_end_ms", "revision")
 
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
-        self.by_proof: dict[bytes, str] = {}
+        self.by_token_hash: dict[bytes, str] = {}
         self.is_enforced = False
         self.revision: Revision = 0
         """Of the latest change; 0 if there never was an identity."""
@@ -47,18 +47,20 @@ class IdentityTable:
         """Add an identity, or replace the one of its name."""
         self.drop(identity.name)
         self.by_name[identity.name] = identity
-        for proof in identity.proofs:
-            self.by_proof[proof.sha256] = identity.name
+        for credential in identity.credentials:
+            self.by_token_hash[credential.sha256] = identity.name
 
     def drop(self, name: str) -> None:
         before = self.by_name.pop(name, None)
-        for proof in () if before is None else before.proofs:
-            del self.by_proof[proof.sha256]
+        for credential in () if before is None else before.credentials:
+            del self.by_token_hash[credential.sha256]
 
     def recount(self) -> None:
         """Find out again what follows from the identities."""
         self.has_admin = any(map(is_lasting_admin, self.by_name.values()))
-        ends = (proof.until_ms for each in self.by_name.values() for proof in each.proofs)
+        ends = (
+            credential.until_ms for each in self.by_name.values() for credential in each.credentials
+        )
         self.next_end_ms = min(filter(None, ends), default=0)
 
     def change_of(self, acts_for: ActFor) -> Refused | None:
@@ -86,4 +88,6 @@ class IdentityTable:
 
 
 def is_lasting_admin(identity: Identity) -> bool:
-    return identity.grants.admin and any(not proof.until_ms for proof in identity.proofs)
+    return identity.grants.admin and any(
+        not credential.until_ms for credential in identity.credentials
+    )

@@ -43,6 +43,8 @@ _LAST_BYTES: Final = 8 << 20
 _ABOUT_MAX: Final = 32
 _ABOUT_CHARS_MAX: Final = 200
 _encode_lines = msgspec.json.Encoder().encode_lines
+_STORED_NAMES: Final = {"add-credential": "add-proof", "expire-credentials": "end-proofs"}
+"""Audit files keep these original names, so that nodes of different versions write the same."""
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _LOGGED_FIELDS: Final = (
     *("service", "id", "host", "port", "node", "health", "check_id"),
@@ -225,7 +227,8 @@ def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
             "port": instance.port,
             "health": command.health,
         }
-    fields: dict[str, Any] = {"what": _WORDS.sub("-", type(command).__name__).lower()}
+    name = _WORDS.sub("-", type(command).__name__).lower()
+    fields: dict[str, Any] = {"what": _STORED_NAMES.get(name, name)}
     if isinstance(command, Transact):
         fields["operations"] = [_describe(each, 0) for each in command.operations]
     if isinstance(outcome, Refused):

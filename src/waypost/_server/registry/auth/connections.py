@@ -86,13 +86,13 @@ class ClientInfo:
         self.flaw = ""
         """Why an enforced registry would refuse it; empty if it would not."""
 
-    def identify(self, token: str, proofs: Sequence[bytes] = ()) -> Principal | None:
+    def identify(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
         """Find out for whom it asks, by a token or by what its certificate or login stands for.
 
         None means nobody, who needs no permission.  Raises ``Unauthenticated``, ``Denied`` for what
         should have come by TLS, and ``Overloaded`` for one connection too many.
         """
-        principal = self._find_principal(token, proofs)
+        principal = self._find_principal(token, token_hashes)
         if principal is not None:
             principal.protocol, principal.address = self.protocol, principal.address or self.address
             principal.usage = self._all.usage_of(principal, self.address)
@@ -105,13 +105,13 @@ class ClientInfo:
             self._all.remember(self)
         return principal
 
-    def _find_principal(self, token: str, proofs: Sequence[bytes]) -> Principal | None:
+    def _find_principal(self, token: str, token_hashes: Sequence[bytes]) -> Principal | None:
         node = self._all.node
-        known = [each for each in proofs if each in node.catalog.identities.by_proof]
+        known = [each for each in token_hashes if each in node.catalog.identities.by_token_hash]
         is_local = not self.is_relayed and is_loopback(self.address)
         try:
-            if proofs and not token:
-                principal: Principal | None = Principal(node, (known or proofs)[0])
+            if token_hashes and not token:
+                principal: Principal | None = Principal(node, (known or token_hashes)[0])
             else:
                 principal = principal_of(node, token, is_local=is_local)
         except Unauthenticated:

@@ -116,7 +116,7 @@ class Principal:
     @property
     def until_ms(self) -> int:
         """The cluster time at which his token ends; 0 if it never does."""
-        return next((p.until_ms for p in self.identity.proofs if p.sha256 == self.sha256), 0)
+        return next((p.until_ms for p in self.identity.credentials if p.sha256 == self.sha256), 0)
 
     def may_operate(self, service: ServiceName) -> bool:
         """Whether he operates a service; the empty name stands for all of them."""
@@ -126,7 +126,7 @@ class Principal:
     def refresh(self) -> None:
         """Look at what he may do now; raises ``Unauthenticated`` if his token has ended."""
         table = self._node.catalog.identities
-        name = table.by_proof.get(self.sha256, "") if self.sha256 else self._name
+        name = table.by_token_hash.get(self.sha256, "") if self.sha256 else self._name
         identity = table.by_name.get(name) or IMPLIED.get(name)
         if identity is None:
             raise Unauthenticated(_UNKNOWN_TOKEN if self.sha256 else _NO_TOKEN)

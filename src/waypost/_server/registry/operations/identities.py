@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from waypost._protocol.commands import (
-    AddProof,
+    AddCredential,
     Command,
     FinishRotation,
     PutIdentity,
@@ -173,7 +173,7 @@ class IdentityOperations:
     def _view(self, identity: Identity, left_ms: int) -> IdentityView:
         instances = self._node.catalog.owners.total_of(identity.name).instances
         return IdentityView(
-            identity.name, identity.grants, len(identity.proofs), left_ms, instances
+            identity.name, identity.grants, len(identity.credentials), left_ms, instances
         )
 
 
@@ -216,7 +216,7 @@ def _command_of(request: AccessRequest, *, has_operators: bool) -> Command:
     if request.operation == "rotate":
         if not request.sha256:
             raise Invalid("sha256: a new token is needed", field="sha256")
-        return AddProof(request.name, request.sha256, request.ms)
+        return AddCredential(request.name, request.sha256, request.ms)
     if request.name in WITHOUT_TOKEN and request.grants.admin:
         raise Invalid("admin: whoever has no token cannot be one", field="admin")
     return PutIdentity(

@@ -13,8 +13,8 @@ from typing import Final, Protocol
 
 from waypost._protocol.commands import (
     Command,
-    EndProofs,
     Expire,
+    ExpireCredentials,
     Outcome,
     Suspect,
     Sweep,
@@ -133,7 +133,7 @@ class Liveness:
                 and end_ms <= writes.cluster_ms(now_ns)
             ):
                 self._ended_ns = now_ns
-                self._propose(EndProofs())
+                self._propose(ExpireCredentials())
 
     def _move_clients(self, now_ns: int) -> None:
         if now_ns - self._moved_ns >= MOVE_NS:
