@@ -119,8 +119,8 @@ def grpc_call(path: str, message: bytes, stream: int = 0) -> bytes:
     )
     frames, body = _h2(1, 4, block.encode(), stream), struct.pack(">BI", 0, len(message)) + message
     while body:
-        piece, body = body[:_H2_FRAME_BYTES], body[_H2_FRAME_BYTES:]
-        frames += _h2(0, 0 if body or stream else 1, piece, stream)
+        chunk, body = body[:_H2_FRAME_BYTES], body[_H2_FRAME_BYTES:]
+        frames += _h2(0, 0 if body or stream else 1, chunk, stream)
     return frames
 
 

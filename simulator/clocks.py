@@ -22,22 +22,22 @@ class MachineClock:
     ``local``.
     """
 
-    __slots__ = ("_piece", "_rate")
+    __slots__ = ("_rate", "_segment")
 
     def __init__(self, offset: Ns, drift_ppm: int) -> None:
         assert drift_ppm > -_MILLION, "a clock cannot run backwards"
         self._rate = _MILLION + drift_ppm
         # The simulation time, local time and rate at the last clock change.
-        self._piece: tuple[Ns, Ns, int] = (0, offset, self._rate)
+        self._segment: tuple[Ns, Ns, int] = (0, offset, self._rate)
 
     def read(self, now: Ns) -> Ns:
         """Return the local time at simulation time ``now``."""
-        at, local, rate = self._piece
+        at, local, rate = self._segment
         return local + (now - at) * rate // _MILLION
 
     def when(self, local: Ns) -> Ns:
         """Return the earliest simulation time since the last fault with local time ``local``."""
-        at, shown, rate = self._piece
+        at, shown, rate = self._segment
         ahead = local - shown
         if ahead <= 0:
             return at
@@ -46,15 +46,15 @@ class MachineClock:
     def jump(self, now: Ns, by: Ns) -> None:
         """Move the clock forward."""
         assert by >= 0, "a monotonic clock never goes back"
-        self._piece = (now, self.read(now) + by, self._piece[2])
+        self._segment = (now, self.read(now) + by, self._segment[2])
 
     def stop(self, now: Ns) -> None:
         """Stop the clock."""
-        self._piece = (now, self.read(now), 0)
+        self._segment = (now, self.read(now), 0)
 
     def go(self, now: Ns) -> None:
         """Resume the clock from where it stopped."""
-        self._piece = (now, self.read(now), self._rate)
+        self._segment = (now, self.read(now), self._rate)
 
 
 class VirtualTimers:

@@ -49,8 +49,8 @@ def audit(since: float, by: str | None, seen: bool, compare: bool, server: str) 
 
 async def _audit(ago_ms: int, by: str | None, kind: int, server: str) -> int:
     rows: list[tuple[str, ...]] = []
-    async for piece in read_audit(server, ago_ms, kind):
-        for stored in piece.splitlines():
+    async for chunk in read_audit(server, ago_ms, kind):
+        for stored in chunk.splitlines():
             text = audit_line_view(stored).decode()
             line = json.loads(text)
             if by not in (None, line["by"]):
@@ -115,8 +115,8 @@ async def _compare(ago_ms: int, server: str) -> int:
 async def _digests(server: str, ago_ms: int) -> dict[int, bytes]:
     """A hash of the lines of each revision."""
     found: dict[int, bytes] = {}
-    async for piece in read_audit(server, ago_ms):
-        for text in piece.splitlines():
+    async for chunk in read_audit(server, ago_ms):
+        for text in chunk.splitlines():
             with contextlib.suppress(ValueError, KeyError):  # a damaged line shows as a missing one
                 revision = json.loads(text)["revision"]
                 found[revision] = hashlib.sha256(found.get(revision, b"") + text).digest()

@@ -67,12 +67,12 @@ def save(file: Path, server: str, http_address: str | None, stale: bool) -> int:
         raise click.UsageError(f"{file} is not a file: name one, and copy it from there")
     consistency: Consistency = "default" if stale else "linearizable"
     by_http = http_address if _is_by_http() else None
-    pieces = _by_http(by_http, consistency) if by_http else read_backup(server, consistency)
+    chunks = _by_http(by_http, consistency) if by_http else read_backup(server, consistency)
     part = file.with_name(f".{file.name}.part")
     try:
         part.unlink(missing_ok=True)
         part.touch(mode=0o600)
-        asyncio.run(_write(part, pieces))
+        asyncio.run(_write(part, chunks))
         found, contents = inspect_snapshot(part)
         if found.damage or contents is None:
             raise CorruptData(f"the snapshot arrived damaged: {found.damage}: try again")
@@ -104,14 +104,14 @@ def _is_by_http() -> bool:
     return not any(map(is_given, ("server", "data_dir", "secret_file")))
 
 
-async def _write(path: Path, pieces: AsyncIterator[bytes]) -> None:
+async def _write(path: Path, chunks: AsyncIterator[bytes]) -> None:
     """Fill a file and make it durable; a terminal shows how much has arrived."""
     is_shown = not output.is_json_chosen() and sys.stderr.isatty()
     written, began = 0, time.monotonic()
     shown_at = began
     with path.open("wb") as file:
-        async for piece in pieces:
-            written += file.write(piece)
+        async for chunk in chunks:
+            written += file.write(chunk)
             now = time.monotonic()
             if is_shown and now - shown_at >= _PROGRESS_EVERY_S:
                 shown_at = now
@@ -133,8 +133,8 @@ async def _by_http(address: str, consistency: "Consistency") -> AsyncIterator[by
         with urllib.request.urlopen(  # noqa: ASYNC210  (nothing else runs here)
             f"{url}?consistency={consistency}", timeout=_HTTP_TIMEOUT_S
         ) as response:
-            while piece := response.read(_READ_BYTES):
-                yield piece
+            while chunk := response.read(_READ_BYTES):
+                yield chunk
     except urllib.error.HTTPError as error:
         raise Unavailable(_problem(error.read()) or str(error)) from None
     except urllib.error.URLError as error:

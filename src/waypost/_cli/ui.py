@@ -155,8 +155,8 @@ class _PageRequest(BaseHTTPRequestHandler):
                 if value := response.getheader(name):
                     self.send_header(name, value)
             self.end_headers()
-            while piece := response.read1():
-                self.wfile.write(piece)
+            while chunk := response.read1():
+                self.wfile.write(chunk)
 
     def _respond(self, status: int, **body: str) -> None:
         self.send_response(status)

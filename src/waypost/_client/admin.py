@@ -71,8 +71,8 @@ async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterat
     connection = await _reach(server)
     try:
         what: str = consistency
-        while piece := wire.decode_bytes(await connection.request(wire.BACKUP, wire.encode(what))):
-            yield piece
+        while chunk := wire.decode_bytes(await connection.request(wire.BACKUP, wire.encode(what))):
+            yield chunk
             what = ""
     finally:
         connection.abort("it has answered")
@@ -82,8 +82,8 @@ async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncI
     """Whole lines of the audit trail of the first node that can be reached, since so long ago."""
     connection = await _reach(server)
     try:
-        while piece := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
-            yield piece
+        while chunk := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
+            yield chunk
             ago_ms = -1
     finally:
         connection.abort("it has answered")

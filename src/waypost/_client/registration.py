@@ -19,7 +19,7 @@ from waypost._client.desired_state import HOST_TO_FIND, DesiredInstance, Registr
 from waypost._client.session import GOODBYE_S, ClientSession
 from waypost._client.thread import on_client_loop
 from waypost._protocol import wire
-from waypost._protocol.agents.descriptions import pieces_in
+from waypost._protocol.agents.descriptions import chunks_in
 from waypost.errors import Invalid, Unavailable, WaypostError
 from waypost.model import (
     ID_CHARS_MAX,
@@ -100,7 +100,7 @@ class Registration:
             "zone": zone,
             "version": version,
             "tags": None if tags is None else tuple(tags),
-            "meta": None if meta is None else pieces_in(self.instance.meta) | dict(meta),
+            "meta": None if meta is None else chunks_in(self.instance.meta) | dict(meta),
         }
         changes = {field: value for field, value in given.items() if value is not None}
         instance = msgspec.structs.replace(self.instance, **changes)

@@ -351,8 +351,8 @@ class Stage:
             if "event-stream" not in response.headers.get("content-type", ""):
                 return response.status_code, (await response.aread()).decode("utf-8", "replace")
             text = ""
-            async for piece in response.aiter_text():
-                text += piece
+            async for chunk in response.aiter_text():
+                text += chunk
                 if "data:" in text:
                     break
             return response.status_code, text

@@ -72,7 +72,7 @@ async def test_a_request_for_one_costs_the_same_in_a_large_registry() -> None:
 async def test_a_long_answer_is_made_in_many_turns_of_the_event_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(chunking, "PIECE_S", 0.0005)
+    monkeypatch.setattr(chunking, "TIME_SLICE_S", 0.0005)
 
     found = await costs(2_500, ApiClients.long, 1)
 

@@ -31,7 +31,7 @@ def test_thousands_of_keys_in_pieces_are_found_listed_and_removed() -> None:
         key = f"{draw.randrange(40):02}/{draw.randrange(400)}"
         naive[key] = pair(key, revision)
         keys.put(naive[key])
-    assert len(keys._pieces) > 4
+    assert len(keys._chunks) > 4
     assert listed(keys) == sorted(naive)
     assert all(keys.find(key) is each for key, each in naive.items())
 
@@ -45,7 +45,7 @@ def test_thousands_of_keys_in_pieces_are_found_listed_and_removed() -> None:
         assert len(keys) == len(naive)
 
     assert keys.size == sum(len(key) + 1 + PAIR_BYTES for key in naive)
-    assert all(keys._pieces)
+    assert all(keys._chunks)
 
 
 def test_what_is_read_is_not_changed_by_what_comes_after() -> None:
@@ -53,8 +53,8 @@ def test_what_is_read_is_not_changed_by_what_comes_after() -> None:
     for number in range(3_000):
         keys.put(pair(f"{number:04}", number + 1))
     keys.is_read = True
-    pieces = keys.pieces()
-    before = [each for piece in pieces for each in piece]
+    chunks = keys.chunks()
+    before = [each for chunk in chunks for each in chunk]
 
     keys.drop_under("1", 4_000)
     keys.drop("0005", 4_001)
@@ -62,7 +62,7 @@ def test_what_is_read_is_not_changed_by_what_comes_after() -> None:
     for number in range(2_000):
         keys.put(pair(f"0007{number}", 4_003))
 
-    assert [each for piece in pieces for each in piece] == before
+    assert [each for chunk in chunks for each in chunk] == before
 
 
 def test_forgotten_graves_hold_the_revision_of_every_prefix_up() -> None:

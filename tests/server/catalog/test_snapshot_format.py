@@ -293,8 +293,8 @@ def test_bytes_may_be_cut_anywhere() -> None:
     whole = b"".join(dump(catalog))
 
     for size in (1, 3, 7, 100, len(whole)):
-        pieces = [whole[start : start + size] for start in range(0, len(whole), size)]
-        assert digest(load(pieces)) == digest(catalog)
+        chunks = [whole[start : start + size] for start in range(0, len(whole), size)]
+        assert digest(load(chunks)) == digest(catalog)
     assert digest(load([whole[:10], b"", whole[10:]])) == digest(catalog)
 
 

@@ -91,9 +91,9 @@ async def test_nodes_join_one_that_was_restored_from_a_snapshot(tmp_path: Path) 
     async with scenario(tmp_path) as world:
         await world.start("b", initial_cluster={})
         await world.register("b", "before")
-        _, pieces = await world.up["b"].registry.backup("linearizable")
+        _, chunks = await world.up["b"].registry.backup("linearizable")
         backup = tmp_path / "backup"
-        backup.write_bytes(b"".join(pieces))
+        backup.write_bytes(b"".join(chunks))
         await world.stop()
         restore(backup, tmp_path / "a", name="a")
         await world.start("a", initial_cluster={})

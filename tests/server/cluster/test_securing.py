@@ -88,8 +88,8 @@ async def test_restored_registry_stays_secured_and_keeps_given_secret(
 ) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", initial_cluster={}, must_be_secured=True)
-        _, pieces = await world.up["a"].registry.backup("linearizable")
-        (tmp_path / "backup").write_bytes(b"".join(pieces))
+        _, chunks = await world.up["a"].registry.backup("linearizable")
+        (tmp_path / "backup").write_bytes(b"".join(chunks))
         secret = (tmp_path / "a" / "keys" / "cluster-secret").read_text()
 
         restore(tmp_path / "backup", tmp_path / "b", name="b", secret=secret)

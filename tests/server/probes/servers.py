@@ -61,14 +61,14 @@ async def hangs(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
     await reader.read()
 
 
-def floods(head: bytes, piece: bytes) -> Conduct:
+def floods(head: bytes, chunk: bytes) -> Conduct:
     """Send data without end."""
 
     async def conduct(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(head)
         while True:
-            writer.write(piece)
+            writer.write(chunk)
             await writer.drain()
 
     return conduct

@@ -44,7 +44,7 @@ def entries(count: int, size: int = 1) -> list[tuple[int, Applied]]:
 
 def audit_lines(directory: Path, since: str = "") -> list[dict[str, Any]]:
     with contextlib.closing(AuditTrail(str(directory), lambda: WALL_MS)) as trail:
-        return [json.loads(line) for piece in trail.lines(since) for line in piece.splitlines()]
+        return [json.loads(line) for chunk in trail.lines(since) for line in chunk.splitlines()]
 
 
 def test_a_line_says_who_changed_what_from_where_and_when_without_any_secret(
@@ -114,7 +114,7 @@ def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
 ) -> None:
     monkeypatch.setattr(audit_log, "FILE_BYTES_MAX", 1_000)
     monkeypatch.setattr(audit_log, "FILES_MAX", 3)
-    monkeypatch.setattr(audit_log, "_PIECE_BYTES", 100)
+    monkeypatch.setattr(audit_log, "_CHUNK_BYTES", 100)
     trail = AuditTrail(str(tmp_path), lambda: WALL_MS)
     for revision, applied in entries(100):
         trail.applied(revision, applied)

@@ -371,8 +371,8 @@ async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secr
         await world.start("a", must_be_secured=True)
         line = line_of(world.up["a"], await allow(world.up["a"], "orders"))
         unspent, text = await invite(world), secret_path(tmp_path / "a").read_text()
-        _, pieces = await world.up["a"].registry.backup("linearizable")
-        (tmp_path / "backup").write_bytes(b"".join(pieces))
+        _, chunks = await world.up["a"].registry.backup("linearizable")
+        (tmp_path / "backup").write_bytes(b"".join(chunks))
 
         async def restored(**options: object) -> list[str]:
             await world.stop()

@@ -24,8 +24,8 @@ SERVICES = "/v1/catalog/services"
 
 
 async def trail(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]:
-    pieces = [piece async for piece in read_audit(line_of(node), 600_000, kind)]
-    return [json.loads(line) for line in b"".join(pieces).splitlines()]
+    chunks = [chunk async for chunk in read_audit(line_of(node), 600_000, kind)]
+    return [json.loads(line) for line in b"".join(chunks).splitlines()]
 
 
 async def test_a_stranger_behind_a_proxy_on_the_same_machine_is_not_local(

@@ -235,14 +235,14 @@ def registrations(worker: int, window: int, services: int, ids: int) -> NextRequ
         return before, after
 
     def make() -> tuple[int, bytes, int]:
-        pieces = [head]
+        parts = [head]
         for n in itertools.islice(turn, per_frame):
             key = (worker + n) % services, n % ids
             around = known.get(key)
             if around is None:
                 around = known[key] = around_version(*key)
-            pieces += (around[0], _VERSION % (n // ids), around[1])
-        return wire.WRITE, b"".join(pieces), per_frame
+            parts += (around[0], _VERSION % (n // ids), around[1])
+        return wire.WRITE, b"".join(parts), per_frame
 
     return make
 

@@ -35,10 +35,10 @@ _BASE_URL: Final = re.compile(
     r"https?://(\w[\w.-]*|\[[\da-fA-F:.]+\])(:(?P<port>[1-9]\d{0,4}))?(/[\w.~%/:@!$&'()*+,;=-]*)?",
     re.ASCII,
 )
-_PIECE_CHARS: Final = 512
-DESCRIPTION_CHARS_MAX: Final = 48 * _PIECE_CHARS
+_CHUNK_CHARS: Final = 512
+DESCRIPTION_CHARS_MAX: Final = 48 * _CHUNK_CHARS
 _DEPTH_MAX: Final = 32
-_PIECE_KEY: Final = re.compile(r"(mcp|a2a)-\d+")
+_CHUNK_KEY: Final = re.compile(r"(mcp|a2a)-\d+")
 _SERVER_NAME: Final = re.compile(r"(?=.{3,200}$)[a-zA-Z0-9][a-zA-Z0-9.-]*/\w[\w.-]*", re.ASCII)
 VERSION: Final = re.compile(r"(?!latest$|.*\.[xX]$)\w[\w.+!-]{0,254}", re.ASCII)
 
@@ -109,14 +109,14 @@ def as_meta(mcp: Description | None, a2a: Description | None) -> dict[str, str]:
         except (TypeError, ValueError, RecursionError) as error:
             raise _unreadable(protocol, error) from None
         read_description(protocol, text)
-        pieces = re.findall(f".{{1,{_PIECE_CHARS}}}", text)
-        meta |= {f"{protocol}-{number}": piece for number, piece in enumerate(pieces)}
+        chunks = re.findall(f".{{1,{_CHUNK_CHARS}}}", text)
+        meta |= {f"{protocol}-{number}": chunk for number, chunk in enumerate(chunks)}
     return meta
 
 
-def pieces_in(meta: Mapping[str, str]) -> dict[str, str]:
+def chunks_in(meta: Mapping[str, str]) -> dict[str, str]:
     """The pairs that hold descriptions."""
-    return {key: value for key, value in meta.items() if _PIECE_KEY.fullmatch(key)}
+    return {key: value for key, value in meta.items() if _CHUNK_KEY.fullmatch(key)}
 
 
 def text_of(instance: Instance, protocol: AgentProtocol) -> str:

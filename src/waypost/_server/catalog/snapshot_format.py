@@ -354,15 +354,15 @@ def _keyspace_frames(catalog: Catalog) -> Iterable[_Payload]:
         (_KeyspaceRows(rows, [], []) for rows in _batches(lock_sessions)),
         (_KeyspaceRows([], rows, []) for rows in _batches(delays)),
         (_KeyspaceRows([], [], rows) for rows in _batches(graves)),
-        _pair_frames(keys.pieces()),
+        _pair_frames(keys.chunks()),
     )
 
 
-def _pair_frames(pieces: list[list[Pair]]) -> Iterator[_Payload]:
+def _pair_frames(chunks: list[list[Pair]]) -> Iterator[_Payload]:
     """Cut them where the values are long enough, too, so that no frame is slow to write."""
     pairs: list[Pair] = []
     size = 0
-    for pair in chain.from_iterable(pieces):
+    for pair in chain.from_iterable(chunks):
         pairs.append(pair)
         size += len(pair.value)
         if size >= _VALUE_BYTES_PER_FRAME or len(pairs) == _ROWS_PER_FRAME:

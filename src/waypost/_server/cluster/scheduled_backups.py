@@ -67,14 +67,14 @@ class ScheduledBackups:
 
     async def _save(self) -> None:
         part = self._folder / f".{self._prefix}part"
-        _, pieces = await self._registry.backup("linearizable")
+        _, chunks = await self._registry.backup("linearizable")
         try:
             part.unlink(missing_ok=True)
             with os.fdopen(
                 os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
             ) as file:
-                for piece in pieces:
-                    await asyncio.to_thread(file.write, piece)
+                for chunk in chunks:
+                    await asyncio.to_thread(file.write, chunk)
             await asyncio.to_thread(self._keep, part)
         finally:
             part.unlink(missing_ok=True)

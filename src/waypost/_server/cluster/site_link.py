@@ -28,7 +28,7 @@ from waypost._client.live_views import HOLD_S
 from waypost._client.options import ConnectOptions
 from waypost._protocol import wire
 from waypost._protocol.connection_string import parse_connection_string
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.node import Node
 from waypost._server.registry.sites.all_sites import Sites
@@ -231,7 +231,7 @@ class SiteLink:
         await reached.wait()
 
     async def _work(self) -> None:
-        async for _ in in_pieces(itertools.count()):
+        async for _ in cooperatively(itertools.count()):
             step = await self._queue.get()
             if isinstance(step, asyncio.Event):
                 step.set()
@@ -288,7 +288,7 @@ class SiteLink:
         if not is_first and cluster != site.cluster:
             self._held_until = time.monotonic() + HOLD_S
         gone = self._held if time.monotonic() < self._held_until else updates
-        async for name, service in in_pieces(site.catalog.services.by_name.items()):
+        async for name, service in cooperatively(site.catalog.services.by_name.items()):
             for instance_id in service.rows.keys() - updates.get(name, {}).keys():
                 gone.setdefault(name, {})[instance_id] = None
         await self._update(revision, updates)
@@ -301,15 +301,15 @@ class SiteLink:
 
     async def _update(self, revision: Revision, updates: Updates) -> None:
         self._changed_at_s = time.monotonic()
-        piece, count = Updates(), 0
+        chunk, count = Updates(), 0
         for name, rows in updates.items():
             if count >= _ROWS_AT_ONCE:
-                self.site.update(self.site.revision, piece)
-                piece, count = Updates(), 0
+                self.site.update(self.site.revision, chunk)
+                chunk, count = Updates(), 0
                 await asyncio.sleep(0)
-            piece[name] = rows
+            chunk[name] = rows
             count += len(rows)
-        self.site.update(revision, piece)
+        self.site.update(revision, chunk)
 
     async def _drop_held(self) -> None:
         held, self._held = self._held, {}

@@ -141,12 +141,12 @@ class _OutgoingSnapshot:
         known = encode_epoch(found.epoch)
         begin = StreamBegin(self.stream, snap.index, ballot, snap.kind, snap.chain, known)
         offer = peer_frames.encode(begin)
-        pieces = _ChunkReader(chunks)
+        reader = _ChunkReader(chunks)
         await self._offer(offer)
         log.info("sending the snapshot at %d to %08x", snap.index, self.nid)
-        offset = await asyncio.to_thread(pieces.skip_to, self._wanted)
+        offset = await asyncio.to_thread(reader.skip_to, self._wanted)
         while self._done is None:
-            data = await asyncio.to_thread(pieces.take)
+            data = await asyncio.to_thread(reader.take)
             if not data:
                 break
             while offset - self._wanted >= WINDOW * CHUNK_BYTES and self._done is None:
@@ -154,7 +154,7 @@ class _OutgoingSnapshot:
             chunk = StreamChunk(self.stream, offset, zlib.crc32(data), data)
             await self._send_frame(STREAM_CHUNK, peer_frames.encode(chunk))
             offset += len(data)
-        end = StreamEnd(self.stream, pieces.size, pieces.digest)
+        end = StreamEnd(self.stream, reader.size, reader.digest)
         await self._send_frame(STREAM_END, peer_frames.encode(end))
         while self._done is None:
             await self._wait()
@@ -212,11 +212,11 @@ class _ChunkReader:
             if chunk is None:
                 return b""
             self._rest = memoryview(chunk)
-        piece = bytes(self._rest[:CHUNK_BYTES])
+        part = bytes(self._rest[:CHUNK_BYTES])
         self._rest = self._rest[CHUNK_BYTES:]
-        self._sha.update(piece)
-        self.size += len(piece)
-        return piece
+        self._sha.update(part)
+        self.size += len(part)
+        return part
 
     def skip_to(self, offset: int) -> int:
         """Skip what the receiver has already, and return the new position."""

@@ -10,27 +10,27 @@ from collections.abc import AsyncIterator, Iterable, Iterator
 from time import thread_time
 from typing import Any, Final, TypeVar
 
-PIECE_S: Final = 0.002
+TIME_SLICE_S: Final = 0.002
 """Of processor time, so that a short answer is one piece however busy the machine is."""
-PIECE_BYTES: Final = 65_536
+CHUNK_BYTES: Final = 65_536
 _SORTED_AT_ONCE: Final = 4_096
 _T = TypeVar("_T")
 
 
-async def in_pieces(items: Iterable[_T]) -> AsyncIterator[_T]:
-    """Go through items, and pause whenever making and using them has taken ``PIECE_S``."""
-    until_s = thread_time() + PIECE_S
+async def cooperatively(items: Iterable[_T]) -> AsyncIterator[_T]:
+    """Go through items, and pause whenever making and using them has taken ``TIME_SLICE_S``."""
+    until_s = thread_time() + TIME_SLICE_S
     for item in items:
         yield item
         if thread_time() > until_s:
             await asyncio.sleep(0)
-            until_s = thread_time() + PIECE_S
+            until_s = thread_time() + TIME_SLICE_S
 
 
-async def sorted_in_pieces(items: Iterable[_T]) -> Iterable[_T]:
+async def sorted_cooperatively(items: Iterable[_T]) -> Iterable[_T]:
     """Sort short runs of items.  They are merged as the result is read."""
     runs: list[list[Any]] = [[]]
-    async for item in in_pieces(items):
+    async for item in cooperatively(items):
         if len(runs[-1]) == _SORTED_AT_ONCE:
             runs[-1].sort()
             runs.append([])
@@ -44,15 +44,15 @@ async def json_array(items: Iterable[bytes]) -> list[bytes]:
 
     An empty value is left out.  It lets a filter that finds nothing for a while pause, too.
     """
-    pieces, piece, separator = list[bytes](), bytearray(b"["), b""
-    async for item in in_pieces(items):
+    chunks, chunk, separator = list[bytes](), bytearray(b"["), b""
+    async for item in cooperatively(items):
         if item:
-            piece += separator + item
+            chunk += separator + item
             separator = b","
-        if len(piece) >= PIECE_BYTES:
-            pieces.append(bytes(piece))
-            piece.clear()
-    return [*pieces, bytes(piece) + b"]"]
+        if len(chunk) >= CHUNK_BYTES:
+            chunks.append(bytes(chunk))
+            chunk.clear()
+    return [*chunks, bytes(chunk) + b"]"]
 
 
 def joined(parts: Iterable[bytes]) -> Iterator[bytes]:
@@ -62,7 +62,7 @@ def joined(parts: Iterable[bytes]) -> Iterator[bytes]:
     for part in parts:
         held.append(part)
         size += len(part)
-        if size >= PIECE_BYTES:
+        if size >= CHUNK_BYTES:
             yield b"".join(held)
             held.clear()
             size = 0

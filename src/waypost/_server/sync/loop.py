@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Final, TypeVar, cast
 
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.sync.backend import Side
 from waypost._server.sync.disappearances import DOUBT_S
 from waypost._server.sync.reconciler import Reconciler, SyncStep
@@ -176,7 +176,7 @@ class Sync:
             comparing = reconciler.steps_by_service(self._chosen(changed), time.monotonic())
             changed.clear()
             # Comparing a large registry takes seconds, in which connections would time out.
-            found = dict([each async for each in in_pieces(comparing) if each])
+            found = dict([each async for each in cooperatively(comparing) if each])
             if attempts != (source.attempts, target.attempts):
                 note(found)
                 continue

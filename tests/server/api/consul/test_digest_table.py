@@ -12,7 +12,7 @@ from waypost._server.registry import chunking
 async def test_a_change_that_a_refresh_has_missed_has_a_higher_index_than_it_told(
     server: Mounted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunking, "PIECE_S", -1)
+    monkeypatch.setattr(chunking, "TIME_SLICE_S", -1)
     names = [f"s{n}" for n in range(100)]
     await asyncio.gather(*(server.register(name, "i") for name in names))
     table = DigestTable(server.registry.unfiltered, tags_digest, lambda: 0)

@@ -30,7 +30,7 @@ async def test_it_holds_the_state_of_the_moment_at_which_it_was_asked_for(
     before = digest(world.node.catalog)
     async with world.client.stream("GET", PATH) as response:
         await fill(world, 3_000)  # while it is under way
-        content = b"".join([piece async for piece in response.aiter_bytes()])
+        content = b"".join([chunk async for chunk in response.aiter_bytes()])
 
     assert digest(world.node.catalog) != before
     file = f"{tmp_path}/a.snap"

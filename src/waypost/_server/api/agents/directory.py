@@ -17,7 +17,7 @@ from waypost._protocol.health_checks import protocol_of
 from waypost._server.api.agents.listings import AgentReplica, Listing, ListingKey, descriptions_of
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Change, Record, Revision, ServiceName, is_pickable
 
@@ -48,7 +48,7 @@ class AgentDirectory:
     ) -> AsyncIterator[list[Listing]]:
         """The ``versions`` of each name in order, from a protocol and a name on."""
         await self.catch_up()
-        async for name in in_pieces(sorted(each for each in self._by_name if each >= start)):
+        async for name in cooperatively(sorted(each for each in self._by_name if each >= start)):
             if found := self.versions(*name, shows):
                 yield found
 
@@ -76,16 +76,18 @@ class AgentDirectory:
             revision, has_gap = catalog.history.revision, self._revision < catalog.history.floor
             changed: set[ServiceName] = set()
             if revision != self._revision:
-                async for found in in_pieces(catalog.history.containing(_MARKERS, self._revision)):
+                async for found in cooperatively(
+                    catalog.history.containing(_MARKERS, self._revision)
+                ):
                     if found is not None:
                         # A client that has asked here has not seen it, whatever the leader's clock.
                         self._replay(found[1], max(found[0] or now_ms, self._requested_ms))
                         changed.add(found[1].record.instance.service)
             if has_gap:
-                async for key in in_pieces(list(catalog.checks.instances)):
+                async for key in cooperatively(list(catalog.checks.instances)):
                     if any(protocol_of(each.check) for each in catalog.checks.own(key)):
                         changed.add(key[0])
-            async for service in in_pieces(changed):
+            async for service in cooperatively(changed):
                 self._compare(service)
             self._revision, self._requested_ms = revision, now_ms
 

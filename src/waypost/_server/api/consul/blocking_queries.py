@@ -30,7 +30,7 @@ from waypost._client.rng import draw
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.disconnects import ClientGone, disconnected
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.watches import Burst
 from waypost._server.registry.views.interface import ReadView
@@ -487,7 +487,7 @@ class DigestTable(Table):
             began = catalog.revision
             if self._seen < 0:  # a service may have been removed at any revision up to now
                 self._changed = began
-            async for name in in_pieces({*catalog.service_names(), *self.rows}):
+            async for name in cooperatively({*catalog.service_names(), *self.rows}):
                 self._refresh_one(catalog, name)
             self._seen = began
 

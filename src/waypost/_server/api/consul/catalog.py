@@ -41,7 +41,7 @@ from waypost._server.api.consul.filters import (
 from waypost._server.api.consul.names import listed_name, service_of
 from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
 from waypost._server.registry.auth.principals import is_allowed
-from waypost._server.registry.chunking import in_pieces, json_array
+from waypost._server.registry.chunking import cooperatively, json_array
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid
 
@@ -69,7 +69,7 @@ async def services(call: Call) -> AsgiResponse:
     index = await call.read(call.state.checks)
     catalog = call.reads.catalog
     listed: dict[str, list[str]] = {}
-    async for name in in_pieces((OWN_SERVICE, *catalog.service_names())):
+    async for name in cooperatively((OWN_SERVICE, *catalog.service_names())):
         if entries := chosen_flat(call.query, call.view().catalog_entries(name), test):
             records = (catalog.service(name) or {}).values()
             shown = listed_name(name, records) if records else name
@@ -95,7 +95,7 @@ async def nodes(call: Call) -> AsgiResponse:
     async def make() -> list[bytes]:
         view, meta = call.view().nodes, wanted_meta(call.query)
         found: list[bytes] = []
-        async for name, otherwise in in_pieces(await view.all()):
+        async for name, otherwise in cooperatively(await view.all()):
             shown = view.shown(name, otherwise)
             if has_pairs(shown["Meta"], meta) and (test is None or test(shown)):
                 found.append(encode_json(shown))

@@ -32,7 +32,7 @@ from waypost._server.api.consul.names import (
     without_extras,
 )
 from waypost._server.catalog.transactions import IMPLIED_REVISION
-from waypost._server.registry.chunking import in_pieces, sorted_in_pieces
+from waypost._server.registry.chunking import cooperatively, sorted_cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_META, OWN_SERVICE
 from waypost.model import Instance, InstanceId, Record, Revision, ServiceName, resolvable
@@ -99,9 +99,9 @@ class NodesView:
         catalog = self._catalog
         found = dict.fromkeys((*self.servers, *catalog.nodes.entries), "")
         records = chain.from_iterable(map(catalog.records, catalog.service_names()))
-        async for record in in_pieces(records):
+        async for record in cooperatively(records):
             found.setdefault(node_of(record.instance), record.instance.host)
-        return await sorted_in_pieces(found.items())
+        return await sorted_cooperatively(found.items())
 
     def has_meta(self, name: str, wanted: Mapping[str, str]) -> bool:
         """Whether a node has all these pairs."""

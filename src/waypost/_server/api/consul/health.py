@@ -17,7 +17,7 @@ from waypost._server.api.consul.filters import (
 from waypost._server.api.consul.names import service_of
 from waypost._server.api.consul.state import ConsulState
 from waypost._server.api.http_server.app import AsgiResponse, BufferedResponse
-from waypost._server.registry.chunking import in_pieces, json_array, sorted_in_pieces
+from waypost._server.registry.chunking import cooperatively, json_array, sorted_cooperatively
 
 _STATES: Final = ("any", "passing", "warning", "critical")
 
@@ -80,18 +80,18 @@ async def state(call: Call) -> AsgiResponse:
         of_nodes: list[tuple[str, str, bytes]] = []
         others: list[tuple[str, str, bytes]] = []
         if wanted in ("critical", "warning"):
-            async for name, states in in_pieces(list(catalog.checks.nodes.items())):
+            async for name, states in cooperatively(list(catalog.checks.nodes.items())):
                 others += encoded([check(each, name) for each in states if each.status == wanted])
-            async for record in in_pieces(await call.state.by_trouble.find(True)):
+            async for record in cooperatively(await call.state.by_trouble.find(True)):
                 if catalog.shows(record.instance.service):
                     others += encoded(view.own_checks(record))
         else:
-            async for name, _ in in_pieces(await view.nodes.all()):
+            async for name, _ in cooperatively(await view.nodes.all()):
                 of_nodes += encoded(view.node_checks(name))
-            async for name in in_pieces(catalog.service_names()):
+            async for name in cooperatively(catalog.service_names()):
                 others += encoded(_checks_of(view, name))
         return await json_array(
-            json for *_, json in chain(of_nodes, await sorted_in_pieces(others))
+            json for *_, json in chain(of_nodes, await sorted_cooperatively(others))
         )
 
     return await call.reply_kept(f"state {wanted}", call.state.checks, index, make)

@@ -34,7 +34,7 @@ from waypost._server.interop.eureka.bodies import (
     status_of,
 )
 from waypost._server.interop.eureka.names import app_of
-from waypost._server.registry.chunking import in_pieces, joined
+from waypost._server.registry.chunking import cooperatively, joined
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import (
@@ -240,7 +240,9 @@ class CatalogView:
             by_app.setdefault(app_of(service), []).append(with_action(one, action, form))
             if number % AT_ONCE == 0:
                 await asyncio.sleep(0)
-        parts = [application(app, by_app.pop(app), form) async for app in in_pieces(list(by_app))]
+        parts = [
+            application(app, by_app.pop(app), form) async for app in cooperatively(list(by_app))
+        ]
         return applications(revision, counts, parts, form)
 
     async def application(self, service: ServiceName, form: Form) -> bytes | None:
@@ -297,7 +299,7 @@ class CatalogView:
             names = self._reads.catalog.service_names()
             for gone in self._shown.keys() - set(names):
                 del self._shown[gone]
-        async for service in in_pieces(names):
+        async for service in cooperatively(names):
             for _ in self._building(service):
                 await asyncio.sleep(0)
             shown = self._shown.get(service)
@@ -371,12 +373,12 @@ async def _latest(
     """
     last = {
         (change.record.instance.service, change.record.instance.id): change
-        async for change in in_pieces(changes)
+        async for change in cooperatively(changes)
     }
     encoded: list[_Change] = [
         (*key, _ACTIONS[change.kind], change.record) for key, change in last.items()
     ]
-    async for service in in_pieces(dict.fromkeys(service for service, _ in last)):
+    async for service in cooperatively(dict.fromkeys(service for service, _ in last)):
         shown = everything.get(service)
         if shown is not None:
             encoded.extend(

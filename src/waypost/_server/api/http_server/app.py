@@ -18,7 +18,7 @@ from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.errors import WrongMethod, error_response
 from waypost._server.api.http_server.requests import check_head, check_origin
 from waypost._server.api.http_server.router import AnyRoute, Router
-from waypost._server.registry.chunking import in_pieces, joined
+from waypost._server.registry.chunking import cooperatively, joined
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import WaypostError
 
@@ -82,9 +82,9 @@ class ChunkedResponse(msgspec.Struct, frozen=True, gc=False):
         headers = [*self.headers, (b"content-length", b"%d" % left)]
         headers.append((b"content-type", self.content_type))
         await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
-        async for piece in in_pieces(joined(self.parts)):
-            left -= len(piece)
-            await send({"type": "http.response.body", "body": piece, "more_body": left > 0})
+        async for chunk in cooperatively(joined(self.parts)):
+            left -= len(chunk)
+            await send({"type": "http.response.body", "body": chunk, "more_body": left > 0})
 
 
 AtOnce = BufferedResponse | asyncio.Future[None] | None

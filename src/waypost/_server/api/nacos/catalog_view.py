@@ -20,7 +20,7 @@ from waypost._server.catalog.rows import Row, unpack
 from waypost._server.interop.nacos.instances import DEFAULT_CLUSTER, host_of
 from waypost._server.interop.nacos.names import NacosName, name_of, read_name, read_part
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, ServiceName
@@ -262,7 +262,7 @@ class CatalogView:
         """The names of the services in a group, sorted."""
         self._reads.admit("list")
         requested, found = read_name(namespace, group, "any"), set[str]()
-        async for service in in_pieces(self._reads.catalog.service_names()):
+        async for service in cooperatively(self._reads.catalog.service_names()):
             rows = self._reads.catalog.rows(service)
             if not rows:
                 continue

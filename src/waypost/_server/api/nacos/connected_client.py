@@ -32,7 +32,7 @@ from waypost._server.interop.nacos.instances import LEASE_MS, Host, id_of, is_ep
 from waypost._server.interop.nacos.names import NacosName
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
 from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.operations.services import write_for
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import (
@@ -310,7 +310,7 @@ class ConnectedClient(GrpcConnection):
         """Return the configurations that differ from what the client has."""
         changed: list[dict[str, str]] = []
         reads = self._server.registry.view(principal)
-        async for known in in_pieces(request.config_listen_contexts or ()):
+        async for known in cooperatively(request.config_listen_contexts or ()):
             if (client := self._subscriber) is None:
                 break
             if not request.listen:

@@ -13,7 +13,7 @@ from waypost._server.api.nacos.grpc_connection import Stages
 from waypost._server.api.nacos.registrations import Registrations
 from waypost._server.api.nacos.subscriptions import Pusher
 from waypost._server.pki.server_certificate import ServerCertificate
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import NodeRegistry
@@ -123,7 +123,7 @@ class NacosServer:
         while self.clients:
             await asyncio.sleep(_TICK_S)
             now_ns = self.node.clock()
-            async for client in in_pieces(list(self.clients)):
+            async for client in cooperatively(list(self.clients)):
                 client.tick(now_ns)
         self._is_ticking = False
 

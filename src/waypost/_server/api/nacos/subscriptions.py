@@ -18,7 +18,7 @@ from waypost._server.api.nacos.payloads import ConfigId, payload_of
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.watches import Burst, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded
@@ -44,7 +44,7 @@ class Pusher:
     async def _run(self) -> None:
         while self._due:
             due, self._due = self._due, {}
-            async for subscription in in_pieces(due):
+            async for subscription in cooperatively(due):
                 subscription.client.send(subscription)
             await asyncio.sleep(_GATHER_S)
 

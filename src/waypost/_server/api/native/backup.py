@@ -6,17 +6,17 @@ from typing import Final
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid
 
-PIECE_BYTES: Final = 1 << 18
+CHUNK_BYTES: Final = 1 << 18
 
 
 class Backup:
     """What one connection reads; a new one takes the place of the one before."""
 
-    __slots__ = ("_pieces", "_registry")
+    __slots__ = ("_chunks", "_registry")
 
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
-        self._pieces: Iterator[bytes] | None = None
+        self._chunks: Iterator[bytes] | None = None
 
     async def read(self, what: str) -> bytes:
         """Begin one, or with "" go on; returns the next bytes of the file, none at its end."""
@@ -24,11 +24,11 @@ class Backup:
             self.end()
             self._registry.backups.admit()
             is_linearizable = what == "linearizable"
-            _, pieces = await self._registry.backup(
+            _, chunks = await self._registry.backup(
                 "linearizable" if is_linearizable else "default"
             )
             self.end()  # another one that was asked for meanwhile
-            self._pieces = pieces
+            self._chunks = chunks
             self._registry.backups.open += 1
         elif what:
             raise Invalid(
@@ -36,12 +36,12 @@ class Backup:
                 "piece",
                 field="backup",
             )
-        if self._pieces is None:
+        if self._chunks is None:
             raise Invalid("backup: none has begun on this connection: name a consistency first")
         taken = bytearray()
-        for piece in self._pieces:
-            taken += piece
-            if len(taken) >= PIECE_BYTES:
+        for chunk in self._chunks:
+            taken += chunk
+            if len(taken) >= CHUNK_BYTES:
                 break
         if not taken:
             self.end()
@@ -49,6 +49,6 @@ class Backup:
 
     def end(self) -> None:
         """Let go of it: a capture of the catalog ends with its iterator."""
-        if self._pieces is not None:
-            self._pieces = None
+        if self._chunks is not None:
+            self._chunks = None
             self._registry.backups.open -= 1

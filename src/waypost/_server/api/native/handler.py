@@ -91,7 +91,7 @@ class RequestHandler:
     __slots__ = (
         "_across",
         "_attaching",
-        "_audit_pieces",
+        "_audit_chunks",
         "_backup",
         "_connection",
         "_is_catching_up",
@@ -121,7 +121,7 @@ class RequestHandler:
         self._tasks: set[asyncio.Task[None]] = set()
         self._attaching = ""
         self._backup = Backup(registry)
-        self._audit_pieces: Iterator[bytes] = iter(())
+        self._audit_chunks: Iterator[bytes] = iter(())
         self._principal: Principal | None = None
         """For whom the connection is; None if it is for nobody, and needs no permission."""
         self.has_greeted = False
@@ -472,8 +472,8 @@ class RequestHandler:
         """The next piece of the audit trail, or the first one since a while ago."""
         if ago_ms >= 0:
             audit = self._registry.identities.audit
-            self._audit_pieces = audit(ago_ms, of_this_node=kind == wire.SIGHTINGS)
-        return await asyncio.to_thread(next, self._audit_pieces, b"")
+            self._audit_chunks = audit(ago_ms, of_this_node=kind == wire.SIGHTINGS)
+        return await asyncio.to_thread(next, self._audit_chunks, b"")
 
     # The session
 

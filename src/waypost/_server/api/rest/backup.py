@@ -21,10 +21,10 @@ class BackupStream:
 
     status_code: int = 200
 
-    def __init__(self, backups: Backups, revision: int, pieces: Iterator[bytes]) -> None:
+    def __init__(self, backups: Backups, revision: int, chunks: Iterator[bytes]) -> None:
         self._backups = backups
         self._revision = revision
-        self._pieces = pieces
+        self._chunks = chunks
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:  # noqa: ARG002
         """Send it, until its end or until the reader leaves."""
@@ -33,7 +33,7 @@ class BackupStream:
             await run_until_disconnect(self._write(send), receive)
         finally:
             self._backups.open -= 1
-            self._pieces = iter(())  # a capture of the catalog ends with its iterator
+            self._chunks = iter(())  # a capture of the catalog ends with its iterator
 
     async def _write(self, send: Send) -> None:
         headers = [
@@ -42,7 +42,7 @@ class BackupStream:
             (b"waypost-revision", str(self._revision).encode()),
         ]
         await send({"type": "http.response.start", "status": self.status_code, "headers": headers})
-        for piece in self._pieces:
-            await send({"type": "http.response.body", "body": piece, "more_body": True})
+        for chunk in self._chunks:
+            await send({"type": "http.response.body", "body": chunk, "more_body": True})
             await asyncio.sleep(0)  # others have their turn between the pieces
         await send({"type": "http.response.body", "body": b"", "more_body": False})

@@ -219,7 +219,7 @@ async def audit(call: Call, body: None) -> Response:  # noqa: ARG001
     if not call.registry.status().data_dir:
         return json_response(AuditResponse([]))
     lines = (
-        line for piece in call.registry.identities.audit(86_400_000) for line in piece.splitlines()
+        line for chunk in call.registry.identities.audit(86_400_000) for line in chunk.splitlines()
     )
     last = await asyncio.to_thread(deque[bytes], lines, LISTED_MAX)
     return json_response(

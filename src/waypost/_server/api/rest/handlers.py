@@ -290,8 +290,8 @@ async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
     backups = call.registry.backups
     backups.admit()
     consistency: Consistency = call.query.choice("consistency", CONSISTENCIES, "default")
-    revision, pieces = await call.registry.backup(consistency)
-    return BackupStream(backups, revision, pieces)
+    revision, chunks = await call.registry.backup(consistency)
+    return BackupStream(backups, revision, chunks)
 
 
 async def healthz(call: Call, body: None) -> Response:  # noqa: ARG001

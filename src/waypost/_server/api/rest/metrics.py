@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Final
 
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.metrics import Metric
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -55,7 +55,7 @@ class HttpMetrics:
 async def exposition(metrics: Iterable[Metric], lines: Iterable[str]) -> bytes:
     """Write the node's metrics and the lines of a door's own."""
     text = (line for m in metrics for line in family(m.name, m.kind, m.help, m.samples))
-    return "".join([f"{line}\n" async for line in in_pieces(chain(text, lines))]).encode()
+    return "".join([f"{line}\n" async for line in cooperatively(chain(text, lines))]).encode()
 
 
 def family(

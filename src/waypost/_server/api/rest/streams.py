@@ -108,8 +108,8 @@ class EventStream:
         sent_at = loop.time()
         item = self._first
         while True:
-            for piece in joined(self._events(item)):
-                await _send(send, piece)
+            for chunk in joined(self._events(item)):
+                await _send(send, chunk)
                 await asyncio.sleep(0)  # others have their turn between the pieces of a large one
                 sent_at = loop.time()
             if loop.time() - sent_at >= BOOKMARK_S and isinstance(item, Changes):

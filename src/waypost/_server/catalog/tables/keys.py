@@ -31,7 +31,7 @@ PAIR_BYTES: Final = 256
 """What a pair takes beside its key and its value."""
 GRAVES_MAX: Final = 4_096
 _FORGOTTEN_SHARE: Final = 64
-_PIECE_MAX: Final = 1_024
+_CHUNK_MAX: Final = 1_024
 
 _key_of = attrgetter("key")
 
@@ -54,10 +54,10 @@ class KeyTable:
 
     __slots__ = (
         "_by_key",
+        "_chunks",
         "_grave_keys",
         "_graves",
         "_held",
-        "_pieces",
         "_starts",
         "forgotten",
         "is_read",
@@ -76,7 +76,7 @@ class KeyTable:
         """Somebody still reads the pieces that there are: they are replaced, not changed."""
         self._by_key: dict[str, Pair] = {}
         self._starts: list[str] = []
-        self._pieces: list[list[Pair]] = []
+        self._chunks: list[list[Pair]] = []
         self._held: dict[str, dict[str, None]] = {}
         self._graves: dict[str, Revision] = {}
         """Of keys and of prefixes, the one that was removed longest ago first."""
@@ -91,12 +91,12 @@ class KeyTable:
     def under(self, prefix: str) -> Iterator[Pair]:
         """Go through the pairs whose keys begin with ``prefix``, by key; nothing may change it."""
         number = max(0, bisect_right(self._starts, prefix) - 1)
-        pieces = self._pieces
-        if number == len(pieces):
+        chunks = self._chunks
+        if number == len(chunks):
             return
-        at = bisect_left(pieces[number], prefix, key=_key_of)
-        while number < len(pieces):
-            for pair in islice(pieces[number], at, None):
+        at = bisect_left(chunks[number], prefix, key=_key_of)
+        while number < len(chunks):
+            for pair in islice(chunks[number], at, None):
                 if not pair.key.startswith(prefix):
                     return
                 yield pair
@@ -120,11 +120,11 @@ class KeyTable:
     def nearest(self, prefix: str) -> str:
         """Tell the longest beginning of a prefix that any key has."""
         number = max(0, bisect_right(self._starts, prefix) - 1)
-        beside = [pair for piece in self._pieces[number : number + 2] for pair in piece[:1]]
-        if number < len(self._pieces):
-            piece = self._pieces[number]
-            at = bisect_left(piece, prefix, key=_key_of)
-            beside += piece[max(0, at - 1) : at + 1]
+        beside = [pair for chunk in self._chunks[number : number + 2] for pair in chunk[:1]]
+        if number < len(self._chunks):
+            chunk = self._chunks[number]
+            at = bisect_left(chunk, prefix, key=_key_of)
+            beside += chunk[max(0, at - 1) : at + 1]
         return max((_shared(prefix, pair.key) for pair in beside), default="")
 
     def _buried_under(self, prefix: str) -> Revision:
@@ -145,25 +145,25 @@ class KeyTable:
         self.size += _size(pair)
         number = bisect_right(self._starts, key) - 1
         if number < 0:
-            if not self._pieces:
-                self._pieces.append([])
+            if not self._chunks:
+                self._chunks.append([])
                 self._starts.append(key)
             number = 0
             self._starts[0] = key
-        piece = self._own(number)
-        at = bisect_left(piece, key, key=_key_of)
-        if at < len(piece) and piece[at].key == key:
-            self._forget(piece[at])
-            piece[at] = pair
+        chunk = self._own(number)
+        at = bisect_left(chunk, key, key=_key_of)
+        if at < len(chunk) and chunk[at].key == key:
+            self._forget(chunk[at])
+            chunk[at] = pair
         else:
-            piece.insert(at, pair)
+            chunk.insert(at, pair)
         self._by_key[key] = pair
         if pair.holder:
             self._held.setdefault(pair.holder, {})[key] = None
-        if len(piece) > _PIECE_MAX:
-            half = len(piece) // 2
-            self._pieces[number : number + 1] = [piece[:half], piece[half:]]
-            self._starts.insert(number + 1, piece[half].key)
+        if len(chunk) > _CHUNK_MAX:
+            half = len(chunk) // 2
+            self._chunks[number : number + 1] = [chunk[:half], chunk[half:]]
+            self._starts.insert(number + 1, chunk[half].key)
 
     def drop(self, key: str, revision: Revision) -> None:
         """Remove a key, if it is there."""
@@ -192,22 +192,22 @@ class KeyTable:
 
     def _cut_out(self, prefix: str) -> list[Pair]:
         """Take all pairs out whose keys begin with ``prefix``, piece by piece."""
-        pieces, starts = self._pieces, self._starts
+        chunks, starts = self._chunks, self._starts
         gone: list[Pair] = []
         number = max(0, bisect_right(starts, prefix) - 1)
-        while number < len(pieces):
-            piece = pieces[number]
-            low = bisect_left(piece, prefix, key=_key_of)
-            high = bisect_left(piece, True, low, key=lambda pair: not pair.key.startswith(prefix))
+        while number < len(chunks):
+            chunk = chunks[number]
+            low = bisect_left(chunk, prefix, key=_key_of)
+            high = bisect_left(chunk, True, low, key=lambda pair: not pair.key.startswith(prefix))
             if high > low:
-                gone += piece[low:high]
-                rest = piece[:low] + piece[high:]
-                pieces[number : number + 1] = [rest] if rest else []
+                gone += chunk[low:high]
+                rest = chunk[:low] + chunk[high:]
+                chunks[number : number + 1] = [rest] if rest else []
                 starts[number : number + 1] = [rest[0].key] if rest else []
                 number += bool(rest)
             else:
                 number += 1
-            if high < len(piece):
+            if high < len(chunk):
                 break
         for pair in gone:
             self._forget(pair)
@@ -215,16 +215,16 @@ class KeyTable:
 
     def _take_out(self, key: str) -> None:
         number = bisect_right(self._starts, key) - 1
-        piece = self._own(number)
-        self._forget(piece.pop(bisect_left(piece, key, key=_key_of)))
-        if not piece:
-            del self._pieces[number], self._starts[number]
+        chunk = self._own(number)
+        self._forget(chunk.pop(bisect_left(chunk, key, key=_key_of)))
+        if not chunk:
+            del self._chunks[number], self._starts[number]
 
     def _own(self, number: int) -> list[Pair]:
         """The piece, as one that may be changed."""
         if self.is_read:
-            self._pieces[number] = self._pieces[number].copy()
-        return self._pieces[number]
+            self._chunks[number] = self._chunks[number].copy()
+        return self._chunks[number]
 
     def _forget(self, pair: Pair) -> None:
         self.size -= _size(pair)
@@ -246,9 +246,9 @@ class KeyTable:
 
     # Keeping a revision of it: see ``snapshot_format``
 
-    def pieces(self) -> list[list[Pair]]:
+    def chunks(self) -> list[list[Pair]]:
         """The pieces as they are now: good as long as ``is_read`` is set."""
-        return self._pieces.copy()
+        return self._chunks.copy()
 
     def graves(self) -> list[tuple[str, Revision]]:
         """The graves as they are now."""

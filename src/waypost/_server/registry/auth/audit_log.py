@@ -37,7 +37,7 @@ log = logging.getLogger("waypost.audit")
 FOLDER: Final = "audit"
 FILE_BYTES_MAX: Final = 16 << 20
 FILES_MAX: Final = 8
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 _LAST_BYTES: Final = 8 << 20
 """Within these, a file has a whole line."""
 _ABOUT_MAX: Final = 32
@@ -160,8 +160,8 @@ class _LineFiles:
         written.result()
         for path in self._files():
             with path.open("rb") as file:
-                while piece := file.read(_PIECE_BYTES) + file.readline():
-                    lines = (line for line in piece.splitlines(True) if _time(line) >= since)
+                while chunk := file.read(_CHUNK_BYTES) + file.readline():
+                    lines = (line for line in chunk.splitlines(True) if _time(line) >= since)
                     if found := b"".join(lines):
                         yield found
 
@@ -169,16 +169,16 @@ class _LineFiles:
         """From the oldest to the newest."""
         return sorted(self._folder.glob("[0-9]" * 20 + ".jsonl"))
 
-    def append(self, pieces: list[bytes]) -> None:
+    def append(self, chunks: list[bytes]) -> None:
         """A disk that takes no lines stops neither the log nor the node."""
         try:
-            while pieces:
+            while chunks:
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
                 with os.fdopen(os.open(self._file_with_room(), flags, 0o600), "ab") as file:
                     room = FILE_BYTES_MAX - file.tell()
-                    count = 1 + bisect(list(accumulate(map(len, pieces))), room)
-                    file.write(b"".join(pieces[:count]))
-                pieces = pieces[count:]
+                    count = 1 + bisect(list(accumulate(map(len, chunks))), room)
+                    file.write(b"".join(chunks[:count]))
+                chunks = chunks[count:]
         except OSError as error:
             log.error("the audit trail lacks some lines: %s", error)
 

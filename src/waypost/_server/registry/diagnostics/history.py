@@ -14,7 +14,7 @@ from waypost._protocol.wire import Inspect
 from waypost._server.catalog.history import EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost.errors import Invalid, TooOld
 from waypost.model import ChangeKind, InstanceId, ServiceName
 
@@ -35,7 +35,7 @@ async def changes_of(
             field="limit",
         )
     found: list[PastChange] = []
-    async for entry in in_pieces(
+    async for entry in cooperatively(
         history.backwards(request.service, request.before or history.revision + 1)
     ):
         if _time_ms(entry) < request.time_ms:
@@ -64,7 +64,7 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
         raise TooOld(f"at: the history begins at {begins:%F %T} UTC: ask for a later time")
     records = {record.instance.id: record for record in catalog.records(service)}
     uncertain: set[InstanceId] = set()
-    async for at_ms, kind, row in in_pieces(_rows(catalog.history, service)):
+    async for at_ms, kind, row in cooperatively(_rows(catalog.history, service)):
         record = unpack(row)
         instance_id, is_later = record.instance.id, at_ms > time_ms
         if not (is_later or uncertain):

@@ -16,7 +16,7 @@ from waypost._protocol.diagnostics import (
 )
 from waypost._protocol.queries import select
 from waypost._server.registry.auth.principals import PRINCIPAL, require_request
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.diagnostics import history as past
 from waypost._server.registry.diagnostics.consensus_trace import ConsensusEvent
 from waypost._server.registry.diagnostics.consumers import Dependency, SampledCall
@@ -99,7 +99,7 @@ class Diagnostics:
         names = [*filter(catalog.shows, sorted(missing)), *catalog.service_names()]
         names = [each for each in dict.fromkeys(names) if part in each]
         kept = self._node.observers.responses.healths
-        async for each in in_pieces([each for each in names if each not in kept]):
+        async for each in cooperatively([each for each in names if each not in kept]):
             _ = kept[each]
         if query is not None:
             names = await self._matching(names, query)
@@ -112,7 +112,7 @@ class Diagnostics:
         catalog = self._node.catalog
         known = self._matched[1] if self._matched[0] == query else {}
         known = {name: known.get(name, (None, False)) for name in names}
-        async for name in in_pieces(
+        async for name in cooperatively(
             [each for each in names if known[each][0] != catalog.service_revision(each)]
         ):
             known[name] = (
@@ -169,7 +169,9 @@ class Diagnostics:
                         each.processes
                     )
         names = sorted({name for pair in counts for name in pair if shows(name)})
-        services = [self._node.observers.responses.healths[name] async for name in in_pieces(names)]
+        services = [
+            self._node.observers.responses.healths[name] async for name in cooperatively(names)
+        ]
         return Graph([Dependency(*pair, count) for pair, count in sorted(counts.items())], services)
 
     async def calls(self, service: str) -> SampledCalls:

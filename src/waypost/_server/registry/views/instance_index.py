@@ -9,7 +9,7 @@ from typing import Final, Generic, TypeVar
 
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import key_of
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.watches import Burst
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import InstanceKey, Record
@@ -39,7 +39,7 @@ class InstanceIndex(Generic[_Key]):
 
     async def find(self, key: _Key) -> list[Record]:
         """Find the instances with that property, ordered by service and id."""
-        async for _ in in_pieces(self._building):
+        async for _ in cooperatively(self._building):
             pass
         return self.find_at_once(key)
 

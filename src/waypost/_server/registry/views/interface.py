@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from waypost._protocol.wire import Resolve, Resolved, Services, ServiceSummary
-from waypost._server.registry.chunking import in_pieces
+from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
@@ -263,7 +263,7 @@ class ReadView(ABC):
         await self.make_fresh(Resolve("", min_revision=min_revision))
         self.admit("list")
         listed = Services(self.revision, self.age_ms, self.source, [])
-        async for name in in_pieces(self.catalog.service_names()):
+        async for name in cooperatively(self.catalog.service_names()):
             if self.catalog.service(name) is not None:
                 listed.services.append(self.summary(name))
         return listed
