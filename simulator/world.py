@@ -385,14 +385,14 @@ class World:
         for machine in self.machines:
             if machine in self._survivors:
                 continue
-            trouble = self._rng.choice(("down", "down", "stalled", "one way", "one way"))
-            self.story(f"{machine.name} stays {trouble}")
-            if trouble == "down":
+            fault = self._rng.choice(("down", "down", "stalled", "one way", "one way"))
+            self.story(f"{machine.name} stays {fault}")
+            if fault == "down":
                 machine.end(power=False)
                 machine.is_gone = True
                 continue
             self.start(machine)
-            if trouble == "stalled":
+            if fault == "stalled":
                 machine.stalled_until = FOREVER
                 continue
             for other in self._survivors:

@@ -10,7 +10,7 @@ import pytest
 from tests.cli.programs import Running, Terminal, World, eventually, relatives
 
 from waypost._cli.demo.apis_story import Sightings, missing_clients
-from waypost._cli.demo.ledger import trouble_in
+from waypost._cli.demo.ledger import find_violations
 from waypost._cli.demo.processes import DemoProcess
 from waypost._cli.demo.screen import DemoScreen
 
@@ -172,10 +172,10 @@ def test_a_client_that_is_not_installed_is_asked_for_once() -> None:
 def test_a_watcher_that_is_told_twice_or_not_at_all_is_found_out() -> None:
     acknowledged = {"a", "b", "c"}
 
-    assert trouble_in([(1, "a"), (2, "b"), (3, "c")], acknowledged) == ""
-    assert trouble_in([(1, "a"), (2, "b"), (2, "b"), (3, "c")], acknowledged) == "1 twice"
-    assert trouble_in([(1, "a"), (3, "c")], acknowledged) == "1 never"
-    assert trouble_in([(2, "b"), (1, "a"), (3, "c")], acknowledged) == "out of order"
+    assert find_violations([(1, "a"), (2, "b"), (3, "c")], acknowledged) == ""
+    assert find_violations([(1, "a"), (2, "b"), (2, "b"), (3, "c")], acknowledged) == "1 twice"
+    assert find_violations([(1, "a"), (3, "c")], acknowledged) == "1 never"
+    assert find_violations([(2, "b"), (1, "a"), (3, "c")], acknowledged) == "out of order"
 
 
 @pytest.mark.prove

@@ -64,7 +64,7 @@ def test_members_that_agree_are_well() -> None:
         ({"epoch": 2}, "epoch", "poor"),
         ({"leader": "b"}, "leader", "poor"),
         ({"writable": False}, "writes at b", "bad"),
-        ({"writable": False, "trouble": "b hears nobody"}, "writes at b", "bad"),
+        ({"writable": False, "unready_reason": "b hears nobody"}, "writes at b", "bad"),
     ],
 )
 def test_members_that_differ_are_told_apart_with_a_remedy(
@@ -94,7 +94,7 @@ def test_a_member_that_another_does_not_hear_is_named(last_contact_ms: int) -> N
 
 
 def test_nobody_who_answers_says_nothing_together() -> None:
-    assert judge_together([Seen("a", "h:1", trouble="no answer")]) == []
+    assert judge_together([Seen("a", "h:1", unready_reason="no answer")]) == []
 
 
 def test_a_line_names_members_or_only_where_they_are() -> None:
@@ -185,7 +185,7 @@ async def test_something_else_on_the_port_is_not_taken_for_a_member() -> None:
         seen = await doctor.look("a", address, None)
 
     assert seen.status is None
-    assert "not welcomed" in seen.trouble
+    assert "not welcomed" in seen.unready_reason
 
 
 def test_people_see_a_table_and_below_it_what_to_do(world: World) -> None:

@@ -67,7 +67,7 @@ def test_no_table_and_no_message_has_anything_that_a_terminal_obeys(text: str) -
         output.print_instances([record(text)], note=text)
         output.print_table((text, "B", "C"), [(text, output.styled(text, "red"), text)])
         output.print_line(text, output.styled(text, "dim"))
-        output.print_trouble(text)
+        output.print_warning(text)
         echo(text)
         warn(text)
 
@@ -129,7 +129,7 @@ def nasty_node() -> Iterator[str]:
     )
     status = wire.NodeStatus(
         NASTY, NASTY, NASTY, NASTY, NASTY, NASTY, 1, 1, True, False, 1.0, 1, 1, 1, 1, 1, [NASTY],
-        trouble=NASTY,
+        unready_reason=NASTY,
     )  # fmt: skip
     member = wire.MemberView(NASTY, 1, NASTY, "leader", True, 1, 0)
     cluster = wire.ClusterState(NASTY, NASTY, NASTY, 1, True, NASTY, 1, 1, [member], NASTY)

@@ -106,7 +106,7 @@ def test_every_structure_is_told_field_by_field(name: str) -> None:
     info = inspect.type_info(STRUCTS[name])
     assert isinstance(info, inspect.StructType)
 
-    expected = [[field.name, shown(field.type), default_of(field)] for field in info.fields]
+    expected = [[field.encode_name, shown(field.type), default_of(field)] for field in info.fields]
     if info.array_like:
         if info.tag is not None:
             expected.insert(0, ["", str(info.tag), ""])

@@ -236,7 +236,7 @@ def _run_operation(
     async def send_request() -> int:
         state = await request_cluster(server, ClusterRequest(operation, **details))
         _print(state)
-        return exits.NOT_AS_WANTED if operation == "status" and state.trouble else exits.OK
+        return exits.NOT_AS_WANTED if operation == "status" and state.unready_reason else exits.OK
 
     return run(send_request(), what, server)
 
@@ -255,7 +255,7 @@ def _print(state: ClusterState) -> None:
     if invited := [member.name for member in state.members if member.admitted_by == "invite"]:
         note += f"; {', '.join(invited)} came by invite"
     output.print_table(headings, [_row(member, state.last) for member in state.members], note)
-    output.print_trouble(state.trouble)
+    output.print_warning(state.unready_reason)
 
 
 def _row(member: MemberView, last: int) -> list[Any]:

@@ -307,7 +307,7 @@ class Seen(msgspec.Struct, frozen=True):
     status: NodeStatus | None = None
     cluster: ClusterState | None = None
     ms: float = 0.0
-    trouble: str = ""
+    unready_reason: str = ""
     security: tuple[Finding, ...] = ()
 
 
@@ -352,9 +352,9 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
         connection = await open_connection(address, TIMEOUT_S, ClientOrigin(registry))
     except Unauthenticated as error:
         token = Finding("token", "bad", error.message, "set $WAYPOST to a line of 'waypost allow'")
-        return Seen(name, str(address), trouble="it refuses this client", security=(token,))
+        return Seen(name, str(address), unready_reason="it refuses this client", security=(token,))
     except WaypostError as error:
-        return Seen(name, str(address), trouble=error.message)
+        return Seen(name, str(address), unready_reason=error.message)
     try:
         async with asyncio.timeout(TIMEOUT_S):
             began = time.perf_counter()
@@ -367,9 +367,9 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
             except WaypostError:
                 cluster = None  # it is alone, or nobody leads who could say
     except TimeoutError:
-        return Seen(name, str(address), trouble=f"no answer within {TIMEOUT_S:g} s")
+        return Seen(name, str(address), unready_reason=f"no answer within {TIMEOUT_S:g} s")
     except (WaypostError, msgspec.MsgspecError) as error:
-        return Seen(name, str(address), trouble=str(error))
+        return Seen(name, str(address), unready_reason=str(error))
     finally:
         connection.abort("it has answered")
     return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
@@ -425,7 +425,7 @@ def _judge_one(seen: Seen) -> Finding:
     status = seen.status
     if status is None:
         remedy = "start it, or open the way to its port; if it is gone, replace it"
-        return Finding(name, "bad", f"{seen.address}: {seen.trouble}", remedy)
+        return Finding(name, "bad", f"{seen.address}: {seen.unready_reason}", remedy)
     text = (
         f"{seen.address}: {status.role}, version {status.version}, revision {status.revision}, "
         f"answers in {seen.ms:.1f} ms"
@@ -464,9 +464,9 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
         found.append(Finding("leader", "bad", "nobody leads: no writes are taken", remedy))
     for name, status in up.items():
         if not status.writable:  # an older node looks at its disk alone, and does not say why
-            trouble = status.trouble or f"{name} takes no writes"
+            unready_reason = status.unready_reason or f"{name} takes no writes"
             remedy = "see that a majority is up and reached, and that there is room on its disk"
-            found.append(Finding(f"writes at {name}", "bad", trouble, remedy))
+            found.append(Finding(f"writes at {name}", "bad", unready_reason, remedy))
     return found + _check_contacts([each.cluster for each in seen if each.cluster is not None])
 
 

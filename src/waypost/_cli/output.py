@@ -138,10 +138,10 @@ def print_line(*cells: "str | Text") -> None:
     console.print(*shown, sep="  ", markup=False)
 
 
-def print_trouble(trouble: str) -> None:
+def print_warning(unready_reason: str) -> None:
     """Print in red what is wrong, if anything is."""
-    if trouble:
-        click.secho(visible(trouble), fg="red", bold=True)
+    if unready_reason:
+        click.secho(visible(unready_reason), fg="red", bold=True)
 
 
 def styled(text: str, style: str) -> "Text":

@@ -10,6 +10,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_calls import client_command
 from waypost._cli.terminal import echo
 from waypost._protocol.connection_string import without_token
+from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import SiteStatus
 
 OUTPUT_CHARS: Final = 160
@@ -116,7 +117,12 @@ async def status(registry: "waypost.Registry") -> int:
     if not node.sites:
         del shown["site"], shown["sites"]
     if output.is_for_people():
-        del shown["trouble"], shown["warnings"], shown["wall_ms"], shown["has_users_certificate"]
+        del (
+            shown["unready_reason"],
+            shown["warnings"],
+            shown["wall_ms"],
+            shown["has_users_certificate"],
+        )
         shown |= {
             "without_token": ", ".join(node.without_token),
             "https_port": node.https_port or "",
@@ -125,10 +131,10 @@ async def status(registry: "waypost.Registry") -> int:
         rows = [(key.replace("_", " "), _text(value)) for key, value in shown.items()]
         rows += [(f"site {each.site}", _site_text(each)) for each in node.sites]
         output.print_table(("", without_token(click.get_current_context().params["server"])), rows)
-        for text in (node.trouble, *node.warnings):
-            output.print_trouble(text)
+        for text in (node.unready_reason, *node.warnings):
+            output.print_warning(text)
     else:
-        output.print_json(shown)
+        output.print_json(msgspec.Raw(status_json_view(msgspec.json.encode(shown))))
     return exits.OK if node.writable else exits.NOT_AS_WANTED
 
 

@@ -17,6 +17,7 @@ from waypost._cli.history import HEADINGS, rows_of
 from waypost._cli.output import styled
 from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import Overview, PastChange, decode_history
+from waypost._protocol.json_views import status_json_view
 from waypost._protocol.wire import Inspect
 from waypost.errors import Overloaded, Unavailable
 
@@ -30,7 +31,7 @@ async def top(registry: "waypost.Registry") -> None:
     """
     first = await core_of(registry).inspect(Inspect("overview", limit=100))
     if not output.is_for_people():
-        output.print_json(msgspec.Raw(first))
+        output.print_json(msgspec.Raw(status_json_view(first)))
         return
     with Live(screen=True, auto_refresh=False) as live:
         while True:
@@ -50,8 +51,8 @@ async def top(registry: "waypost.Registry") -> None:
 def _screen(now: Overview, changes: list[PastChange]) -> RenderableType:
     status = now.status
     state = (
-        styled(f"Writes are refused: {status.trouble}", "bold white on red")
-        if status.trouble
+        styled(f"Writes are refused: {status.unready_reason}", "bold white on red")
+        if status.unready_reason
         else styled("Writes are accepted", "green")
     )
     counts = f"{now.matching} services, {now.down} down, {now.degraded} degraded"

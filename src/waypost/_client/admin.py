@@ -104,7 +104,7 @@ async def _request(server: str, kind: int, request: object, *, see: str) -> byte
 
 
 async def _reach(server: str) -> Connection:
-    trouble: list[str] = []
+    failures: list[str] = []
     registry = parse_connection_string(server)
     for address in registry.addresses:
         try:
@@ -112,5 +112,5 @@ async def _reach(server: str) -> Connection:
         except Unauthenticated:
             raise
         except Unavailable as error:
-            trouble.append(f"{address}: {error}")
-    raise Unavailable("no node could be reached (" + "; ".join(trouble) + ")")
+            failures.append(f"{address}: {error}")
+    raise Unavailable("no node could be reached (" + "; ".join(failures) + ")")

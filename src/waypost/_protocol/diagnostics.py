@@ -91,7 +91,7 @@ class MemberHealth(msgspec.Struct, frozen=True):
     round: int = 0
     lag: int | None = None
     """How many committed entries are not on its disk yet; None if it has not said."""
-    trouble: str = ""
+    unready_reason: str = ""
 
 
 class Overview(msgspec.Struct, frozen=True):

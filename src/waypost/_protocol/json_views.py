@@ -69,3 +69,11 @@ def audit_line_view(line: bytes) -> bytes:
     line = line.replace(b'"what":"add-proof"', b'"what":"add-credential"', 1)
     line = line.replace(b'"what":"end-proofs"', b'"what":"expire-credentials"', 1)
     return line.replace(b',"door":', b',"protocol":', 1)
+
+
+def status_json_view(encoded: bytes) -> bytes:
+    """Rename the wire key ``trouble`` to its public name in JSON that contains a node status.
+
+    Native frames keep the original key, so that clients and nodes of different versions agree.
+    """
+    return encoded.replace(b'"trouble":', b'"unready_reason":')

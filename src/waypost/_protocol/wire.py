@@ -329,14 +329,14 @@ class SiteStatus(msgspec.Struct, frozen=True, gc=False):
     site: str
     address: str
     up: bool
-    """Whether the link works.  If not, ``trouble`` says why, and the last known state is served."""
+    """Whether the link works.  If not, ``unready_reason`` says why, and the last known state is served."""
     revision: Revision
     """In that site's own log."""
     age_ms: int | None
     """How old the copy may be; None if the site has not been reached since this node started."""
     services: int
     instances: int
-    trouble: str
+    unready_reason: str = msgspec.field(name="trouble")
 
 
 class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
@@ -364,7 +364,7 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Whether a majority of the members has everything from before their epoch."""
     age_ms: int = 0
     """How much older than the leader's state this node's state may be."""
-    trouble: str = ""
+    unready_reason: str = msgspec.field(default="", name="trouble")
     """Why the node takes no writes now, as a sentence; empty while it does."""
     warnings: list[str] = []
     """What somebody should do soon, such as replacing a certificate that ends."""
@@ -434,7 +434,7 @@ class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The index of the last log entry."""
     commit: int
     members: list[MemberView]
-    trouble: str = ""
+    unready_reason: str = ""
     """Why the answering node takes no writes now, as a sentence; empty while it does."""
 
 

@@ -243,7 +243,7 @@ class Server:
         while self.node.is_blank:
             if self._clock() - waiting_since > WARN_EVERY_NS:
                 waiting_since = self._clock()
-                log.warning("waiting for the other nodes: %s", self.node.trouble)
+                log.warning("waiting for the other nodes: %s", self.node.unready_reason)
             await asyncio.sleep(CHECK_EVERY_S)
 
     async def _follow_securing(self) -> None:

@@ -126,7 +126,7 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
 ) -> None:
     name = rough.caretaker()
     node = rough.up[name].node
-    assert status_of(node).trouble == ""
+    assert status_of(node).unready_reason == ""
     await rough.cut_off(name)
     await until(lambda: node.is_cut_off)
 
@@ -140,7 +140,7 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
 
     message = f"{name} has heard no majority of the members for "
     assert (status["writable"], status["leader"]) == (False, "")
-    assert status["trouble"].startswith(message)
+    assert status["unready_reason"].startswith(message)
     assert status["age_ms"] > 2_000
     assert ready.status_code == 503
     assert message in ready.json()["detail"]
@@ -153,7 +153,7 @@ async def test_who_hears_no_majority_says_so_wherever_it_is_asked(
     assert read["x-consul-knownleader"] == "false"
     if node.peers is not None:
         state = await rough.up[name].registry.cluster(ClusterRequest("status"))
-        assert state.trouble.startswith(message)
+        assert state.unready_reason.startswith(message)
     with pytest.raises(CutOff, match="ask another node"):
         await node.freshness.require_majority()
 
@@ -205,12 +205,12 @@ def test_the_commands_that_show_a_node_end_with_5_while_it_hears_no_majority(
     def run(request: list[str]) -> tuple[int, str]:
         arguments = [*request, "--server", rough.addresses[name]]
         code = commands.main(arguments, "waypost", standalone_mode=False)
-        return code, json.loads(capsys.readouterr().out)["trouble"]
+        return code, json.loads(capsys.readouterr().out)["unready_reason"]
 
     assert [run(request) for request in command_lines] == [(0, "")] * len(command_lines)
     rough.run(rough.cut_off(name))
     rough.run(until(lambda: node.is_cut_off))
     for request in command_lines:
-        code, trouble = run(request)
+        code, unready_reason = run(request)
         assert code == 5
-        assert trouble.startswith(f"{name} has heard no majority of the members for ")
+        assert unready_reason.startswith(f"{name} has heard no majority of the members for ")

@@ -141,7 +141,7 @@ async def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> Non
 
         await request_cluster(line_of(world.up["c"]), wire.ClusterRequest("remove", "c"))
 
-        await until(lambda: "was removed in epoch 2" in removed.trouble)
+        await until(lambda: "was removed in epoch 2" in removed.unready_reason)
         await world.register("a", "after")
         assert not await is_welcome(world, removed.keys)
         assert set(removed.catalog.service("orders")) == {"before"}

@@ -210,11 +210,11 @@ class _ClusterStory:
             not lost,
             f"{len(lost)} are not",
         )
-        trouble = watcher.trouble(acknowledged)
+        violations = watcher.violations(acknowledged)
         screen.claim(
             "a watcher was told of each of them, once, in order",
-            not trouble,
-            trouble,
+            not violations,
+            violations,
         )
         counts = f"{len(acknowledged)}, {len(writer.failed)}, {len(lost)}"
         screen.measured("writes acknowledged, failed, lost", counts)

@@ -90,24 +90,24 @@ class LedgerWatcher:
         """Whether it was told of all these."""
         return set(ids) <= {id for _, id in self._changes}
 
-    def trouble(self, acknowledged: Collection[str]) -> str:
+    def violations(self, acknowledged: Collection[str]) -> str:
         """What was wrong about the changes that it was told of; empty for nothing."""
-        return trouble_in(self._changes, acknowledged)
+        return find_violations(self._changes, acknowledged)
 
     async def _follow(self) -> None:
         async for change in self._watch:
             self._changes.append((change.revision, change.record.instance.id))
 
 
-def trouble_in(changes: Sequence[tuple[int, str]], acknowledged: Collection[str]) -> str:
+def find_violations(changes: Sequence[tuple[int, str]], acknowledged: Collection[str]) -> str:
     """What is wrong about changes, given by revision and id; empty for nothing."""
     counts = Counter(id for _, id in changes)
     repeated = sum(count > 1 for count in counts.values())
     missing = sum(id not in counts for id in acknowledged)
     revisions = [revision for revision, _ in changes]
-    troubles = {
+    violations = {
         f"{repeated} twice": repeated,
         f"{missing} never": missing,
         "out of order": revisions != sorted(revisions),
     }
-    return ", ".join(words for words, is_so in troubles.items() if is_so)
+    return ", ".join(words for words, is_so in violations.items() if is_so)

@@ -166,7 +166,7 @@ class Cluster:
     async def handle(self, request: ClusterRequest) -> ClusterState:
         """Answer a client's question about the members, or make the change that it asks for."""
         state = await self.membership.handle(request)
-        return msgspec.structs.replace(state, trouble=self._node.trouble)
+        return msgspec.structs.replace(state, unready_reason=self._node.unready_reason)
 
     # For the engine
 

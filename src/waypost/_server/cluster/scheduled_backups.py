@@ -40,9 +40,9 @@ class ScheduledBackups:
         self._folder, self._every_s = folder, every_s
         self._prefix = f"{node.cluster}-{node.name}-"
         self._saved_s = 0.0
-        self._trouble = ""
+        self._last_error = ""
         registry.count_also(self._metrics)
-        node.on_status.append(lambda: [self._trouble] if self._trouble else [])
+        node.on_status.append(lambda: [self._last_error] if self._last_error else [])
 
     async def run(self) -> None:
         PRINCIPAL.set(OperatorPrincipal(self._node, protocol=SOCKET))
@@ -52,10 +52,10 @@ class ScheduledBackups:
                 self._saved_s = max((each.timestamp() for each in known), default=0)
                 await asyncio.sleep(min(self._saved_s - time.time(), 0) + self._every_s)
                 await self._save()
-                self._trouble = ""
+                self._last_error = ""
             except (OSError, WaypostError) as error:
-                self._trouble = f"no backup could be saved in {self._folder}: {error}"
-                log.error("%s", self._trouble)
+                self._last_error = f"no backup could be saved in {self._folder}: {error}"
+                log.error("%s", self._last_error)
                 await asyncio.sleep(min(RETRY_S, self._every_s))
 
     def _known(self) -> dict[datetime, Path]:

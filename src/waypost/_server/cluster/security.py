@@ -162,11 +162,13 @@ class ClusterSecurity:
 
     # Clients
 
-    async def unsecured_clients(self, flaw: str) -> list[str]:
+    async def unsecured_clients(self, insecure_reason: str) -> list[str]:
         """Who comes without a token or without TLS, at any node that is connected."""
-        found = self._node.connection_tracker.unsecured(flaw)
+        found = self._node.connection_tracker.unsecured(insecure_reason)
         for hello in self._peers.present:
-            found += _decode_texts(await self._calls.call(hello.nid, UNSECURED, flaw.encode()))
+            found += _decode_texts(
+                await self._calls.call(hello.nid, UNSECURED, insecure_reason.encode())
+            )
         return found
 
     async def _handle_unsecured(self, _: int, body: bytes) -> bytes:

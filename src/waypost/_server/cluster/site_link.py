@@ -149,9 +149,9 @@ class SiteLink:
             if connection is not None and connection.last_contact_at > last_contact_at:
                 last_contact_at, ticks = connection.last_contact_at, 0
             elif connection is None and (why := self._channel.why_unreachable):
-                self._set_trouble(why)
+                self._set_unready_reason(why)
             elif ticks >= SILENT_TICKS:
-                self._set_trouble("it does not answer")
+                self._set_unready_reason("it does not answer")
 
     async def _follow(self, connection: Connection) -> None:
         while connection is self._channel.connection:
@@ -159,7 +159,7 @@ class SiteLink:
                 await self._poll(connection)
             except (WaypostError, msgspec.MsgspecError) as error:
                 if connection is self._channel.connection:
-                    self._set_trouble(str(error))
+                    self._set_unready_reason(str(error))
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _poll(self, connection: Connection) -> None:
@@ -178,19 +178,21 @@ class SiteLink:
                 wire.WATCH, self._watch_id, wire.encode(wire.Watch("", partial=True))
             )
         if status.age_ms > CUT_OFF_MS:
-            self._set_trouble(f"its node {status.node} has lost the majority there")
+            self._set_unready_reason(f"its node {status.node} has lost the majority there")
             self._channel.leave()
         elif connection is self._watching and not self._parts:
             site.current_at_s = max(site.current_at_s, current_at_s)
-            self._set_trouble("")
+            self._set_unready_reason("")
             if self._held and time.monotonic() > self._held_until:
                 self._queue.put_nowait(self._drop_held)
 
-    def _set_trouble(self, trouble: str) -> None:
-        is_news = bool(trouble) != bool(self.site.trouble) or not self.was_tried.is_set()
-        self.site.set_trouble(trouble)
+    def _set_unready_reason(self, unready_reason: str) -> None:
+        is_news = (
+            bool(unready_reason) != bool(self.site.unready_reason) or not self.was_tried.is_set()
+        )
+        self.site.set_unready_reason(unready_reason)
         self.was_tried.set()
-        if is_news and trouble:
+        if is_news and unready_reason:
             log.warning("%s", self.site.warning())
         elif is_news:
             log.info("the link to site %s is up", self.site.name)
@@ -198,7 +200,7 @@ class SiteLink:
     async def _catch_up(self) -> None:
         """Make a linearizable read there."""
         site, connection = self.site, self._watching
-        if connection is None or site.trouble:
+        if connection is None or site.unready_reason:
             raise TooStale(site.warning())
         # The token may resolve whatever was copied, and no instance is needed in the answer.
         name = next(iter(site.catalog.services.by_name), site.name)
@@ -262,7 +264,7 @@ class SiteLink:
             await self._update(wire.decode_number(body), {})
         elif kind == wire.FAULT:
             self._watch_id = 0
-            self._set_trouble(str(error_of(wire.decode_fault(body))))
+            self._set_unready_reason(str(error_of(wire.decode_fault(body))))
         seen = wire.SEEN, watch_id, wire.encode(self.site.revision)
         self._loop.call_later(CONFIRM_AFTER_S, connection.send_frame, *seen)
 
@@ -282,7 +284,7 @@ class SiteLink:
         if why := self._why_duplicate(site, cluster):
             connection.send_frame(wire.UNWATCH, self._watch_id)
             self._watch_id = _REFUSED
-            self._set_trouble(why)
+            self._set_unready_reason(why)
             return
         is_first, self.cluster = not site.cluster, cluster
         if not is_first and cluster != site.cluster:
@@ -295,7 +297,7 @@ class SiteLink:
         site.cluster, self._watching = cluster, connection
         site.current_at_s = max(site.current_at_s, self._watched_at_s)
         if site.age_ms <= CUT_OFF_MS:
-            self._set_trouble("")
+            self._set_unready_reason("")
         if is_first:
             site.on_first_snapshot()
 

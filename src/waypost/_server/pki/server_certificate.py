@@ -129,7 +129,7 @@ class ServerCertificate:
         self._source = source
         self._now = now
         self._looked_s = now()
-        self._trouble = ""
+        self._last_error = ""
         self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
         self._show(source.newest(None, self._looked_s))
 
@@ -162,7 +162,7 @@ class ServerCertificate:
         """What an operator should know of it."""
         left_s = self.left_s()
         if left_s > WARN_S:
-            return [self._trouble] if self._trouble else []
+            return [self._last_error] if self._last_error else []
         when = f"ends in {left_s / 86_400:.0f} days" if left_s > 0 else "has ended"
         return [f"the certificate for HTTPS and xDS {when}: replace the files of --tls-cert"]
 
@@ -183,11 +183,11 @@ class ServerCertificate:
             if shown is not before:
                 self._show(shown)
                 log.info("connections by TLS are shown a new certificate from now on")
-            self._trouble = ""
+            self._last_error = ""
         except Invalid as error:  # its files may be on their way: the old one goes on
-            if error.message != self._trouble:
+            if error.message != self._last_error:
                 log.warning("the certificate for HTTPS and xDS stays as it is: %s", error.message)
-            self._trouble = error.message
+            self._last_error = error.message
 
 
 def _context(shown: Shown, protocol: str) -> ssl.SSLContext:

@@ -377,7 +377,7 @@ class Node:
         return True, "ready"
 
     @property
-    def trouble(self) -> str:
+    def unready_reason(self) -> str:
         """Why this node takes no writes, for people; empty while it does."""
         is_ready, why = self.is_ready()
         return "" if is_ready else why

@@ -15,7 +15,7 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         [*node.on_status, node.connection_tracker.warnings] if names_clients else node.on_status
     )
     engine = node.engine.status
-    trouble = node.trouble
+    unready_reason = node.unready_reason
     return NodeStatus(
         node=node.name,
         version=__version__,
@@ -26,7 +26,7 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         epoch=engine.epoch,
         revision=node.catalog.revision,
         durable=engine.durable,
-        writable=not trouble,
+        writable=not unready_reason,
         uptime_s=round((node.clock() - node.startup.started_ns) / 1e9, 3),
         services=len(node.catalog.services),
         instances=node.catalog.services.instance_count,
@@ -37,7 +37,7 @@ def status_of(node: Node, sites: Sites | None = None, *, names_clients: bool = T
         data_dir=node.settings.data_dir,
         released=engine.released,
         age_ms=node.age_ms,
-        trouble=trouble,
+        unready_reason=unready_reason,
         warnings=[text for source in sources for text in source()],
         mode=node.catalog.mode,
         wall_ms=node.wall_ms(),

@@ -216,7 +216,7 @@ async def leave_nothing(world: World, good: Peer) -> None:
     assert world.node.replica.waiting_commands == 0
     assert world.node.replica.waiting_bytes == 0
     await serve_on(world, good, 0)
-    assert world.trouble == []
+    assert world.loop_errors == []
 
 
 INPUTS: dict[str, Callable[[random.Random], bytes]] = {

@@ -87,7 +87,7 @@ class World:
         clock = self.clock
         self.node = Node("local", CLUSTER, Catalog(history), clock=clock, wall_ms=lambda: EPOCH_MS)
         engine = engine_in_memory(
-            self.node, lambda error: self.trouble.append({"exception": error})
+            self.node, lambda error: self.loop_errors.append({"exception": error})
         )
         self.gate = Gate(engine, self.node)
         self.node.start(self.gate)
@@ -95,7 +95,7 @@ class World:
         self.server = NativeServer(self.node, NodeRegistry(self.node), "127.0.0.1", 0)
         self.address = ("127.0.0.1", 0)
         self.peers: list[Peer] = []
-        self.trouble: list[dict[str, Any]] = []
+        self.loop_errors: list[dict[str, Any]] = []
         """Fatal errors of the engine."""
 
     def clock(self) -> int:
@@ -110,7 +110,7 @@ class World:
         await self.server.stop()
         await self.node.stop()
         await asyncio.sleep(0)
-        assert self.trouble == [], self.trouble
+        assert self.loop_errors == [], self.loop_errors
         assert self.server.connections == []
         assert self.node.clients.connections == 0
         assert len(self.node.observers.watches) == 0

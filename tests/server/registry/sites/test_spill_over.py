@@ -188,7 +188,7 @@ async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World
     await administer(b.server, "allow", "site-a", grants, sha256_of(token), replaces=True)
     await until(names, ["secret"])
     await administer(b.server, "revoke", "site-a")
-    await until(lambda: "revoked" in a.registry.status().sites[0].trouble)
+    await until(lambda: "revoked" in a.registry.status().sites[0].unready_reason)
     assert token not in (await a.request("/api/v1/status")).text
 
     (world.folder / "line").write_text(line_of(b.server, await allow(b.server, "again")))

@@ -82,7 +82,7 @@ async def state(call: Call) -> AsgiResponse:
         if wanted in ("critical", "warning"):
             async for name, states in cooperatively(list(catalog.checks.nodes.items())):
                 others += encoded([check(each, name) for each in states if each.status == wanted])
-            async for record in cooperatively(await call.state.by_trouble.find(True)):
+            async for record in cooperatively(await call.state.by_failing.find(True)):
                 if catalog.shows(record.instance.service):
                     others += encoded(view.own_checks(record))
         else:

@@ -54,7 +54,7 @@ class ConsulState:
         )
         """All services, nodes and checks."""
         self._hosts = InstanceIndex(reads, _host_without_node)
-        self.by_trouble = InstanceIndex(reads, _trouble_of)
+        self.by_failing = InstanceIndex(reads, _failing_of)
         """Finds, under True, the instances of which a check may not pass."""
         self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         others = reads.site_names[1:]
@@ -167,5 +167,5 @@ def _host_without_node(record: Record) -> list[str]:
     return [] if record.instance.node else [record.instance.host]
 
 
-def _trouble_of(record: Record) -> list[bool]:
+def _failing_of(record: Record) -> list[bool]:
     return [] if record.health == "passing" and is_pickable(record) else [True]

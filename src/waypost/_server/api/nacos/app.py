@@ -194,11 +194,11 @@ class NacosApi(HttpApi[_Route]):
         }
 
     async def _status(self, _: NacosParameters) -> object:
-        return {"status": "DOWN" if self._node.trouble else "UP"}
+        return {"status": "DOWN" if self._node.unready_reason else "UP"}
 
     async def _readiness(self, _: NacosParameters) -> object:
-        if self._node.trouble:
-            raise Unavailable(self._node.trouble)
+        if self._node.unready_reason:
+            raise Unavailable(self._node.unready_reason)
         return "ok"
 
     # Writes

@@ -20,7 +20,7 @@ from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
-from waypost._server.api.rest.handlers import conditions_of, json_response
+from waypost._server.api.rest.handlers import conditions_of, json_response, status_response
 from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.diagnostics.history import NOW_MS
 from waypost.errors import Rejected
@@ -121,7 +121,7 @@ async def console_file(call: Call, body: None) -> Response:  # noqa: ARG001
 async def overview(call: Call, body: None) -> Response:  # noqa: ARG001
     query, registry = conditions_of(call, "any"), call.registry
     limit, name = call.query.number("limit", 50), call.query.one("name")
-    return json_response(
+    return status_response(
         await registry.diagnostics.overview(
             registry.status(), limit, name, None if query == Query("any") else query
         )

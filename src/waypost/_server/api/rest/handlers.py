@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 from starlette.responses import Response
 
-from waypost._protocol.json_views import instance_view
+from waypost._protocol.json_views import instance_view, status_json_view
 from waypost._protocol.wire import Consistency, Resolve
 from waypost._server.api.http_server.requests import read_number
 from waypost._server.api.rest.backup import BackupStream
@@ -282,7 +282,7 @@ async def watch(call: Call, body: None) -> EventStream:  # noqa: ARG001
 
 async def status(call: Call, body: None) -> Response:  # noqa: ARG001
     """How this node is."""
-    return json_response(call.registry.status())
+    return status_response(call.registry.status())
 
 
 async def snapshot(call: Call, body: None) -> BackupStream:  # noqa: ARG001
@@ -339,6 +339,11 @@ def conditions_of(call: Call, health: HealthFilter) -> Query:
 
 def json_response(response: msgspec.Struct, status: int = 200) -> Response:
     return Response(_encode(response), status, media_type="application/json")
+
+
+def status_response(value: msgspec.Struct) -> Response:
+    """Return a node status, or a value that contains one, as JSON."""
+    return Response(status_json_view(_encode(value)), media_type="application/json")
 
 
 # Health checks

@@ -79,7 +79,7 @@ def document(operations: Iterable[Operation]) -> bytes:
         paths.setdefault(operation.path, {})[operation.method.lower()] = _operation_schema(
             operation, by_struct
         )
-    return msgspec.json.encode(
+    encoded = msgspec.json.encode(
         {
             "openapi": "3.1.0",
             "info": {
@@ -91,6 +91,8 @@ def document(operations: Iterable[Operation]) -> bytes:
             "components": {"schemas": components},
         }
     )
+    # The schemas have the wire names of fields. See ``status_json_view``.
+    return encoded.replace(b'"trouble"', b'"unready_reason"')
 
 
 def _structs_of(operations: Iterable[Operation]) -> list[type[msgspec.Struct]]:

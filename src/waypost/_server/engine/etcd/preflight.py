@@ -71,15 +71,15 @@ async def require_private(settings: EtcdSettings, otherwise: str) -> None:
     """Raise ``Invalid`` if a stranger could write to an etcd, and so become an admin."""
     for endpoint in settings.endpoints:
         if not endpoint.startswith("https://"):
-            flaw = "speaks no TLS"
+            insecure_reason = "speaks no TLS"
         elif await _allows_anonymous_access(
             EtcdSettings(endpoints=(endpoint,), prefix=settings.prefix, ca=settings.ca)
         ):
-            flaw = "takes a write without credentials"
+            insecure_reason = "takes a write without credentials"
         else:
             continue
         raise Invalid(
-            f"etcd: {endpoint} {flaw}, and whoever writes there is an admin of this registry: "
+            f"etcd: {endpoint} {insecure_reason}, and whoever writes there is an admin of this registry: "
             f"secure that etcd, or {otherwise}",
             field="etcd",
         )

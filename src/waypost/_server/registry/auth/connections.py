@@ -57,7 +57,7 @@ class ClientInfo:
         "_all",
         "_usage",
         "address",
-        "flaw",
+        "insecure_reason",
         "is_exposed",
         "is_relayed",
         "principal",
@@ -83,7 +83,7 @@ class ClientInfo:
         """Whether it asks on behalf of somebody else, as a proxy does."""
         self.transport: asyncio.BaseTransport | None = None
         self.principal: Principal | None = None
-        self.flaw = ""
+        self.insecure_reason = ""
         """Why an enforced registry would refuse it; empty if it would not."""
 
     def identify(self, token: str, token_hashes: Sequence[bytes] = ()) -> Principal | None:
@@ -100,8 +100,10 @@ class ClientInfo:
         before, self.principal = self.principal, principal
         if principal is not None and (before is None or before.identity is not principal.identity):
             self.note("log-in")
-        self.flaw = "without a token" if principal is None else "without TLS" * self.is_exposed
-        if self.flaw and self.protocol != NATIVE:
+        self.insecure_reason = (
+            "without a token" if principal is None else "without TLS" * self.is_exposed
+        )
+        if self.insecure_reason and self.protocol != NATIVE:
             self._all.remember(self)
         return principal
 
@@ -215,7 +217,7 @@ class ConnectionTracker:
 
     def remember(self, client_info: ClientInfo) -> None:
         """Keep a visitor with a flaw in mind for a while: it will probably come again."""
-        key = client_info.address, client_info.protocol, client_info.flaw
+        key = client_info.address, client_info.protocol, client_info.insecure_reason
         self._recent.pop(key, None)
         self._recent[key] = self.node.clock()
         if len(self._recent) > _RECENT_MAX:
@@ -228,9 +230,11 @@ class ConnectionTracker:
             log.warning("%s", _exposure(name, address))
         self._exposed[name] = principal, address
 
-    def unsecured(self, flaw: str = "") -> list[str]:
+    def unsecured(self, insecure_reason: str = "") -> list[str]:
         """Who still comes without a token or without TLS, or only with the given flaw."""
-        counts = Counter((v.address, v.protocol, v.flaw) for v in self.present if v.flaw)
+        counts = Counter(
+            (v.address, v.protocol, v.insecure_reason) for v in self.present if v.insecure_reason
+        )
         since_ns = self.node.clock() - RECENT_S * 1_000_000_000
         recent = {key for key, at_ns in self._recent.items() if at_ns > since_ns}
         return _first(
@@ -238,14 +242,14 @@ class ConnectionTracker:
                 f"{key[0]} comes to {self.node.name} by {key[1]} {key[2]} "
                 + (f"({counts[key]} connected)" if key in counts else f"(in the last {RECENT_S} s)")
                 for key in sorted(recent | set(counts))
-                if flaw in ("", key[2]) and not self._is_let_in(*key)
+                if insecure_reason in ("", key[2]) and not self._is_let_in(*key)
             ]
         )
 
-    def _is_let_in(self, address: str, _: str, flaw: str) -> bool:
+    def _is_let_in(self, address: str, _: str, insecure_reason: str) -> bool:
         """Whether an admin has said that such clients need no token."""
         names = self.node.catalog.identities.by_name
-        return flaw == "without a token" and is_loopback(address) and LOCAL in names
+        return insecure_reason == "without a token" and is_loopback(address) and LOCAL in names
 
     def warnings(self) -> list[str]:
         """What an operator should do about clients and their tokens."""

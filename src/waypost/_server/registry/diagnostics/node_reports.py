@@ -20,7 +20,7 @@ Topic = Literal["state", "agreement", "dependencies", "calls"]
 class NodeReport(msgspec.Struct, omit_defaults=True):
     name: str
     role: str
-    trouble: str
+    unready_reason: str = msgspec.field(name="trouble")
     round: int
     on_disk: int
     committed: int
@@ -37,7 +37,7 @@ def own_report(node: Node, topic: Topic, service: str) -> NodeReport:
     report = NodeReport(
         node.name,
         engine.status.role,
-        node.trouble,
+        node.unready_reason,
         status.ballot.round,
         status.durable,
         status.commit,

@@ -146,7 +146,7 @@ class Diagnostics:
                         votes,
                         report.round,
                         max(0, newest - report.on_disk),
-                        report.trouble,
+                        report.unready_reason,
                     )
                 )
         return members

@@ -89,7 +89,7 @@ class Sites:
         return sum(crc32(row) for each in services for row in each.rows.values())
 
     def warnings(self) -> list[str]:
-        return [site.warning() for site in self.others.values() if site.trouble]
+        return [site.warning() for site in self.others.values() if site.unready_reason]
 
     def metrics(self) -> list[Metric]:
         def gauge(name: str, help_: str, value: Callable[[Site], float]) -> Metric:
@@ -97,7 +97,9 @@ class Sites:
             return Metric(f"waypost_site_{name}", "gauge", help_, samples)
 
         return [
-            gauge("up", "Whether the link to another site is up.", lambda s: int(not s.trouble)),
+            gauge(
+                "up", "Whether the link to another site is up.", lambda s: int(not s.unready_reason)
+            ),
             gauge("age_seconds", "How old the copy of a site may be.", lambda s: s.age_ms / 1000),
             gauge(
                 "revision", "The revision of the copy, in that site's log.", lambda s: s.revision

@@ -110,7 +110,7 @@ def _spills_to(name: ServiceName, here: ServiceEntry | None, sites: list[Site]) 
     if own == _PICKABLE:
         return []
     ranks = {
-        site: _rank(site.catalog.services.by_name[name], is_current=not site.trouble)
+        site: _rank(site.catalog.services.by_name[name], is_current=not site.unready_reason)
         for site in sites
     }
     best = min(ranks.values())
@@ -140,7 +140,7 @@ def _merged(
     taken = set(merged)
     for site in sites:
         there = site.catalog.services.by_name.get(name)
-        as_of = {AS_OF_KEY: str(site.as_of_ms)} if site.trouble else {}
+        as_of = {AS_OF_KEY: str(site.as_of_ms)} if site.unready_reason else {}
         for own_id, row in there.rows.items() if there else ():
             free_id = own_id
             while free_id in taken:

@@ -47,7 +47,7 @@ class Site:
         """When the copy was last known to be current, by ``time.monotonic``."""
         self.as_of_ms = 0
         """The same in Unix time while the link is down; otherwise 0."""
-        self.trouble = "not connected yet"
+        self.unready_reason = "not connected yet"
         """Why the link is down; empty while it is up."""
         self.on_change: Callable[[Collection[ServiceName]], None] = lambda _: None
         self.on_first_snapshot: Callable[[], None] = lambda: None
@@ -68,12 +68,14 @@ class Site:
                 f"allows at most {max_stale_ms} ms: ask that site, or allow more"
             )
 
-    def set_trouble(self, trouble: str) -> None:
+    def set_unready_reason(self, unready_reason: str) -> None:
         """Say why the link is down, or with an empty text that it is up."""
-        has_turned = bool(trouble) != bool(self.trouble)
-        self.trouble = trouble
+        has_turned = bool(unready_reason) != bool(self.unready_reason)
+        self.unready_reason = unready_reason
         if has_turned:
-            self.as_of_ms = max(1, time.time_ns() // 1_000_000 - self.age_ms) if trouble else 0
+            self.as_of_ms = (
+                max(1, time.time_ns() // 1_000_000 - self.age_ms) if unready_reason else 0
+            )
             self.on_change(self.catalog.service_names())
 
     def row_of(self, record: Record) -> Row:
@@ -119,16 +121,16 @@ class Site:
         known = "nothing is known of it"
         if self.cluster:
             known = f"what is known of it is {self.age_ms / 1000:.0f} s old"
-        return f"the link to site {self.name} is down, and {known}: {self.trouble}"
+        return f"the link to site {self.name} is down, and {known}: {self.unready_reason}"
 
     def status(self) -> SiteStatus:
         return SiteStatus(
             site=self.name,
             address=self.address,
-            up=not self.trouble,
+            up=not self.unready_reason,
             revision=self.revision,
             age_ms=self.age_ms if self.cluster else None,
             services=len(self.catalog.services),
             instances=self.catalog.services.instance_count,
-            trouble=self.trouble,
+            unready_reason=self.unready_reason,
         )

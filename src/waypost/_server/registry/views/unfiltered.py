@@ -195,7 +195,7 @@ class SiteView(LocalView):
 
     @property
     def leader(self) -> str:
-        return "" if self._site.trouble else self._site.name
+        return "" if self._site.unready_reason else self._site.name
 
     @property
     def source(self) -> Source:

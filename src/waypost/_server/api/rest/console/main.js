@@ -27,7 +27,7 @@ let turn = 0;
 let timer = 0;
 
 /** Returns the headline and the explanation of the red banner, if anything is wrong. */
-function trouble() {
+function banner() {
   if (silence) {
     const since = overview ? timeText(overview.status.wall_ms) : "–";
     return [
@@ -53,7 +53,7 @@ function trouble() {
       ),
     ];
   }
-  return status.trouble ? [refused, status.trouble] : [];
+  return status.unready_reason ? [refused, status.unready_reason] : [];
 }
 
 function drawFrame() {
@@ -66,7 +66,7 @@ function drawFrame() {
   };
   const entry = ([name, view]) =>
     h("a", { href: link(name), "aria-current": name === place().view && "page" }, view.title());
-  const [headline, explanation] = trouble();
+  const [headline, explanation] = banner();
   root.dataset.theme = isDark ? "dark" : "light";
   root.lang = t("en", "zh-CN");
   document.title = `${headline ?? (VIEWS.get(place().view) ?? overviewView).title()} · Waypost`;

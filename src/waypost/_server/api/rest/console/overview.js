@@ -34,7 +34,7 @@ export async function show(place) {
   );
   const members = table(
     [t("Member", "成员"), t("Role", "角色"), t("Writes behind", "落后条目数")],
-    now.members.map((each) => [each.name, [badge(each.role), h("small", each.trouble)], each.lag ?? "?"]),
+    now.members.map((each) => [each.name, [badge(each.role), h("small", each.unready_reason)], each.lag ?? "?"]),
     now.status.members.join(", "),
   );
   return [

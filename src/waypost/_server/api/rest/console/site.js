@@ -37,9 +37,9 @@ export async function show({ site, service, name = "" }) {
 }
 
 export function sitesCard(sites) {
-  const rows = sites.map(({ site, up, trouble, age_ms, revision }) => [
+  const rows = sites.map(({ site, up, unready_reason, age_ms, revision }) => [
     h("a", { href: link("site", { site }) }, site),
-    [up ? h("strong.good", t("up", "正常")) : h("strong.bad", t("down", "中断")), h("small", trouble)],
+    [up ? h("strong.good", t("up", "正常")) : h("strong.bad", t("down", "中断")), h("small", unready_reason)],
     age_ms === null
       ? t("never reached", "从未连通")
       : [`${(age_ms / 1000).toFixed(1)} s`, h("small", `${t("revision", "修订号")} ${revision}`)],
