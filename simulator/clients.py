@@ -104,7 +104,7 @@ class SimulatedClient:
         self._environment = environment
         self._marks = marks
         self._recorder = recorder
-        self._life = 0
+        self._incarnation = 0
         self._is_ending = False
         self._request: Request | None = None
         self._task: Task | None = None
@@ -118,7 +118,7 @@ class SimulatedClient:
     @property
     def id(self) -> int:
         """The current client id. It changes when the client gives up and is replaced."""
-        return self._life * 100 + self._number
+        return self._incarnation * 100 + self._number
 
     @property
     def is_idle(self) -> bool:
@@ -240,7 +240,7 @@ class SimulatedClient:
         self._marks.hit("client gave up")
         self._note(request, None, None, None)
         self._request = None
-        self._life += 1
+        self._incarnation += 1
         self._seq = 0
         self._seen = 0
         self._next(now)

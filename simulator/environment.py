@@ -28,7 +28,7 @@ class MachineEnvironment(Protocol):
         """Return the name of a node."""
         ...
 
-    def life_of(self, nid: Nid) -> int:
+    def incarnation_of(self, nid: Nid) -> int:
         """Return the incarnation number of a node's process, or 0 if it is not running."""
         ...
 

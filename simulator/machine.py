@@ -78,7 +78,7 @@ class Machine:
         self._lag = setting.lag[number]
         self._sync_min, self._sync_max = setting.sync_min, setting.sync_max
         self._inbox: list[MachineInput] = []
-        self._life = 0  # The current process incarnation.
+        self._incarnation = 0  # The current process incarnation.
         self._frames = 0  # Frames sent, across all incarnations.
         self._last_frame: dict[Nid, int] = {}  # the last frame received from each node
         self._under_way = 0  # The number of writes in the current sync.
@@ -97,9 +97,9 @@ class Machine:
         return self.process is not None
 
     @property
-    def life(self) -> int:
+    def incarnation(self) -> int:
         """The incarnation number of the running process, or 0 if there is none."""
-        return 0 if self.process is None else self._life
+        return 0 if self.process is None else self._incarnation
 
     # Starting and stopping
 
@@ -122,10 +122,10 @@ class Machine:
             self._marks.hit("disk refused at start")
             self._environment.story(f"{self.name} does not start: {error}")
             return False
-        self._life += 1
+        self._incarnation += 1
         self._marks.hit("start")
         drive = self.drive
-        life = self._oracle.starts(self.nid, drive.durable, drive.newest, boot.snap.index)
+        history = self._oracle.starts(self.nid, drive.durable, drive.newest, boot.snap.index)
         self._oracle.is_snapshot(self.nid, boot.snap)
         self.process = Process(
             self.nid,
@@ -134,7 +134,7 @@ class Machine:
             self._oracle,
             self._marks,
             boot=boot,
-            life=life,
+            history=history,
             catalog=self._snapshots.read(boot.snap.index),
             now=self.clock.read(now),
             lineage=CLUSTER,
@@ -189,10 +189,10 @@ class Machine:
     def _wake_later(self, now: Ns) -> None:
         if not self._wakeup_is_due:
             self._wakeup_is_due = True
-            life = self._life
+            incarnation = self._incarnation
 
             def wake(at: Ns) -> None:
-                if self._life == life and self.process is not None:
+                if self._incarnation == incarnation and self.process is not None:
                     self._wakeup_is_due = False
                     if not self.is_paused:
                         self.wake(at)
@@ -217,8 +217,8 @@ class Machine:
                 if self._setting.encodes:
                     message = decode_message(encode_message(message))
                 process.receive(local, source, self._environment.name_of(source), message)
-            case PeerFrame(source, _, life, number, kind, body):
-                if life == self._life and number > self._last_frame.get(source, 0):
+            case PeerFrame(source, _, incarnation, number, kind, body):
+                if incarnation == self._incarnation and number > self._last_frame.get(source, 0):
                     self._last_frame[source] = number
                     process.take(local, source, kind, body)
                 else:
@@ -301,7 +301,7 @@ class Machine:
         """Queue a disk write from the process."""
         process = self.process
         assert process is not None
-        self._oracle.writes(process.life, write)
+        self._oracle.writes(process.history, write)
         self.drive.pending.append(write)
         self._sync_later()
 
@@ -312,15 +312,15 @@ class Machine:
         now = self._environment.now
         took = self._sync_min + int(self._rng.random() * (self._sync_max - self._sync_min))
         done = max(now + took, self.stalled_until)
-        life = self._life
-        self._environment.call(done, lambda at: self._synced(at, life))
+        incarnation = self._incarnation
+        self._environment.call(done, lambda at: self._synced(at, incarnation))
 
-    def _synced(self, now: Ns, life: int) -> None:
+    def _synced(self, now: Ns, incarnation: int) -> None:
         process = self.process
-        if process is None or life != self._life:
+        if process is None or incarnation != self._incarnation:
             return
         if now < self.stalled_until:
-            self._environment.call(self.stalled_until, lambda at: self._synced(at, life))
+            self._environment.call(self.stalled_until, lambda at: self._synced(at, incarnation))
             return
         if self.is_sync_to_fail:
             self.is_sync_to_fail = False
@@ -334,13 +334,15 @@ class Machine:
         self._under_way = 0
         # The disk keeps working while the process is paused, and notifies it after it resumes.
         self._sync_later()
-        self._when_awake(now, life, lambda at: self._persisted(at, seq))
+        self._when_awake(now, incarnation, lambda at: self._persisted(at, seq))
 
-    def _when_awake(self, now: Ns, life: int, what: Callable[[Ns], None]) -> None:
-        if self.process is None or life != self._life:
+    def _when_awake(self, now: Ns, incarnation: int, what: Callable[[Ns], None]) -> None:
+        if self.process is None or incarnation != self._incarnation:
             return
         if self.is_paused:
-            self._environment.call(now + 1_000_000, lambda at: self._when_awake(at, life, what))
+            self._environment.call(
+                now + 1_000_000, lambda at: self._when_awake(at, incarnation, what)
+            )
         else:
             what(now)
 
@@ -359,14 +361,14 @@ class Machine:
 
     def later(self, at: Ns, what: Callable[[Ns, Process], None]) -> None:
         """Schedule a callback for the current process. It is dropped if the process exits."""
-        life = self._life
+        incarnation = self._incarnation
 
         def do(now: Ns) -> None:
             assert self.process is not None
             what(now, self.process)
             self.settle()
 
-        self._environment.call(at, lambda now: self._when_awake(now, life, do))
+        self._environment.call(at, lambda now: self._when_awake(now, incarnation, do))
 
     def written_at(self, *, syncs: int) -> Ns:
         """Return the time at which a background write that needs ``syncs`` syncs completes."""
@@ -414,12 +416,12 @@ class Machine:
 
     def send_frame(self, target: Nid, kind: int, body: bytes) -> bool:
         """Send a frame to a node. Return False if that node is not running."""
-        life = self._environment.life_of(target)
-        if life:
+        incarnation = self._environment.incarnation_of(target)
+        if incarnation:
             self._frames += 1
-            frame = PeerFrame(self.nid, target, life, self._frames, kind, body)
+            frame = PeerFrame(self.nid, target, incarnation, self._frames, kind, body)
             self._environment.post(self.number, target, frame)
-        return bool(life)
+        return bool(incarnation)
 
     def call_later(self, delay: Ns, what: Callable[[Ns], None]) -> None:
         """Call a function after a delay, if this process still runs then."""

@@ -41,7 +41,7 @@ class PeerFrame(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     source: Nid
     target: Nid
-    life: int
+    incarnation: int
     """The incarnation of the process that the frame was sent to."""
     number: int
     """The sender's sequence number for this frame."""

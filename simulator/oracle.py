@@ -110,12 +110,12 @@ class Oracle:
         if durable.entries and durable.entries[-1].frame:
             self._match(nid, durable.entries[-1])
 
-    def writes(self, life: ProcessHistory, write: Write) -> None:
+    def writes(self, history: ProcessHistory, write: Write) -> None:
         """Check a write that a node submits to its disk, and add it to ``newest``."""
-        nid = life.nid
-        if write.seq != life.seq + 1:
-            raise Violation("monotone", f"node {nid}: write {write.seq} follows {life.seq}")
-        life.seq = write.seq
+        nid = history.nid
+        if write.seq != history.seq + 1:
+            raise Violation("monotone", f"node {nid}: write {write.seq} follows {history.seq}")
+        history.seq = write.seq
         known = self.nodes[nid]
         image = known.newest
         hard = write.hard
@@ -253,37 +253,37 @@ class Oracle:
 
     # The log
 
-    def hands_out(self, now: Ns, life: ProcessHistory, entry: Entry, ballot: Ballot) -> None:
+    def hands_out(self, now: Ns, history: ProcessHistory, entry: Entry, ballot: Ballot) -> None:
         """Check a committed entry that a member delivers.
 
         ``ballot`` is the node's current ballot, which is at least the ballot that committed the
         entry.
         """
         index = entry.index
-        if index != life.handed + 1:
-            raise Violation("D5", f"node {life.nid} hands out {index} after {life.handed}")
-        life.handed = index
+        if index != history.handed + 1:
+            raise Violation("D5", f"node {history.nid} hands out {index} after {history.handed}")
+        history.handed = index
         if index > len(self.shadow):
-            self._first(now, life.nid, entry, ballot)
+            self._first(now, history.nid, entry, ballot)
             return
         first = self.shadow[index - 1]
         if first.frame is not entry.frame and first.frame != entry.frame:
             raise Violation(
                 "safety",
-                f"node {life.nid} hands out the entry of {entry.ballot} at {index}, but that of "
+                f"node {history.nid} hands out the entry of {entry.ballot} at {index}, but that of "
                 f"{first.ballot} was committed there",
             )
 
-    def applies(self, life: ProcessHistory, index: Index, payload: bytes | memoryview) -> None:
+    def applies(self, history: ProcessHistory, index: Index, payload: bytes | memoryview) -> None:
         """Check that the applied batch is the next batch in the shadow log."""
-        following = life.applied + 1
+        following = history.applied + 1
         while following < index and not _is_batch(self.shadow[following - 1]):
             following += 1
         if following != index:
-            raise Violation("D5", f"node {life.nid} applies {index} instead of {following}")
+            raise Violation("D5", f"node {history.nid} applies {index} instead of {following}")
         if self.shadow[index - 1].payload != payload:
-            raise Violation("D5", f"node {life.nid} applies another payload at {index}")
-        life.applied = index
+            raise Violation("D5", f"node {history.nid} applies another payload at {index}")
+        history.applied = index
 
     def _first(self, now: Ns, nid: Nid, entry: Entry, ballot: Ballot) -> None:
         index, epoch = entry.index, self.epoch
@@ -329,13 +329,13 @@ class Oracle:
                 f"{len(epoch.members)} members have it durably",
             )
 
-    def moved(self, life: ProcessHistory, commit: Index) -> None:
+    def moved(self, history: ProcessHistory, commit: Index) -> None:
         """Check a change of a node's commit index."""
-        if commit < life.commit:
+        if commit < history.commit:
             raise Violation(
-                "monotone", f"node {life.nid}: commit went from {life.commit} to {commit}"
+                "monotone", f"node {history.nid}: commit went from {history.commit} to {commit}"
             )
-        life.commit = commit
+        history.commit = commit
 
     # Answers about the past
 

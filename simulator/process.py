@@ -116,7 +116,7 @@ class Process:
         marks: Marks,
         *,
         boot: Boot,
-        life: ProcessHistory,
+        history: ProcessHistory,
         catalog: Catalog,
         now: Ns,
         lineage: int,
@@ -126,7 +126,7 @@ class Process:
         snapshot_every: int,
     ) -> None:
         self.nid = nid
-        self.life = life
+        self.history = history
         self.is_retired = False
         self._environment = environment
         self._oracle = oracle
@@ -239,7 +239,7 @@ class Process:
         self._last_change -= 1
         request_id = self._last_change
         self.member.change(now, engine, members, first_leader, {}, request_id)
-        self._oracle.requests.on_request(self.life, request_id)
+        self._oracle.requests.on_request(self.history, request_id)
 
     def snapshot_kept(self, now: Ns, compact_to: Snap) -> None:
         """Compact the log up to ``compact_to`` after a snapshot has become durable."""
@@ -254,22 +254,24 @@ class Process:
 
     def _watch(self, step: Step) -> None:
         """Let the oracle check a step of the member."""
-        oracle, life = self._oracle, self.life
+        oracle, history = self._oracle, self.history
         if step.restore is not None:
             oracle.is_snapshot(self.nid, step.restore)
-            life.handed = step.restore.index
+            history.handed = step.restore.index
         for done in step.done:
-            oracle.requests.on_response(life, done)
+            oracle.requests.on_response(history, done)
         if step.entries:
             status, now = self.member.status, self._environment.world_now()
             for entry in step.entries:
-                oracle.hands_out(now, life, entry, status.ballot)
-            oracle.moved(life, status.commit)
+                oracle.hands_out(now, history, entry, status.ballot)
+            oracle.moved(history, status.commit)
         for request_id, index in step.reads:
-            oracle.requests.confirms(life, request_id, index, self._pending_reads.pop(request_id))
+            oracle.requests.confirms(
+                history, request_id, index, self._pending_reads.pop(request_id)
+            )
         for request_id in step.reads_failed:
             del self._pending_reads[request_id]
-            oracle.requests.fails_read(life, request_id)
+            oracle.requests.fails_read(history, request_id)
 
     # The driver's environment
 
@@ -299,7 +301,7 @@ class Process:
         self._replica.catalog = catalog
         self.watches.replace(catalog)
         self._connections.liveness.reconcile(now)
-        self._snapshot_at = self.life.applied = self.driver.loading
+        self._snapshot_at = self.history.applied = self.driver.loading
         self.driver.loaded(now, catalog.revision)
 
     def moved(self, status: MemberStatus) -> None:
@@ -308,7 +310,7 @@ class Process:
             self._oracle.leads(self.nid, status.ballot)
         if status.epoch.number:
             self._oracle.is_epoch(self.nid, status.epoch)
-        self._oracle.moved(self.life, status.commit)
+        self._oracle.moved(self.history, status.commit)
         self._environment.observe(status)
 
     def changed(self, status: MemberStatus) -> None:  # noqa: ARG002
@@ -393,13 +395,13 @@ class Process:
 
     def append(self, payload: bytes, request_id: RequestId) -> None:
         """Propose an entry."""
-        self._oracle.requests.on_request(self.life, request_id, payload)
+        self._oracle.requests.on_request(self.history, request_id, payload)
         self.member.append(self.now, payload, request_id)
         self.driver.run(self.now)
 
     def barrier(self, request_id: RequestId) -> None:
         """Request a read index."""
-        self._oracle.requests.on_request(self.life, request_id)
+        self._oracle.requests.on_request(self.history, request_id)
         self._pending_reads[request_id] = self._oracle.commit
         self.member.read(self.now, request_id)
         self.driver.run(self.now)
@@ -409,7 +411,7 @@ class Process:
     def committed(self, index: Index, payload: bytes | memoryview, request_id: RequestId) -> None:
         """Apply a batch."""
         oracle, replica = self._oracle, self._replica
-        oracle.applies(self.life, index, payload)
+        oracle.applies(self.history, index, payload)
         applied = replica.committed(index, payload, request_id)
         self.is_publishing = True
         self.watches.publish(applied.entry)

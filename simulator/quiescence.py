@@ -51,6 +51,6 @@ def reason_for_unrest(
             return f"{machine.name} has applied {process.applied} of {commit}"
         if status.epoch.number != epoch.number or not status.started:
             return f"{machine.name} is not in epoch {epoch.number}"
-        if process.life.pending:
-            return f"{machine.name} owes {len(process.life.pending)} answers"
+        if process.history.pending:
+            return f"{machine.name} owes {len(process.history.pending)} answers"
     return ""

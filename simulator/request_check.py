@@ -31,21 +31,25 @@ class RequestCheck:
         self._shadow = shadow
         self._chances: dict[bytes, int] = {}  # how often each payload may still be committed
 
-    def on_request(self, life: ProcessHistory, request_id: RequestId, payload: bytes = b"") -> None:
+    def on_request(
+        self, history: ProcessHistory, request_id: RequestId, payload: bytes = b""
+    ) -> None:
         """Record that a process has submitted a proposal or a read."""
-        life.pending[request_id] = payload
+        history.pending[request_id] = payload
         if payload:
             self._chances[payload] = self._chances.get(payload, 0) + 1
 
-    def on_response(self, life: ProcessHistory, done: Done) -> None:
+    def on_response(self, history: ProcessHistory, done: Done) -> None:
         """Check that a proposal's result is correct and is reported only once."""
-        payload = _completed(life, done.request_id)
+        payload = _completed(history, done.request_id)
         if payload and done.what in ("refused", "lost"):
             self.spend(payload, 0)
         elif done.what == "committed":
             is_known = payload and done.index <= len(self._shadow)
             if is_known and bytes(self._shadow[done.index - 1].payload) != payload:
-                raise Violation("G4", f"node {life.nid} answers {done}, but another entry is there")
+                raise Violation(
+                    "G4", f"node {history.nid} answers {done}, but another entry is there"
+                )
 
     def spend(self, payload: bytes, index: Index) -> None:
         """Record that a payload is at ``index``, or will never be in the log if it is 0."""
@@ -62,26 +66,26 @@ class RequestCheck:
         self._chances[payload] = chances - 1
 
     def confirms(
-        self, life: ProcessHistory, request_id: RequestId, index: Index, committed: Index
+        self, history: ProcessHistory, request_id: RequestId, index: Index, committed: Index
     ) -> None:
         """Check a read index against ``committed``, the commit index when the read started."""
-        _completed(life, request_id)
+        _completed(history, request_id)
         if index < committed:
             raise Violation(
                 "I8",
-                f"node {life.nid} confirms a linearizable read at {index}, but {committed} was "
+                f"node {history.nid} confirms a linearizable read at {index}, but {committed} was "
                 "already committed when the read arrived",
             )
 
-    def fails_read(self, life: ProcessHistory, request_id: RequestId) -> None:
+    def fails_read(self, history: ProcessHistory, request_id: RequestId) -> None:
         """Record that a read has failed."""
-        _completed(life, request_id)
+        _completed(history, request_id)
 
 
-def _completed(life: ProcessHistory, request_id: RequestId) -> bytes:
-    payload = life.pending.pop(request_id, None)
+def _completed(history: ProcessHistory, request_id: RequestId) -> bytes:
+    payload = history.pending.pop(request_id, None)
     if payload is None:
         raise Violation(
-            "G4", f"node {life.nid} answers token {request_id} twice, or without a request"
+            "G4", f"node {history.nid} answers token {request_id} twice, or without a request"
         )
     return payload

@@ -193,10 +193,10 @@ class World:
         home = self._machine_of_node.get(nid)
         return "" if home is None else self.machines[home].name
 
-    def life_of(self, nid: Nid) -> int:
+    def incarnation_of(self, nid: Nid) -> int:
         """Return the incarnation number of a node's process, or 0 if it is not running."""
         home = self._machine_of_node.get(nid)
-        return 0 if home is None else self.machines[home].life
+        return 0 if home is None else self.machines[home].incarnation
 
     def send(self, client: int, machine: int, request: Request) -> None:
         """Send a client's request."""

@@ -197,8 +197,8 @@ def test_one_whose_id_was_taken_over_stands_down_when_it_hears_of_it(
             world.running(*arguments, server=server) as older,
             world.running(*arguments, server=server) as newer,
         ):
-            lives = {running: running.line()["incarnation"] for running in (older, newer)}
-            loser, winner = sorted(lives, key=lambda running: lives[running])
+            incarnations = {running: running.line()["incarnation"] for running in (older, newer)}
+            loser, winner = sorted(incarnations, key=lambda running: incarnations[running])
             registry.send(signal.SIGKILL)  # both say on the next connection which life they are
             registry.finish()
             with world.serving(

@@ -19,6 +19,6 @@ def test_every_test_that_the_page_names_is_there() -> None:
 def test_every_client_has_a_test_for_each_column() -> None:
     rows = [line.split("|")[1:-1] for line in PAGE.read_text().splitlines() if line[:1] == "|"]
 
-    for client, life, loss in rows[2:]:
-        assert "::test_" in life, client
+    for client, lifecycle, loss in rows[2:]:
+        assert "::test_" in lifecycle, client
         assert "::test_" in loss or loss.strip().startswith("the same"), client

@@ -311,7 +311,7 @@ class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
     grants: Grants
     sha256: bytes
     """The hash of its token; empty for ``anyone``, and to keep the tokens that it has."""
-    lives_ms: int = 0
+    lifetime_ms: int = 0
     """How long the token will do, from now on; 0 means for ever."""
     replaces: bool = False
 
@@ -378,7 +378,7 @@ class PutInvite(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
 
     sha256: bytes
     name: str
-    lives_ms: int
+    lifetime_ms: int
 
 
 class AdmitNode(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):

@@ -23,7 +23,7 @@ def is_at(cluster: Cluster, nid: Nid, number: int) -> bool:
     return status.epoch.number == number and status.started
 
 
-def lives(cluster: Cluster, number: int, payload: bytes = b"alive") -> Nid:
+def makes_progress(cluster: Cluster, number: int, payload: bytes = b"alive") -> Nid:
     """The epoch gets a leader, and commits; returns who leads."""
 
     def leads() -> bool:
@@ -81,7 +81,7 @@ def test_no_message_of_an_epoch_leaves_its_first_leader_before_the_start_is_dura
     one.crash(0)
     cluster.run(20)
     one.start()
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
     cluster.run(500)
     all_hold_the_log(cluster)
 
@@ -95,7 +95,7 @@ def test_a_first_leader_does_not_lead_its_first_ballot_again_after_a_restart() -
     one.start()
     assert one.status.epoch.number == 2
     assert one.status.role != "leader"
-    assert cluster.nodes[lives(cluster, 2)].status.ballot.round > 1
+    assert cluster.nodes[makes_progress(cluster, 2)].status.ballot.round > 1
 
 
 @pytest.mark.parametrize(("old", "new"), [("raft", "paxos"), ("paxos", "raft")])
@@ -132,7 +132,7 @@ def test_an_old_leader_serves_no_read_after_a_second_one_has_committed_the_seal(
     cluster.run(1_000)
     assert read not in one.reads
     cluster.cut.clear()
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
     cluster.run(500)
     all_hold_the_log(cluster)
     assert [kind for kind, _ in cluster.kinds].count(KIND_SEAL) == 1
@@ -149,11 +149,11 @@ def test_what_an_old_leader_left_behind_the_seal_never_wins_in_the_next_epoch() 
     leader = cluster.leader()
     cluster.run(200)
     cluster.change(leader, "paxos", 1, 2, 3, first_leader=leader)
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
     assert cluster.nodes[3].status.last > len(cluster.log)
     cluster.cut.clear()
     cluster.nodes[leader].crash(0)
-    lives(cluster, 2, b"after")
+    makes_progress(cluster, 2, b"after")
     cluster.nodes[leader].start()
     cluster.run(1_000)
     all_hold_the_log(cluster)
@@ -163,7 +163,7 @@ def test_what_an_old_leader_left_behind_the_seal_never_wins_in_the_next_epoch() 
 def test_a_removed_node_is_not_named_again() -> None:
     cluster = clustered("raft", 1, 2, 3)
     cluster.change(1, "raft", 1, 2, first_leader=1)
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
     cluster.run(500)
     assert cluster.nodes[3].is_retired
     assert not cluster.nodes[1].is_retired
@@ -187,7 +187,7 @@ def test_a_member_that_is_down_makes_no_majority_of_the_next_epoch() -> None:
     with pytest.raises(Unavailable, match="only 1 of the 2 nodes are up"):
         cluster.change(leader, "raft", leader, 3)
     cluster.change(leader, "raft", 1, 2, first_leader=leader)
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
 
 
 @pytest.mark.parametrize("engine", ["raft", "paxos"])
@@ -221,7 +221,7 @@ def test_what_a_node_said_before_it_was_a_member_counts_no_more() -> None:
     cluster.nodes[2].drain()
     cluster.run(300)
     cluster.change(1, "raft", 1, 2, first_leader=1)
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
     cluster.change(1, "local", 1, first_leader=1)
     cluster.run(500, until=lambda: is_at(cluster, 1, 3))
     cluster.nodes[1].sync()
@@ -289,7 +289,7 @@ def test_all_members_are_replaced_though_the_old_ones_crash_before_they_tell() -
     cluster.run(300)
     for nid in (1, 2, 3):
         cluster.nodes[nid].start()
-    leader = lives(cluster, 2)
+    leader = makes_progress(cluster, 2)
     assert leader in (4, 5, 6)
     cluster.run(3_000)
     all_hold_the_log(cluster)
@@ -310,7 +310,7 @@ def test_a_sleeper_with_a_tail_of_its_own_catches_up_over_three_epochs() -> None
         cluster.run(2_000, until=lambda: cluster.leader() in (1, 2))
         cluster.run(300)
         cluster.change(cluster.leader(), engine, 1, 2, 3, first_leader=cluster.leader())
-        lives(cluster, number, b"epoch %d" % number)
+        makes_progress(cluster, number, b"epoch %d" % number)
     sleeper = cluster.nodes[3]
     sleeper.start()
     assert sleeper.status.epoch.number == 1
@@ -331,7 +331,7 @@ def test_a_seal_is_overwritten_by_another_at_the_same_index() -> None:
     cluster.run(2_000, until=lambda: cluster.leader() in (2, 3))
     other = cluster.leader()
     cluster.change(other, "raft", 1, 2, 3, first_leader=other)
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
     epoch = cluster.nodes[other].status.epoch
     assert epoch.first - 1 == own, "both Seals stand at the same index"
     assert epoch.first_leader == other
@@ -365,7 +365,7 @@ def test_a_snapshot_exactly_at_the_seal_carries_the_epoch_after_it() -> None:
     cluster.add(4)
     cluster.nodes[4].member.peer_connected(cluster.now, 1)
     cluster.nodes[4].drain()
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
     cluster.run(1_000)
     assert cluster.nodes[3].disk.boot.snap.index == seal
     assert is_at(cluster, 4, 2)
@@ -383,9 +383,9 @@ def test_one_node_grows_into_a_cluster_and_shrinks_again() -> None:
         cluster.nodes[nid].drain()
     cluster.run(300)
     cluster.change(1, "raft", 1, 2, 3, first_leader=1)
-    lives(cluster, 2)
+    makes_progress(cluster, 2)
     cluster.change(1, "local", 2, first_leader=2)
-    assert lives(cluster, 3) == 2
+    assert makes_progress(cluster, 3) == 2
     cluster.run(500)
     all_hold_the_log(cluster)
     assert [nid for nid, node in cluster.nodes.items() if node.is_retired] == [1, 3]

@@ -266,7 +266,7 @@ class Walk:
                 node.drain()
         pending: dict[Nid, int] = {}
 
-        def lives() -> bool:
+        def makes_progress() -> bool:
             leader = cluster.leader()
             if leader == 0:
                 return False
@@ -288,8 +288,8 @@ class Walk:
                 for nid in status.epoch.members
             )
 
-        cluster.run(20_000, until=lives)
-        assert lives(), "no progress: " + "; ".join(
+        cluster.run(20_000, until=makes_progress)
+        assert makes_progress(), "no progress: " + "; ".join(
             f"{node.nid}: {node.status.role} of {node.status.epoch.number} "
             f"({'started' if node.status.started else 'not started'}) at {node.status.commit}"
             for node in cluster.up()

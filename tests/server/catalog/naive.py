@@ -56,23 +56,27 @@ class Naive:
         if command.session and command.session not in self.sessions:
             return "unknown-session"
         held = self._get(given.service, given.id)
-        life = given.incarnation
+        incarnation = given.incarnation
         if held is None:
-            if life != 0 and not (0 < life < 2**53 or 0 < life <= self.serial):
+            if incarnation != 0 and not (0 < incarnation < 2**53 or 0 < incarnation <= self.serial):
                 return "invalid"
-            life = life or self._new()
-        elif life == 0:
+            incarnation = incarnation or self._new()
+        elif incarnation == 0:
             orphan = (given.service, given.id) in self.queue
-            life = self._new() if orphan or held["session"] != command.session else held["life"]
-        elif life < held["life"]:
+            incarnation = (
+                self._new() if orphan or held["session"] != command.session else held["incarnation"]
+            )
+        elif incarnation < held["incarnation"]:
             return "superseded"
-        elif life > held["life"] and life >= 2**53 and life > self.serial:
+        elif (
+            incarnation > held["incarnation"] and incarnation >= 2**53 and incarnation > self.serial
+        ):
             return "invalid"
-        self.serial = max(self.serial, life)
+        self.serial = max(self.serial, incarnation)
         entry: Entry = {
             "service": given.service,
             "id": given.id,
-            "life": life,
+            "incarnation": incarnation,
             "content": (
                 given.host,
                 given.port,
@@ -92,16 +96,16 @@ class Naive:
         if held is None:
             self.entries.append(entry)
             self._record("up", entry)
-            return life
-        if held["health"] == "draining" and life == held["life"]:
+            return incarnation
+        if held["health"] == "draining" and incarnation == held["incarnation"]:
             entry["health"], entry["why"] = "draining", held["why"]
         if held["health"] == entry["health"]:
             entry["since"] = held["since"]
         if {**held, "revision": 0} == {**entry, "revision": 0}:
-            return life
+            return incarnation
         self._leave_queue(entry)
         self._set(held, entry)
-        return life
+        return incarnation
 
     def _to_instance(self, command: Deregister | SetHealth) -> int | str:
         if not any(entry["service"] == command.service for entry in self.entries):
@@ -109,9 +113,9 @@ class Naive:
         held = self._get(command.service, command.id)
         if held is None:
             return "unknown-instance"
-        if command.incarnation and command.incarnation < held["life"]:
+        if command.incarnation and command.incarnation < held["incarnation"]:
             return "superseded"
-        if command.incarnation and command.incarnation > held["life"]:
+        if command.incarnation and command.incarnation > held["incarnation"]:
             return "unknown-instance"
         if isinstance(command, Deregister):
             self._drop(held, "deregistered")

@@ -118,14 +118,14 @@ def test_checks_go_with_their_instance_and_come_again_with_it(feed: Feed, going:
 
 
 def test_who_was_drained_stays_so_with_other_checks(feed: Feed) -> None:
-    life = feed.one(checked(HTTP))
+    incarnation = feed.one(checked(HTTP))
     feed.one(found("passing"))
     feed.one(SetHealth("orders", "i-1", "draining", "asked for"))
 
-    feed.one(checked(TCP, incarnation=life))
+    feed.one(checked(TCP, incarnation=incarnation))
 
     assert (feed.record().health, feed.record().why) == ("draining", "asked for")
-    feed.one(checked(incarnation=life))
+    feed.one(checked(incarnation=incarnation))
     assert feed.record().health == "draining"
 
 
@@ -142,8 +142,8 @@ def test_a_node_s_checks_count_beside_its_own(feed: Feed, node: str) -> None:
 
 
 def test_what_is_refused_leaves_instance_and_checks_as_they_were(feed: Feed) -> None:
-    life = feed.one(checked(HTTP))
-    assert isinstance(life, int)
+    incarnation = feed.one(checked(HTTP))
+    assert isinstance(incarnation, int)
     feed.one(checked(HTTP))
     many = tuple(Check(f"c-{number}", kind="manual") for number in range(CHECKS_PER_OWNER_MAX + 1))
 

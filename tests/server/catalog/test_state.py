@@ -96,8 +96,8 @@ def test_no_incarnation_is_given_twice_even_within_an_entry_that_deregisters() -
         *feed.apply(Register(instance())),
     ]
 
-    lives = [given[0], given[2], given[4]]
-    assert lives == sorted(set(map(int, lives)))  # type: ignore[arg-type]
+    incarnations = [given[0], given[2], given[4]]
+    assert incarnations == sorted(set(map(int, incarnations)))  # type: ignore[arg-type]
 
 
 def test_a_repeated_registration_of_the_same_session_is_not_a_second_life() -> None:
@@ -121,11 +121,11 @@ def test_a_repeated_permanent_registration_is_not_a_second_life() -> None:
 def test_an_identical_registration_moves_no_revision_but_the_catalogs() -> None:
     feed = Feed()
     feed.attach()
-    life = feed.one(Register(instance(meta={"a": "b"}), "s-1", "warning", "slow"))
+    incarnation = feed.one(Register(instance(meta={"a": "b"}), "s-1", "warning", "slow"))
     before = feed.record()
 
     feed.one(
-        Register(instance(meta={"a": "b"}, incarnation=life), "s-1", "warning", "slow"),
+        Register(instance(meta={"a": "b"}, incarnation=incarnation), "s-1", "warning", "slow"),
         later_ms=5,
     )
 
@@ -162,9 +162,9 @@ def test_an_equal_incarnation_refreshes_from_another_session() -> None:
     feed = Feed()
     feed.attach("s-1")
     feed.attach("s-2")
-    life = feed.one(Register(instance(), "s-1"))
+    incarnation = feed.one(Register(instance(), "s-1"))
 
-    assert feed.one(Register(instance(incarnation=life), "s-2")) == life
+    assert feed.one(Register(instance(incarnation=incarnation), "s-2")) == incarnation
     assert feed.record().session == "s-2"
 
 
@@ -224,10 +224,10 @@ def test_the_highest_claim_still_leaves_new_lives_to_give() -> None:
     feed = Feed()
     feed.one(Register(instance(incarnation=2**53 - 1)))
 
-    life = feed.one(Register(instance("i-2")))
+    incarnation = feed.one(Register(instance("i-2")))
 
-    assert life == 2**53
-    assert feed.one(Register(instance("i-2", incarnation=life))) == life
+    assert incarnation == 2**53
+    assert feed.one(Register(instance("i-2", incarnation=incarnation))) == incarnation
 
 
 def test_a_registration_needs_an_open_session() -> None:
@@ -297,9 +297,9 @@ def test_what_is_not_there_cannot_be_deregistered_or_have_a_health(make: type[De
 
 def test_only_the_named_life_is_deregistered() -> None:
     feed = Feed()
-    life = feed.one(Register(instance()))
+    incarnation = feed.one(Register(instance()))
 
-    feed.one(Deregister("orders", "i-1", life))
+    feed.one(Deregister("orders", "i-1", incarnation))
 
     assert feed.ids() == []
 
@@ -436,10 +436,10 @@ def test_what_names_an_older_attachment_has_no_effect(make: type[Suspect]) -> No
 def test_a_registration_ends_the_suspicion() -> None:
     feed = Feed()
     attachment = feed.attach()
-    life = feed.one(Register(instance(), "s-1"))
+    incarnation = feed.one(Register(instance(), "s-1"))
     feed.one(Suspect("s-1", attachment))
 
-    assert feed.one(Register(instance(incarnation=life), "s-1")) == life
+    assert feed.one(Register(instance(incarnation=incarnation), "s-1")) == incarnation
 
     assert not feed.record().suspect
     assert [change.kind for change in feed.changes] == ["changed"]
@@ -448,10 +448,10 @@ def test_a_registration_ends_the_suspicion() -> None:
 def test_a_registration_ends_the_suspicion_though_it_says_nothing_new() -> None:
     feed = Feed()
     attachment = feed.attach()
-    life = feed.one(Register(instance(), "s-1", "warning", "slow"))
+    incarnation = feed.one(Register(instance(), "s-1", "warning", "slow"))
     feed.one(Suspect("s-1", attachment))
 
-    feed.one(Register(instance(incarnation=life), "s-1", "warning", "slow"))
+    feed.one(Register(instance(incarnation=incarnation), "s-1", "warning", "slow"))
 
     assert not feed.record().suspect
     assert [change.kind for change in feed.changes] == ["changed"]
@@ -638,10 +638,10 @@ def test_nobody_overtakes_those_that_wait() -> None:
 def test_an_orphan_is_cleared_when_its_provider_registers_again() -> None:
     feed, expires = fleet(100)
     feed.apply(*expires)
-    life = feed.record("i-0050").instance.incarnation
+    incarnation = feed.record("i-0050").instance.incarnation
     feed.attach("back")
 
-    assert feed.one(Register(instance("i-0050", incarnation=life), "back")) == life
+    assert feed.one(Register(instance("i-0050", incarnation=incarnation), "back")) == incarnation
 
     record = feed.record("i-0050")
     assert (record.suspect, record.session, record.why) == (False, "back", "")
@@ -867,10 +867,10 @@ def test_the_bytes_do_not_depend_on_the_hash_seed() -> None:
 
 def test_a_drain_outlives_the_reconnection_of_its_provider() -> None:
     feed = Feed()
-    life = feed.one(Register(instance()))
+    incarnation = feed.one(Register(instance()))
     feed.one(SetHealth("orders", "i-1", "draining", "told to go"))
 
-    feed.one(Register(instance(incarnation=life)))
+    feed.one(Register(instance(incarnation=incarnation)))
 
     assert (feed.record().health, feed.record().why) == ("draining", "told to go")
 

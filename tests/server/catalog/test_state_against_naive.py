@@ -40,7 +40,7 @@ SERVICES = st.sampled_from(["orders", "carts"])
 IDS = st.integers(0, 17).map("i-{}".format)
 SESSIONS = st.sampled_from(["s-1", "s-2", "s-3"])
 WHYS = st.sampled_from(["", "", "slow", "connection lost"])
-LIVES = st.one_of(
+INCARNATIONS = st.one_of(
     st.just(0), st.just(0), st.integers(1, 60), st.sampled_from([2**53 - 1, 2**53, 2**53 + 1])
 )
 CONTENT = {
@@ -52,13 +52,13 @@ CONTENT = {
 COMMANDS: st.SearchStrategy[Command] = st.one_of(
     st.builds(
         Register,
-        st.builds(Instance, SERVICES, IDS, **CONTENT, incarnation=LIVES),
+        st.builds(Instance, SERVICES, IDS, **CONTENT, incarnation=INCARNATIONS),
         st.one_of(st.just(""), SESSIONS, SESSIONS),
         st.sampled_from(HEALTHS),
         WHYS,
     ),
-    st.builds(Deregister, SERVICES, IDS, LIVES),
-    st.builds(SetHealth, SERVICES, IDS, st.sampled_from(HEALTHS), WHYS, LIVES),
+    st.builds(Deregister, SERVICES, IDS, INCARNATIONS),
+    st.builds(SetHealth, SERVICES, IDS, st.sampled_from(HEALTHS), WHYS, INCARNATIONS),
     st.builds(
         Attach,
         st.one_of(SESSIONS, SESSIONS, st.just("")),
@@ -79,7 +79,7 @@ def shown(record: Record) -> Entry:
     return {
         "service": given.service,
         "id": given.id,
-        "life": given.incarnation,
+        "incarnation": given.incarnation,
         "content": (
             given.host,
             given.port,

@@ -11,7 +11,7 @@ from tests.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.server_certificate import (
-    LIFE_S,
+    LIFETIME_S,
     ServerCertificate,
     SignedByRegistry,
     UsersFiles,
@@ -65,7 +65,7 @@ def test_a_certificate_is_renewed_after_half_of_its_life_and_when_the_names_chan
     certificate = ServerCertificate(SignedByRegistry(REGISTRY, lambda: names), clock)
     first = certificate.shown()
 
-    clock.now_s += LIFE_S / 2 - 1
+    clock.now_s += LIFETIME_S / 2 - 1
     assert certificate.shown() is first
     clock.now_s += 2
     second = certificate.shown()

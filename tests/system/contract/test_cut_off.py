@@ -68,7 +68,7 @@ async def registered_everywhere(http: httpx2.AsyncClient, service: str) -> dict[
     }
 
 
-async def lives(cluster: Cluster, name: str, service: str) -> dict[str, tuple[int, str]]:
+async def incarnations(cluster: Cluster, name: str, service: str) -> dict[str, tuple[int, str]]:
     """The services of a test, as a node has them: the life that each instance is in, and how."""
     return {
         key[0]: (record.instance.incarnation, record.health)
@@ -100,7 +100,7 @@ async def test_who_hears_no_majority_confirms_no_renewal_at_any_api_and_ends_not
     ):
         await client.register(f"{service}-native", port=80, id="n1", ttl=LEASE_S, grace=0)
         renewals = await registered_everywhere(http, service)
-        before = await lives(rough, name, service)
+        before = await incarnations(rough, name, service)
         assert set((await renewed(http, renewals)).values()) == {200}
         await rough.cut_off(name)
 
@@ -117,7 +117,7 @@ async def test_who_hears_no_majority_confirms_no_renewal_at_any_api_and_ends_not
             received |= set((await renewed(http, renewals)).values())
         await healing
         assert received <= {200, 503}
-        assert await lives(rough, name, service) == before
+        assert await incarnations(rough, name, service) == before
 
 
 @on(ASKING)

@@ -268,30 +268,30 @@ class _Provider:
         return await child.serves(*self._address, PROBE_S if self._has_served else WAIT_FOR_PORT_S)
 
     async def _run(self, registry: waypost.Registry) -> int:
-        life = asyncio.create_task(self._live(registry))
+        task = asyncio.create_task(self._live(registry))
         signalled = asyncio.create_task(self._signals.get())
         while True:
             waiting: set[asyncio.Future[Any]] = {signalled}
             if self._program is not None:
                 waiting.add(self._program.ended)
-            if self._program is None or not life.done():
-                waiting.add(life)
+            if self._program is None or not task.done():
+                waiting.add(task)
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             if self._program is not None and self._program.ended.done():
                 break
             if signalled.done():
-                await _cancelled(life)
+                await _cancelled(task)
                 await self._wind_down(registry, signalled.result())
                 break
             if self._program is None:
-                return life.result()  # permanently registered, or refused
-            if (error := life.exception()) is not None:
+                return task.result()  # permanently registered, or refused
+            if (error := task.exception()) is not None:
                 if not isinstance(error, WaypostError):
                     raise error
                 warn(f"the program goes on, and is registered no more: {error}")
                 self._registration = None
         signalled.cancel()
-        await _cancelled(life)
+        await _cancelled(task)
         if self._registration is not None:
             await self._registration.leave()
             self._report("deregistered", "Deregistered")

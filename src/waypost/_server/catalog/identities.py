@@ -63,7 +63,7 @@ def put_identity(catalog: Catalog, command: PutIdentity) -> Outcome:
     if not is_known:
         if refused := _taken(catalog, command.sha256):
             return refused
-        until_ms = catalog.now_ms + command.lives_ms if command.lives_ms else 0
+        until_ms = catalog.now_ms + command.lifetime_ms if command.lifetime_ms else 0
         credentials = (Credential(command.sha256, until_ms),)
     identity = Identity(name, command.grants, catalog.next_serial(), credentials)
     if refused := _no_admin_left(table, name, identity):

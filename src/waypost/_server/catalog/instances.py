@@ -60,14 +60,14 @@ def register(catalog: Catalog, command: Register) -> Outcome:
             f"service: {given.service!r} has {INSTANCES_PER_SERVICE_MAX} instances, and may have "
             "no more: split it into several services",
         )
-    life = given.incarnation
-    if life == 0:
-        life = catalog.next_serial()
-    elif not 0 < life <= catalog.serial:
-        if not 0 < life <= INCARNATION_MAX:
-            return _impossible(life)
-        catalog.serial = life
-    given = replace(given, service=service.name, incarnation=life)
+    incarnation = given.incarnation
+    if incarnation == 0:
+        incarnation = catalog.next_serial()
+    elif not 0 < incarnation <= catalog.serial:
+        if not 0 < incarnation <= INCARNATION_MAX:
+            return _impossible(incarnation)
+        catalog.serial = incarnation
+    given = replace(given, service=service.name, incarnation=incarnation)
     health, why = command.health, command.why
     if given.node:
         instance_moved(catalog, given, "")
@@ -77,7 +77,7 @@ def register(catalog: Catalog, command: Register) -> Outcome:
     catalog.services.put(service, None, record)
     if session is not None:
         catalog.sessions.hold(session, service.name, given.id, catalog.services)
-    return life
+    return incarnation
 
 
 def _register_again(
@@ -90,24 +90,24 @@ def _register_again(
         session = catalog.sessions.find(session_id)
         if session is None:
             return unknown_session(session_id)
-    life = given.incarnation
-    if life == 0:
+    incarnation = given.incarnation
+    if incarnation == 0:
         is_same = is_same_session and not (before.suspect and is_orphan(before))
-        life = held.incarnation if is_same else catalog.next_serial()
-    elif life < held.incarnation:
-        return superseded(given.id, life, held.incarnation)
-    elif life > catalog.serial:
-        if life > INCARNATION_MAX:
-            return _impossible(life)
-        catalog.serial = life
-    given = replace(given, incarnation=life)
+        incarnation = held.incarnation if is_same else catalog.next_serial()
+    elif incarnation < held.incarnation:
+        return superseded(given.id, incarnation, held.incarnation)
+    elif incarnation > catalog.serial:
+        if incarnation > INCARNATION_MAX:
+            return _impossible(incarnation)
+        catalog.serial = incarnation
+    given = replace(given, incarnation=incarnation)
     if len(held.meta) > 1 and given.meta == held.meta:  # the same pairs keep their order
         given = replace(given, meta=held.meta)
     is_unchanged = given == held
     if is_unchanged:
         given = held
     health, why, since_ms = command.health, command.why, catalog.now_ms
-    if before.health == "draining" and life == held.incarnation:
+    if before.health == "draining" and incarnation == held.incarnation:
         # A provider that comes back does not undo the drain that an operator asked for.
         health, why = "draining", before.why
     if given.node or held.node or catalog.checks.instances:
@@ -117,14 +117,14 @@ def _register_again(
     if health == before.health:
         since_ms = before.since_ms
         if is_unchanged and is_same_session and why == before.why and not before.suspect:
-            return life
+            return incarnation
     if not is_same_session and before.session:
-        catalog.applied.superseded.append((before, life))
+        catalog.applied.superseded.append((before, incarnation))
     record = Record(given, health, since_ms, why, False, session_id, catalog.revision)
     catalog.services.put(service, before, record)
     if session is not None:
         catalog.sessions.hold(session, service.name, held.id, catalog.services)
-    return life
+    return incarnation
 
 
 def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
@@ -141,16 +141,16 @@ def register_checked(catalog: Catalog, command: RegisterChecked) -> Outcome:
     states = known_states(catalog, key, command.checks)
     of_node = checks.of_node(instance.node)
     health, why = worst(given.health, given.why, (*states, *of_node))
-    life = register(catalog, replace(given, health=health, why=why))
-    if isinstance(life, Refused):
-        return life
+    incarnation = register(catalog, replace(given, health=health, why=why))
+    if isinstance(incarnation, Refused):
+        return incarnation
     record = catalog.services.record(key)
     if record.health == "draining":
         declared = CheckedInstance("draining", record.why, states)
     else:
         declared = CheckedInstance(given.health, given.why, states)
     set_checked(catalog, record, declared)
-    return life
+    return incarnation
 
 
 def set_health(catalog: Catalog, command: SetHealth) -> Outcome:

@@ -59,7 +59,7 @@ def put_invite(catalog: Catalog, command: PutInvite) -> Outcome:
     invites = {key: each for key, each in catalog.trust.invites.items() if each.until_ms > now_ms}
     if len(invites) >= INVITES_MAX:
         return Refused(Rejected.code, f"there are {INVITES_MAX} invites: wait until some expire")
-    invites.setdefault(command.sha256, Invite(command.name, now_ms + command.lives_ms))
+    invites.setdefault(command.sha256, Invite(command.name, now_ms + command.lifetime_ms))
     return _change(catalog, invites=invites)
 
 

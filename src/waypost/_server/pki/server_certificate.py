@@ -29,7 +29,7 @@ from waypost.errors import Invalid
 
 log = logging.getLogger("waypost.server")
 
-LIFE_S: Final = 90 * 86_400
+LIFETIME_S: Final = 90 * 86_400
 """How long one that the registry signs is valid.  It is renewed after half of that."""
 _EARLIER_S: Final = 86_400
 """Clients whose clocks are late by less than this take a new certificate, too."""
@@ -74,7 +74,7 @@ class SignedByRegistry:
 
     def newest(self, shown: Shown | None, now_s: float) -> Shown:
         names = frozenset(self._names())
-        if shown and shown.names == names and 0 <= now_s - shown.begins_s < LIFE_S / 2:
+        if shown and shown.names == names and 0 <= now_s - shown.begins_s < LIFETIME_S / 2:
             return shown
         key, present, previous = draw_key(), self._keys.present, self._keys.previous
         assert present is not None, "no door speaks TLS before there is a secret"
@@ -84,13 +84,13 @@ class SignedByRegistry:
             key,
             present.registry_key,
             begins - datetime.timedelta(seconds=_EARLIER_S),
-            begins + datetime.timedelta(seconds=LIFE_S),
+            begins + datetime.timedelta(seconds=LIFETIME_S),
         )
         chain = [certificate]
         if previous is not None:  # clients may still trust the certificate of that one alone
             chain.append(registry_certificate(present.registry_key, previous.registry_key))
         pem = b"".join(each.public_bytes(Encoding.PEM) for each in chain)
-        return Shown(key_pem(key), pem, names, now_s, now_s + LIFE_S)
+        return Shown(key_pem(key), pem, names, now_s, now_s + LIFETIME_S)
 
 
 class UsersFiles:

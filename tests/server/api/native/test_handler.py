@@ -230,9 +230,9 @@ async def test_a_registration_with_checks_is_taken_whole_or_not_at_all(world: Wo
         fault = wire.decode_fault(await peer.receive(wire.FAULT, peer.request(wire.WRITE, [wrong])))
         assert (fault.code, fault.field) == ("invalid", field)
 
-    (life,) = (await peer.write(RegisterChecked(Reg(ORDERS), (check,)))).outcomes
+    (incarnation,) = (await peer.write(RegisterChecked(Reg(ORDERS), (check,)))).outcomes
 
-    assert life == world.record("orders", "o-1").instance.incarnation
+    assert incarnation == world.record("orders", "o-1").instance.incarnation
     assert world.record("orders", "o-1").why == "check 'tcp' is critical"
     frame_id = peer.request(wire.CHECKS, "orders")
     checked = wire.decode_checked(await peer.receive(wire.CHECKED, frame_id))
@@ -338,10 +338,10 @@ async def test_an_id_may_be_used_again_and_even_twice_at_once(world: World) -> N
 
 async def test_registering_again_does_not_undo_a_drain_and_a_health_does(world: World) -> None:
     peer = await world.connect()
-    life = await peer.register("orders", "o-1")
+    incarnation = await peer.register("orders", "o-1")
     await peer.write(SetHealth("orders", "o-1", "draining"))
 
-    await peer.register("orders", "o-1", incarnation=life)
+    await peer.register("orders", "o-1", incarnation=incarnation)
     assert world.record("orders", "o-1").health == "draining"
 
     await peer.write(SetHealth("orders", "o-1", "passing"))

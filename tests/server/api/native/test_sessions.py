@@ -181,7 +181,7 @@ async def test_without_a_grace_a_broken_connection_is_gone_at_once(world: World)
 async def test_a_session_that_attaches_within_its_grace_was_never_gone(world: World) -> None:
     peer, again = await world.connect(), await world.connect()
     await peer.attach("s", grace_ms=2_000)
-    life = await peer.register("orders", "o-1", "s")
+    incarnation = await peer.register("orders", "o-1", "s")
     peer.abort()
     await until(lambda: world.record("orders", "o-1").suspect)
     await world.advance(1.9)
@@ -190,19 +190,19 @@ async def test_a_session_that_attaches_within_its_grace_was_never_gone(world: Wo
     await world.advance(1)
 
     record = world.record("orders", "o-1")
-    assert (record.suspect, record.why, record.instance.incarnation) == (False, "", life)
+    assert (record.suspect, record.why, record.instance.incarnation) == (False, "", incarnation)
 
 
 async def test_an_attach_tells_what_the_session_holds(world: World) -> None:
     old, new = await world.connect(), await world.connect()
     await old.attach("s")
-    life = await old.register("orders", "o-1", "s")
+    incarnation = await old.register("orders", "o-1", "s")
     await old.register("orders", "o-2")
 
     request = new.request(wire.ATTACH, wire.AttachSession("s", 9_000, 2_000))
     attached = wire.decode_attached(await new.receive(wire.OUTCOMES, request))
 
-    assert attached.holds == [wire.Holding("orders", "o-1", life)]
+    assert attached.holds == [wire.Holding("orders", "o-1", incarnation)]
     assert attached.revision == world.node.revision
 
 

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from tests.system.real_clients.dns.programs import HOSTS
-from tests.system.real_clients.life import SERVICE, Observations, live_through, usable
+from tests.system.real_clients.lifecycle import SERVICE, Observations, live_through, usable
 from tests.system.real_clients.over_http import eventually
 from tests.system.real_clients.port_53 import inside
 

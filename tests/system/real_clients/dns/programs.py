@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from tests.system.processes.cluster import free_ports
-from tests.system.real_clients.life import FATES, SERVICE
+from tests.system.real_clients.lifecycle import FATES, SERVICE
 from tests.system.real_clients.program import LOOKS_EVERY_S, Program, installed
 
 from waypost._server.api.dns.settings import DnsSettings

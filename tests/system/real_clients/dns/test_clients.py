@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from tests.system.real_clients.dns.programs import Registry, dig, kdig
-from tests.system.real_clients.life import SERVICE
+from tests.system.real_clients.lifecycle import SERVICE
 from tests.system.real_clients.program import installed
 
 NAME = f"{SERVICE}.service.waypost"

@@ -85,11 +85,11 @@ def test_a_client_keeps_its_registration_and_sees_more_while_the_leader_dies(
             )
             for kind, start in CLIENTS.items()
         }
-        lives: dict[str, str] = {}
+        incarnations: dict[str, str] = {}
         for app, client in clients.items():
             sees(client, "billing", {"b-1": "UP"})
             health_is(api, app, "shop-host", "passing")
-            lives[app] = api.instances(app)["shop-host"]["incarnation"]
+            incarnations[app] = api.instances(app)["shop-host"]["incarnation"]
         # The Python client can lose its server well only when it has caught up with all services.
         for client in clients.values():
             for app in clients:
@@ -106,7 +106,7 @@ def test_a_client_keeps_its_registration_and_sees_more_while_the_leader_dies(
                 assert shop.get("health") == "passing", (app, shop, client.log())
             time.sleep(0.5)
         for app, client in clients.items():
-            assert api.instances(app)["shop-host"]["incarnation"] == lives[app], client.log()
+            assert api.instances(app)["shop-host"]["incarnation"] == incarnations[app], client.log()
 
         for client in clients.values():
             client.process.kill()

@@ -90,12 +90,12 @@ class Waits:
         Raises ``TooStale`` where the answer might be older than what the client knows.  The answer
         is to be made before anything else is awaited.
         """
-        is_of_this_life = _is_timed(topic, since) or await self._reads.has_reached(since, wait_s)
-        if not is_of_this_life:
+        is_known_revision = _is_timed(topic, since) or await self._reads.has_reached(since, wait_s)
+        if not is_known_revision:
             wait_s = min(wait_s, AHEAD_S)
         if since > 0 and not self._is_over(topic, since):
             await self._wait(topic, since, wait_s, receive)
-        return max(topic.index(), since if is_of_this_life else 1, 1)
+        return max(topic.index(), since if is_known_revision else 1, 1)
 
     def _is_over(self, topic: Topic, since: Revision) -> bool:
         has_reached = self._reads.revision >= since or _is_timed(topic, since)

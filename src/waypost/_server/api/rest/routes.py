@@ -40,7 +40,7 @@ SERVICES_PATH: Final = "/api/v1/services"
 _INSTANCE: Final = f"{SERVICES_PATH}/{{service}}/instances/{{id}}"
 _CHECK: Final = f"{_INSTANCE}/checks/{{check}}"
 _REVISION: Final = {"type": "integer", "minimum": 0, "maximum": 10**18 - 1}
-_OF_LIFE: Final = Parameter(
+_INCARNATION: Final = Parameter(
     "incarnation",
     "Only of this life of the instance.",
     {"type": "integer", "minimum": 0, "maximum": INCARNATION_MAX},
@@ -187,7 +187,7 @@ OPERATIONS: Final = (
         path=_INSTANCE,
         handler=handlers.deregister,
         summary="Remove an instance",
-        parameters=(_OF_LIFE,),
+        parameters=(_INCARNATION,),
         responses={200: Done},
     ),
     Operation(
@@ -195,7 +195,7 @@ OPERATIONS: Final = (
         path=f"{_INSTANCE}/renew",
         handler=handlers.renew,
         summary="Keep an instance's lease",
-        parameters=(_OF_LIFE,),
+        parameters=(_INCARNATION,),
         responses={200: Done},
     ),
     Operation(
@@ -220,7 +220,7 @@ OPERATIONS: Final = (
         path=f"{_INSTANCE}/undrain",
         handler=handlers.undrain,
         summary="Let a drained instance be chosen again",
-        parameters=(_OF_LIFE,),
+        parameters=(_INCARNATION,),
         responses={200: Done},
     ),
     Operation(
@@ -235,7 +235,7 @@ OPERATIONS: Final = (
         path=_CHECK,
         handler=handlers.put_check,
         summary="Give an instance a health check, or replace one",
-        parameters=(_OF_LIFE,),
+        parameters=(_INCARNATION,),
         body=CheckBody,
         responses={200: Done},
     ),
@@ -251,7 +251,7 @@ OPERATIONS: Final = (
         path=_CHECK,
         handler=handlers.drop_check,
         summary="Take a check away",
-        parameters=(_OF_LIFE,),
+        parameters=(_INCARNATION,),
         responses={200: Done},
     ),
     Operation(
@@ -259,7 +259,7 @@ OPERATIONS: Final = (
         path=f"{_CHECK}/report",
         handler=handlers.report_check,
         summary="Say what a check found",
-        parameters=(_OF_LIFE,),
+        parameters=(_INCARNATION,),
         body=CheckReport,
         responses={200: Done},
     ),

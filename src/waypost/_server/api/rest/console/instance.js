@@ -67,8 +67,8 @@ function details(instance) {
 function actions({ id, incarnation, health, weight }, checks, path) {
   const action = (label, effect, act, fields = () => []) =>
     button(label, () => confirm(label, id, effect, act, ...fields()));
-  const life = `?incarnation=${incarnation}`; // not a newer process that has taken the id meanwhile
-  const check = `${path}/checks/${MAINTENANCE}${life}`;
+  const incarnationQuery = `?incarnation=${incarnation}`; // not a newer process that has taken the id meanwhile
+  const check = `${path}/checks/${MAINTENANCE}${incarnationQuery}`;
   const comesBack = t(
     "Consumers will send it calls again, if it is healthy.",
     "只要实例健康，消费者就会重新向它发起调用。",
@@ -83,7 +83,7 @@ function actions({ id, incarnation, health, weight }, checks, path) {
   }
   return [
     health === "draining"
-      ? action(t("Undrain", "恢复流量"), comesBack, () => send("POST", `${path}/undrain${life}`))
+      ? action(t("Undrain", "恢复流量"), comesBack, () => send("POST", `${path}/undrain${incarnationQuery}`))
       : action(
           t("Drain", "摘流"),
           t(
@@ -124,7 +124,7 @@ function actions({ id, incarnation, health, weight }, checks, path) {
         "It will be removed at once. Its process goes on, and only that can register it again.",
         "实例将立即被移除。它的进程不会停止，也只有该进程才能重新注册。",
       ),
-      () => send("DELETE", path + life),
+      () => send("DELETE", path + incarnationQuery),
     ),
   ];
 }

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.system.real_clients.life import FATES, SERVICE, Observations, live_through, usable
+from tests.system.real_clients.lifecycle import FATES, SERVICE, Observations, live_through, usable
 from tests.system.real_clients.over_http import eventually
 from tests.system.real_clients.port_53 import inside
 from tests.system.real_clients.prometheus.program import Prometheus, Scraped

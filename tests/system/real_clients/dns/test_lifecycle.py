@@ -10,7 +10,7 @@ from tests.system.processes.cluster import ClusterProcesses
 from tests.system.real_clients.dns.programs import HOSTS, Backends, Proxy, dig, haproxy, kdig, nginx
 from tests.system.real_clients.dns.resolved import PROGRAM
 from tests.system.real_clients.dns.sid import current
-from tests.system.real_clients.life import SERVICE, Observations, killer, live_through, usable
+from tests.system.real_clients.lifecycle import SERVICE, Observations, killer, live_through, usable
 from tests.system.real_clients.over_http import Api, eventually
 from tests.system.real_clients.port_53 import run_at_port_53
 from tests.system.real_clients.program import installed
