@@ -18,7 +18,7 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost.errors import Invalid, Unavailable
 
 EVERY: Ns = 60 * MS
-TRIES_MAX = 20
+ATTEMPTS_MAX = 20
 
 
 class OperatorChange(msgspec.Struct):
@@ -26,7 +26,7 @@ class OperatorChange(msgspec.Struct):
 
     kind: Literal["switch", "grow", "shrink", "swap"]
     machine: int
-    tries: int = 0
+    attempts: int = 0
 
 
 class Operator:
@@ -93,8 +93,8 @@ class Operator:
     def _next_change(self) -> OperatorChange | None:
         while self._changes:
             change = self._changes[0]
-            change.tries += 1
-            if change.tries <= TRIES_MAX:
+            change.attempts += 1
+            if change.attempts <= ATTEMPTS_MAX:
                 return change
             self._changes.pop(0)
             self._marks.hit("change given up")

@@ -16,13 +16,13 @@ from simulator.plan import MS, Plan, Setting
 from simulator.run import Outcome, run_plan
 from waypost._consensus.core.contract import Ns
 
-TRIES: Final = 120
+ATTEMPTS_MAX: Final = 120
 
 
-def shrink(plan: Plan, invariant: str, *, tries: int = TRIES) -> tuple[Plan, Outcome]:
+def shrink(plan: Plan, invariant: str, *, attempts: int = ATTEMPTS_MAX) -> tuple[Plan, Outcome]:
     """Return the smallest plan found that violates ``invariant``, and its outcome."""
     best: list[tuple[Plan, Outcome]] = []
-    left = [tries]
+    left = [attempts]
 
     def fails(candidate: Plan) -> bool:
         if left[0] <= 0:

@@ -20,10 +20,12 @@ from simulator.checkers.operations import Operation
 T = TypeVar("T")
 Fails = Callable[[Sequence[Operation]], bool]
 
-TRIES_MAX: Final = 2_000
+ATTEMPTS_MAX: Final = 2_000
 
 
-def ddmin(items: Sequence[T], fails: Callable[[list[T]], bool], tries: int = TRIES_MAX) -> list[T]:
+def ddmin(
+    items: Sequence[T], fails: Callable[[list[T]], bool], attempts: int = ATTEMPTS_MAX
+) -> list[T]:
     """Return a subset of ``items`` that still fails, minimal if the attempt limit allows."""
     kept = list(items)
     parts = 2
@@ -31,9 +33,9 @@ def ddmin(items: Sequence[T], fails: Callable[[list[T]], bool], tries: int = TRI
         size = -(-len(kept) // parts)
         smaller = False
         for start in range(0, len(kept), size):
-            if tries == 0:
+            if attempts == 0:
                 return kept
-            tries -= 1
+            attempts -= 1
             rest = kept[:start] + kept[start + size :]
             if fails(rest):
                 kept, parts, smaller = rest, max(parts - 1, 2), True

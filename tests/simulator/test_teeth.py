@@ -126,7 +126,7 @@ def test_a_failing_plan_becomes_small_and_is_told(monkeypatch: pytest.MonkeyPatc
     vote_for_any_log(monkeypatch)
     seed, invariant = first_failure("raft")
     plan = draw_plan(seed, "raft")
-    small, outcome = shrink(plan, invariant, tries=60)
+    small, outcome = shrink(plan, invariant, attempts=60)
     assert len(small.faults) + len(small.tasks) < (len(plan.faults) + len(plan.tasks)) / 2
     assert outcome.failure is not None
     assert outcome.failure.invariant == invariant

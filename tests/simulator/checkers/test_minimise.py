@@ -26,11 +26,11 @@ def test_what_ddmin_leaves_fails_and_does_not_without_any_one(
 
 
 def test_ddmin_stops_when_its_tries_are_used_up() -> None:
-    tries: list[int] = []
+    attempts: list[int] = []
 
-    ddmin(list(range(100)), lambda some: bool(tries.append(len(some))) or 50 in some, tries=5)
+    ddmin(list(range(100)), lambda some: bool(attempts.append(len(some))) or 50 in some, attempts=5)
 
-    assert len(tries) == 5
+    assert len(attempts) == 5
 
 
 def test_what_fails_without_anything_shrinks_to_nothing() -> None:

@@ -154,12 +154,12 @@ async def test_writes_that_are_repeated_until_answered_while_nodes_are_lost_happ
     turn = 1
     while not losses.done() and turn < LEFT_MAX - 2:
         turn += 1
-        tries = 0
+        attempts = 0
 
         async def attempt(turn: int = turn) -> bool:
-            nonlocal tries
-            tries += 1
-            name = rough.names[(turn + tries) % len(rough.names)]
+            nonlocal attempts
+            attempts += 1
+            name = rough.names[(turn + attempts) % len(rough.names)]
             body = wire.encode([Deregister(service, f"o{turn}")])
             async with asyncio.timeout(4):
                 session = await Session.open(rough.addresses[name], client)

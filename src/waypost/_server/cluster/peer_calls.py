@@ -41,7 +41,7 @@ UNSECURED: Final = "list unsecured clients"
 LOAD: Final = "take reports of load"
 
 RESPONSE_TIMEOUT_S: Final = 3.0
-SEND_TRIES: Final = 60
+SEND_ATTEMPTS: Final = 60
 CALLS_MAX: Final = 1_024
 
 Send = Callable[[int, int, bytes], bool]
@@ -149,10 +149,10 @@ class PeerCalls:
 
     async def _send_response(self, src: int, kind: int, body: bytes) -> None:
         """Send an answer; a node that has just connected may first have to be dialled back."""
-        for _ in range(SEND_TRIES):
+        for _ in range(SEND_ATTEMPTS):
             if self._send(src, kind, body):
                 return
-            await asyncio.sleep(RESPONSE_TIMEOUT_S / SEND_TRIES)
+            await asyncio.sleep(RESPONSE_TIMEOUT_S / SEND_ATTEMPTS)
 
 
 def _fault(request_id: int, error: WaypostError) -> bytes:

@@ -68,7 +68,7 @@ class SiteLinks:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(START_S):
                 for link in self._links:
-                    await link.was_tried.wait()
+                    await link.was_attempted.wait()
 
     def serve_at(self, node: Node, own_name: str) -> Sites:
         """Return the sites that these links keep up to date for a node."""
@@ -99,7 +99,7 @@ class SiteLink:
         self.site = Site(name, ",".join(map(str, registry.addresses)), self._catch_up)
         self.cluster = ""
         """The id of the registry that it copies, from the moment that this begins."""
-        self.was_tried = asyncio.Event()
+        self.was_attempted = asyncio.Event()
         self._why_duplicate = why_duplicate
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
         self._loop = asyncio.get_running_loop()
@@ -188,10 +188,11 @@ class SiteLink:
 
     def _set_unready_reason(self, unready_reason: str) -> None:
         is_news = (
-            bool(unready_reason) != bool(self.site.unready_reason) or not self.was_tried.is_set()
+            bool(unready_reason) != bool(self.site.unready_reason)
+            or not self.was_attempted.is_set()
         )
         self.site.set_unready_reason(unready_reason)
-        self.was_tried.set()
+        self.was_attempted.set()
         if is_news and unready_reason:
             log.warning("%s", self.site.warning())
         elif is_news:

@@ -37,7 +37,7 @@ from waypost._server.pki.server_certificate import ServerCertificate
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, listen
 
-_TRIES: Final = 16
+_BIND_ATTEMPTS: Final = 16
 
 
 class DnsServer:
@@ -77,7 +77,7 @@ class DnsServer:
 
     async def start(self) -> tuple[str, int]:
         """Listen; returns the host and the port that it got (a port of 0 asks for any)."""
-        for _ in range(_TRIES):
+        for _ in range(_BIND_ATTEMPTS):
             if (address := await self._open()) is not None:
                 break
         else:

@@ -28,7 +28,7 @@ minutes, those of Google 10.  What bounds idle connections is their number.
 UNREAD_MS: Final = 30_000
 """How long a client may leave what it was sent unread before the kernel drops it (RFC 5482)."""
 STOP_S: Final = 0.8
-_PORT_TRIES: Final = 50
+_BIND_ATTEMPTS: Final = 50
 _STEP_S: Final = 0.005
 
 
@@ -89,7 +89,7 @@ class HttpServer:
 
     def _listen(self, port: int) -> socket.socket:
         listener = _listen(self._host, port)
-        for _ in range(_PORT_TRIES):
+        for _ in range(_BIND_ATTEMPTS):
             if port or self._suits is None or self._suits(listener.getsockname()[1]):
                 break
             listener.close()

@@ -40,11 +40,11 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
     except WaypostError as error:
         return [f"status: {error.message}"]
     for name, trial in (
-        ("transaction", _try_txn(client, scratch)),
-        ("watch", _try_watch(client, scratch)),
-        ("size", _try_size(client, scratch)),
-        ("operations", _try_operations(client, scratch)),
-        ("lease", _try_lease(client)),
+        ("transaction", _check_txn(client, scratch)),
+        ("watch", _check_watch(client, scratch)),
+        ("size", _check_size(client, scratch)),
+        ("operations", _check_operations(client, scratch)),
+        ("lease", _check_lease(client)),
         ("delete", client.delete(scratch, scratch[:-1] + b"0")),
     ):
         try:
@@ -102,12 +102,12 @@ _ALARMS: Final = {
 }
 
 
-async def _try_txn(client: EtcdClient, scratch: bytes) -> None:
+async def _check_txn(client: EtcdClient, scratch: bytes) -> None:
     key = scratch + b"txn"
     await client.txn([rpc.created_at(key, 0)], [rpc.put(key, b"1")], [rpc.get(key)])
 
 
-async def _try_watch(client: EtcdClient, scratch: bytes) -> None:
+async def _check_watch(client: EtcdClient, scratch: bytes) -> None:
     key = scratch + b"watched"
     response = await client.txn([], [rpc.put(key, b"1")])
     request = rpc.watch_request(key, b"", response.header.revision)
@@ -116,16 +116,16 @@ async def _try_watch(client: EtcdClient, scratch: bytes) -> None:
             return
 
 
-async def _try_size(client: EtcdClient, scratch: bytes) -> None:
+async def _check_size(client: EtcdClient, scratch: bytes) -> None:
     await client.txn([], [rpc.put(scratch + b"large", bytes(BATCH_BYTES_MAX))])
 
 
-async def _try_operations(client: EtcdClient, scratch: bytes) -> None:
+async def _check_operations(client: EtcdClient, scratch: bytes) -> None:
     puts = [rpc.put(scratch + b"many-%d" % n, b"1") for n in range(_OPERATIONS)]
     await client.txn([], puts)
 
 
-async def _try_lease(client: EtcdClient) -> None:
+async def _check_lease(client: EtcdClient) -> None:
     lease = await client.grant(10)
     await client.keep_alive(lease)
     await client.revoke(lease)

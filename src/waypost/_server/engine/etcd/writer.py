@@ -156,7 +156,7 @@ class Writer:
         while True:
             tried = loop.time()
             try:
-                response = await self._try(item)
+                response = await self._attempt(item)
             except TimedOut as error:
                 self.on_no_response(tried)
                 if loop.time() - began >= self.write_s:
@@ -178,7 +178,7 @@ class Writer:
             if self._is_settled_by(response, item):
                 return
 
-    async def _try(self, item: Item) -> rpc.TxnResponse:
+    async def _attempt(self, item: Item) -> rpc.TxnResponse:
         keys = self._keys
         owner = self.owner_key
         compares = [
