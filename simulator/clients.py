@@ -74,13 +74,13 @@ class HistoryRecorder:
 
         Such an operation is omitted if it is not in the log.
         """
-        kept: list[Operation] = []
+        retained: list[Operation] = []
         for operation, origin in zip(self.operations, self.origins, strict=True):
             if operation.back is not None:
-                kept.append(operation)
+                retained.append(operation)
             elif (index := places.get(origin)) is not None:
-                kept.append(msgspec.structs.replace(operation, index=index))
-        return kept
+                retained.append(msgspec.structs.replace(operation, index=index))
+        return retained
 
 
 class SimulatedClient:

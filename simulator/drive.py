@@ -32,7 +32,7 @@ Choose = Callable[[int], int]
 """``choose(n)`` returns a random number from 0 to n-1."""
 
 SEGMENT_BYTES = 1 << 16
-SNAPSHOTS_KEPT = 2
+RETAINED_SNAPSHOTS = 2
 
 
 class MemoryDrive:
@@ -86,7 +86,7 @@ class MemoryDrive:
     def keep_snapshot(self, snap: Snap, data: bytes) -> None:
         """Keep a snapshot that is durable and verified.  Only the two newest are kept."""
         self.snapshots[snap.index] = (snap, data)
-        for index in sorted(self.snapshots)[:-SNAPSHOTS_KEPT]:
+        for index in sorted(self.snapshots)[:-RETAINED_SNAPSHOTS]:
             del self.snapshots[index]
 
     def rot(self) -> str:
@@ -181,7 +181,7 @@ class WalDrive(MemoryDrive):
         assert wal is not None, "written before it was opened"
         wal.write(batch)
         mark = next((w.snap for w in reversed(batch) if w.snap is not None), None)
-        if mark is not None and len(self.snapshots) == SNAPSHOTS_KEPT:
+        if mark is not None and len(self.snapshots) == RETAINED_SNAPSHOTS:
             wal.drop_below(min(mark.index, *self.snapshots))
 
     def _crash_while_writing(self, under_way: list[Write], *, power: bool) -> None:

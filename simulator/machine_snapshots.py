@@ -64,7 +64,7 @@ class Snapshots:
             keeps = older and self._keeps_tail
             cut = drive.snapshots[max(older)][0] if keeps else snap
             drive.keep_snapshot(snap, data)
-            process.snapshot_kept(machine.clock.read(now), cut)
+            process.snapshot_saved(machine.clock.read(now), cut)
 
         machine.later(machine.written_at(syncs=2), keep)
 

@@ -79,7 +79,7 @@ class ProcessEnvironment(Protocol):
         ...
 
     def take_snapshot(self, snap: Snap, data: bytes) -> None:
-        """Start writing a snapshot, and call ``snapshot_kept`` once it is durable."""
+        """Start writing a snapshot, and call ``snapshot_saved`` once it is durable."""
         ...
 
     def world_now(self) -> Ns:
@@ -241,7 +241,7 @@ class Process:
         self.member.change(now, engine, members, first_leader, {}, request_id)
         self._oracle.requests.on_request(self.history, request_id)
 
-    def snapshot_kept(self, now: Ns, compact_to: Snap) -> None:
+    def snapshot_saved(self, now: Ns, compact_to: Snap) -> None:
         """Compact the log up to ``compact_to`` after a snapshot has become durable."""
         self.now = now
         self._is_snapshotting = False

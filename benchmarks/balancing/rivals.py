@@ -45,8 +45,8 @@ class PeakEwma(LeastRequest):
     def end(self, number: int, took_s: float) -> None:
         super().end(number, took_s)
         cost, at = self._seen[number]
-        kept = exp((at - self._world.now) / 10)
-        self._seen[number] = max(took_s, cost * kept + took_s * (1 - kept)), self._world.now
+        decay = exp((at - self._world.now) / 10)
+        self._seen[number] = max(took_s, cost * decay + took_s * (1 - decay)), self._world.now
 
 
 @dataclass(slots=True)

@@ -27,36 +27,36 @@ def ddmin(
     items: Sequence[T], fails: Callable[[list[T]], bool], attempts: int = ATTEMPTS_MAX
 ) -> list[T]:
     """Return a subset of ``items`` that still fails, minimal if the attempt limit allows."""
-    kept = list(items)
+    retained = list(items)
     parts = 2
-    while kept:
-        size = -(-len(kept) // parts)
+    while retained:
+        size = -(-len(retained) // parts)
         smaller = False
-        for start in range(0, len(kept), size):
+        for start in range(0, len(retained), size):
             if attempts == 0:
-                return kept
+                return retained
             attempts -= 1
-            rest = kept[:start] + kept[start + size :]
+            rest = retained[:start] + retained[start + size :]
             if fails(rest):
-                kept, parts, smaller = rest, max(parts - 1, 2), True
+                retained, parts, smaller = rest, max(parts - 1, 2), True
                 break
         if not smaller:
             if size == 1:
-                return kept
-            parts = min(parts * 2, len(kept))
-    return kept
+                return retained
+            parts = min(parts * 2, len(retained))
+    return retained
 
 
 def minimise(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
     """Return the smallest failing history found. ``operations`` must fail."""
     assert fails(operations), "nothing to minimise: the history does not fail"
-    kept = _cut(operations, fails)
-    names = sorted({name for operation in kept for name in _instances(operation)})
-    needed = ddmin(names, lambda some: fails(_only(kept, some)))
-    kept = _only(kept, needed)
-    reads = [op for op in kept if op.kind in ("resolve", "read")]
-    few = ddmin(reads, lambda some: fails(_without(kept, reads, some)))
-    return _without(kept, reads, few)
+    retained = _cut(operations, fails)
+    names = sorted({name for operation in retained for name in _instances(operation)})
+    needed = ddmin(names, lambda some: fails(_only(retained, some)))
+    retained = _only(retained, needed)
+    reads = [op for op in retained if op.kind in ("resolve", "read")]
+    few = ddmin(reads, lambda some: fails(_without(retained, reads, some)))
+    return _without(retained, reads, few)
 
 
 def until(operations: Sequence[Operation], moment: int) -> list[Operation]:
@@ -96,17 +96,17 @@ def _instances(operation: Operation) -> list[str]:
 def _only(operations: Sequence[Operation], names: Sequence[str]) -> list[Operation]:
     """Return the history restricted to the instances in ``names``."""
     wanted = set(names)
-    kept: list[Operation] = []
+    retained: list[Operation] = []
     for op in operations:
         if op.kind in ("register", "deregister", "health"):
             if f"{op.key} {op.args[0]}" in wanted:
-                kept.append(op)
+                retained.append(op)
         elif isinstance(op.result, tuple):
             rows = tuple(row for row in op.result if f"{op.key} {row[0]}" in wanted)
-            kept.append(msgspec.structs.replace(op, result=rows))
+            retained.append(msgspec.structs.replace(op, result=rows))
         else:
-            kept.append(op)
-    return kept
+            retained.append(op)
+    return retained
 
 
 def _without(

@@ -86,15 +86,15 @@ def settled(
 
     Operations that never returned and that ``find`` cannot locate had no effect and are removed.
     """
-    kept: list[Operation] = []
+    retained: list[Operation] = []
     for operation in operations:
         if operation.back is None and operation.index is None:
             found = find(operation)
             if found is not None:
-                kept.append(msgspec.structs.replace(operation, index=found[0], place=found[1]))
+                retained.append(msgspec.structs.replace(operation, index=found[0], place=found[1]))
         else:
-            kept.append(operation)
-    return kept
+            retained.append(operation)
+    return retained
 
 
 def by_key(operations: Iterable[Operation]) -> dict[str, list[Operation]]:

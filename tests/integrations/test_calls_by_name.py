@@ -18,7 +18,7 @@ URL = "http://orders/"
 
 
 async def test_retries_add_a_fifth_to_a_service_that_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("waypost.integrations._outbound.route._KEPT_EACH_S", 1)
+    monkeypatch.setattr("waypost.integrations._outbound.route._DECAY_PER_S", 1)
     async with replicas(*["503"] * 600) as there, caller("aiohttp", there.balancer()) as call:
         with waypost.explain() as reports:
             assert {(await call("GET", URL)).status for _ in range(200)} == {503}

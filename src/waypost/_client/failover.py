@@ -79,8 +79,8 @@ class Failover:
         fresh = [member for member in dict.fromkeys(members) if member not in self._order]
         for address in fresh:
             self._order.insert(int(self._draw() * (len(self._order) + 1)), address)
-        kept = self._given | {at, *members}
-        for address in [each for each in self._order if each not in kept]:
+        retained = self._given | {at, *members}
+        for address in [each for each in self._order if each not in retained]:
             if len(self._order) > ADDRESSES_MAX:
                 self._order.remove(address)  # a member once
         self._at = self._order.index(at)

@@ -34,18 +34,18 @@ class FrameReader:
     however small the chunks are.  Each byte is copied a limited number of times.
     """
 
-    __slots__ = ("_bytes_max", "_kept", "_missing")
+    __slots__ = ("_buffer", "_bytes_max", "_missing")
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        self._kept = bytearray()
+        self._buffer = bytearray()
         self._missing = 0
         """How many bytes must still arrive before a frame can be complete."""
 
     @property
     def unfinished_bytes(self) -> int:
         """How much has arrived of a frame that is not complete yet."""
-        return len(self._kept)
+        return len(self._buffer)
 
     def feed(self, chunk: bytes) -> list[Frame]:
         """Add a chunk and return the frames that are now complete.
@@ -53,19 +53,19 @@ class FrameReader:
         Raises ``ProtocolViolation`` for a frame that is too long or too short.  After that, nothing
         on this connection can be trusted.
         """
-        if not self._kept:
+        if not self._buffer:
             # The usual case is one complete frame in one chunk.
             if len(chunk) >= _HEAD_BYTES:
                 length, kind, frame_id = _unpack(chunk)
                 if len(chunk) == 4 + length and _COUNTED <= length <= self._bytes_max:
                     return [(kind, frame_id, chunk[_HEAD_BYTES:])]
         else:
-            self._kept += chunk
+            self._buffer += chunk
             self._missing -= len(chunk)
             if self._missing > 0:
                 return []
-            chunk = bytes(self._kept)
-            self._kept = bytearray()
+            chunk = bytes(self._buffer)
+            self._buffer = bytearray()
         frames: list[Frame] = []
         end = len(chunk)
         at = 0
@@ -84,6 +84,6 @@ class FrameReader:
             frames.append((kind, frame_id, chunk[at + _HEAD_BYTES : after]))
             at = after
         if at < end:
-            self._kept += memoryview(chunk)[at:]
+            self._buffer += memoryview(chunk)[at:]
             self._missing = missing or _HEAD_BYTES - (end - at)
         return frames

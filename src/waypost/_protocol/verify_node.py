@@ -22,12 +22,12 @@ from cryptography.hazmat.primitives.serialization import load_der_public_key
 from waypost._protocol.certificates import fingerprint_of
 from waypost.errors import Unavailable
 
-_NODES_KEPT: Final = 64
+_NODE_CACHE_MAX: Final = 64
 _REGISTRY_OF_NODE: Final = bytes.fromhex("06146983e1af8ed6ffbbaab6f583c2b686fffa94c450")
 """The DER encoding of ``certificates.REGISTRY_OF_NODE``."""
 
 
-@lru_cache(_NODES_KEPT)
+@lru_cache(_NODE_CACHE_MAX)
 def check_node(certificate: bytes, fingerprint: str) -> None:
     """Raise ``Unavailable`` unless this certificate is of a node of that registry."""
     try:

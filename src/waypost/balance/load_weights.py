@@ -21,7 +21,7 @@ from waypost.model import InstanceId, LoadReport
 REPORT_S: Final = 0.05
 """The shortest round: how often busy providers report, and consumers are told."""
 LIGHTEST: Final = 0.003
-_KEPT: Final = 0.95
+_DECAY: Final = 0.95
 """How much of the past is kept in each round."""
 _SPEED_EXPONENT: Final = 8
 _QUEUE_EXPONENT: Final = 1.5
@@ -81,9 +81,9 @@ class LoadWeights:
             weight = min(speed, 1) ** _SPEED_EXPONENT * min(room, 1) ** _QUEUE_EXPONENT
             if weight < 0.9:
                 weights[name] = max(round(weight, 3), LIGHTEST)
-            sums.completed *= _KEPT
-            sums.failed *= _KEPT
-            sums.open_s *= _KEPT
+            sums.completed *= _DECAY
+            sums.failed *= _DECAY
+            sums.open_s *= _DECAY
         return weights
 
 

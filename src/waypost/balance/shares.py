@@ -60,8 +60,8 @@ def _prefer_zone(usable: list[Endpoint], expected_here: int, zone: str) -> None:
     elsewhere = [each for each in usable if each.instance.zone != zone]
     if not here or not elsewhere:
         return
-    kept = min(1.0, _OVERPROVISIONING * len(here) / expected_here)
-    spilled = min(1.0, (1 - kept) / kept * len(here) / len(elsewhere))
+    local_share = min(1.0, _OVERPROVISIONING * len(here) / expected_here)
+    spilled = min(1.0, (1 - local_share) / local_share * len(here) / len(elsewhere))
     for endpoint in elsewhere:
         endpoint.share *= spilled
         endpoint.why = f"not in zone {zone}"

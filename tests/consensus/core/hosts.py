@@ -148,9 +148,9 @@ class Host:
         self.commit = 0
         self.seq = 0
 
-    def crash(self, kept: int) -> None:
+    def crash(self, retained: int) -> None:
         """Stop; of the writes under way, the first ``kept`` reached the disk."""
-        for write in self.flying[:kept]:
+        for write in self.flying[:retained]:
             self.disk.write(write)
         self.flying = []
         self.core = None

@@ -474,8 +474,8 @@ class Stage:
 
     def do_crash(self, words: list[str]) -> None:
         host = self.hosts[int(words[0])]
-        kept = next((int(word[5:]) for word in words if word.startswith("keep=")), 0)
-        host.crash(kept)
+        retained = next((int(word[5:]) for word in words if word.startswith("keep=")), 0)
+        host.crash(retained)
 
     def do_restart(self, words: list[str]) -> None:
         host = self.hosts[int(words[0])]

@@ -3,7 +3,12 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._consensus.core.election_timeout import KEPT, LONGEST, PAUSE_FACTOR, ElectionTimeout
+from waypost._consensus.core.election_timeout import (
+    LONGEST,
+    PAUSE_FACTOR,
+    SAMPLES_MAX,
+    ElectionTimeout,
+)
 
 T = 150
 
@@ -36,7 +41,7 @@ def test_what_was_not_seen_again_is_forgotten() -> None:
     timeout = ElectionTimeout(T)
     timeout.note_pause(100, 1_000)
 
-    for moment in range(1_000, 1_000 + 3 * KEPT * T, 30):
+    for moment in range(1_000, 1_000 + 3 * SAMPLES_MAX * T, 30):
         timeout.note_pause(30, moment)
 
     assert timeout.limit == T

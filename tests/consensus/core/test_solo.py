@@ -506,8 +506,8 @@ class SoloMachine(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def crash(self, data: st.DataObject) -> None:
-        kept = data.draw(st.integers(0, len(self.under_way)))
-        self.disk += self.under_way[:kept]
+        retained = data.draw(st.integers(0, len(self.under_way)))
+        self.disk += self.under_way[:retained]
         self.under_way = []
         hard = Hard()
         entries: list[Entry] = []

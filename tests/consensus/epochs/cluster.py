@@ -119,9 +119,9 @@ class Node:
     def status(self) -> MemberStatus:
         return self.member.status
 
-    def crash(self, kept: int) -> None:
+    def crash(self, retained: int) -> None:
         """The power goes: the first ``kept`` of the queued writes survive."""
-        self.disk.sync(kept)
+        self.disk.sync(retained)
         self.disk.queue.clear()
         self.is_up = False
 

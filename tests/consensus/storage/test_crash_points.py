@@ -57,13 +57,13 @@ class Node:
             for k in matching
         )
         assert not boot.suspect
-        kept = max(matching)
-        self.scribe.log = list(states[kept].entries)
+        retained = max(matching)
+        self.scribe.log = list(states[retained].entries)
         self.scribe.hard = boot.hard
         self.scribe.epoch, self.scribe.left = boot.epoch, boot.left
         self.scribe.seq = 0
         self.scribe.round += 1
-        self.scribe.states = [states[kept]]
+        self.scribe.states = [states[retained]]
         self.acknowledged, self.boundaries = 0, [0]
 
     def write(self, *writes: Write) -> None:

@@ -61,13 +61,13 @@ class LogMachine(RuleBasedStateMachine):
         ]
         assert matching, (len(recovered), self.acknowledged, self.boundaries)
         assert not boot.suspect
-        kept = states[max(matching)]
-        self.scribe.log = list(kept.entries)
+        retained = states[max(matching)]
+        self.scribe.log = list(retained.entries)
         self.scribe.hard = boot.hard
         self.scribe.epoch, self.scribe.left = boot.epoch, boot.left
         self.scribe.round += 1
         self.scribe.seq = 0
-        self.scribe.states = [kept]
+        self.scribe.states = [retained]
         self.acknowledged, self.boundaries = 0, [0]
         self.waiting = []
         self.is_dead = False

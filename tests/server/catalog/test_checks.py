@@ -98,13 +98,13 @@ def test_a_check_that_says_something_else_is_no_change_of_its_instance(feed: Fee
 def test_a_check_that_says_the_same_again_changes_nothing(feed: Feed) -> None:
     feed.one(put(status="passing", output="in 3 ms"))
     before = digest(load(dump(feed.catalog)))
-    kept = own(feed)
+    retained = own(feed)
 
     feed.one(report("passing", "in 3 ms"))
     assert (feed.changes, feed.last.rechecked) == ([], {})
     feed.one(put())
     assert (feed.changes, feed.last.rechecked) == ([], {})
-    assert own(feed) == kept
+    assert own(feed) == retained
     assert digest(feed.catalog) != before, "only the revision moved"
     assert feed.catalog.checks.revision == 2
 

@@ -58,7 +58,7 @@ def test_repeats_leave_the_state_and_the_outcomes_of_the_run_without_them(
                 first[client, seq] = (0, [])
                 insort(numbers[client], seq)
                 del numbers[client][:-WRITES_PER_CLIENT]
-        kept_before = {client: list(seqs) for client, seqs in numbers.items()}
+        retained_before = {client: list(seqs) for client, seqs in numbers.items()}
 
         applied = apply_entry(with_repeats, index, LogBatch(index, parts, origins))
         expected = apply_entry(
@@ -78,7 +78,7 @@ def test_repeats_leave_the_state_and_the_outcomes_of_the_run_without_them(
                 assert place not in applied.repeated
                 continue
             assert seq is not None
-            if seq in kept_before[client]:
+            if seq in retained_before[client]:
                 reported = (applied.repeated.get(place, index), applied.outcomes[place])
                 assert reported == first[client, seq]
             elif place not in applied.repeated and first.get((client, seq), (0,))[0] != index:

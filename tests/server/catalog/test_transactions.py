@@ -231,11 +231,11 @@ def test_what_no_api_sends_is_an_outcome_too() -> None:
 
 
 def test_a_transaction_in_an_older_log_and_its_outcome_read_as_they_did() -> None:
-    kept = "920a91919224939720a16bc4017600ffa0a09425a16bc2c29426a16b03c0"
+    retained = "920a91919224939720a16bc4017600ffa0a09425a16bc2c29426a16b03c0"
 
     command = Transact([PutKey("k", b"v"), ReadKey("k"), CheckKey("k", 3)])
 
-    assert list(map(commands_of, decode_batch(bytes.fromhex(kept)).parts)) == [[command]]
+    assert list(map(commands_of, decode_batch(bytes.fromhex(retained)).parts)) == [[command]]
     assert decode_transacted(bytes.fromhex("929091920192a76d697373696e67a0")) == Transacted(
         [], [(1, Miss("missing"))]
     )

@@ -71,11 +71,11 @@ async def test_a_snapshot_arrives_whole_with_what_it_stands_for() -> None:
 
     assert await world.send()
 
-    kept = world.ours.newest()
-    assert kept is not None
-    assert kept.snap == SNAP
-    assert kept.epoch == EPOCH
-    assert b"".join(kept.chunks) == world.content
+    retained = world.ours.newest()
+    assert retained is not None
+    assert retained.snap == SNAP
+    assert retained.epoch == EPOCH
+    assert b"".join(retained.chunks) == world.content
     assert world.staged == [(1, SNAP, EPOCH)]
     await world.close()
 
@@ -99,9 +99,9 @@ async def test_a_transfer_that_breaks_goes_on_where_it_was() -> None:
 
     assert await world.send()
 
-    kept = world.ours.newest()
-    assert kept is not None
-    assert b"".join(kept.chunks) == world.content
+    retained = world.ours.newest()
+    assert retained is not None
+    assert b"".join(retained.chunks) == world.content
     assert world.chunks_sent - before < 20
     await world.close()
 

@@ -120,9 +120,9 @@ def test_the_oldest_lines_make_room_and_a_moment_is_found_among_the_others(
         trail.applied(revision, applied)
     trail.close()
 
-    kept = [line["revision"] for line in audit_lines(tmp_path)]
-    assert 10 < len(kept) < 30
-    assert kept == list(range(101 - len(kept), 101))
+    retained = [line["revision"] for line in audit_lines(tmp_path)]
+    assert 10 < len(retained) < 30
+    assert retained == list(range(101 - len(retained), 101))
     assert [line["revision"] for line in audit_lines(tmp_path, time_text(WALL_MS + 95))] == [
         *range(95, 101)
     ]

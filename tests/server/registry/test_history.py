@@ -24,8 +24,10 @@ LOGS = st.lists(st.lists(COMMANDS, min_size=1, max_size=4), min_size=8, max_size
 
 
 @given(LOGS, st.sampled_from([6, 2_500]))
-async def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(log: list, kept: int) -> None:
-    catalog, states = Catalog(History(changes_max=kept)), {}
+async def test_a_service_is_told_as_it_was_or_said_to_be_forgotten(
+    log: list, retained: int
+) -> None:
+    catalog, states = Catalog(History(changes_max=retained)), {}
     for index, commands in enumerate(log, 1):
         apply_entry(catalog, index, LogBatch(index, [commands], [], index))
         states[index] = {each.instance.id: each for each in catalog.records("a")}

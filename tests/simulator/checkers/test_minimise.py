@@ -19,10 +19,10 @@ def test_what_ddmin_leaves_fails_and_does_not_without_any_one(
 
     if not fails(items):
         return
-    kept = ddmin(items, fails)
+    retained = ddmin(items, fails)
 
-    assert fails(kept)
-    assert not any(fails(kept[:n] + kept[n + 1 :]) for n in range(len(kept)))
+    assert fails(retained)
+    assert not any(fails(retained[:n] + retained[n + 1 :]) for n in range(len(retained)))
 
 
 def test_ddmin_stops_when_its_tries_are_used_up() -> None:

@@ -153,9 +153,9 @@ async def test_a_renewal_at_whichever_node_is_heard_by_the_one_that_may_end_the_
         await keys(cluster, name).renew(holder)
         for each in cluster.names:
             await cluster.up[each].node.barrier()
-        kept = cluster.up[name].node.catalog.sessions.find(session)
-        assert kept is not None
-        held = cluster.up[kept.node].node.owned(session)
+        retained = cluster.up[name].node.catalog.sessions.find(session)
+        assert retained is not None
+        held = cluster.up[retained.node].node.owned(session)
         assert held is not None
         assert held.last_contact_ns >= before
     await keys(cluster, cluster.names[0]).close(holder)
@@ -214,14 +214,14 @@ async def test_a_holder_whose_node_is_lost_lives_on_elsewhere_or_ends_after_its_
 ) -> None:
     lost = rough.caretaker()
     other = rough.after(lost)
-    kept, left = [await opened(rough, lost, TTL_MS) for _ in range(2)]
-    for key, holder in ((f"{service}/kept", kept), (f"{service}/left", left)):
+    retained, left = [await opened(rough, lost, TTL_MS) for _ in range(2)]
+    for key, holder in ((f"{service}/kept", retained), (f"{service}/left", left)):
         assert await acquired(rough, lost, key, holder)
     last_contact = time.monotonic()
     await rough.kill(lost)
 
     async def renew() -> bool:
-        await keys(rough, other).renew(kept)
+        await keys(rough, other).renew(retained)
         return True
 
     holders = rough.up[other].node.catalog.lock_sessions
@@ -237,8 +237,8 @@ async def test_a_holder_whose_node_is_lost_lives_on_elsewhere_or_ends_after_its_
     assert found.holder == ""
     found = await find(rough, other, f"{service}/kept")
     assert found is not None
-    assert found.holder == kept
-    await keys(rough, other).close(kept)
+    assert found.holder == retained
+    await keys(rough, other).close(retained)
 
 
 @on(KEEPING)

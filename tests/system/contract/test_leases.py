@@ -190,8 +190,8 @@ async def test_a_lease_over_http_may_be_renewed_at_any_node(cluster: Cluster, se
         await follower.until("down", "forgotten")
         assert not renewing.done(), renewing.result()
         renewing.cancel()
-        kept = [c.kind for c in follower.changes if c.record.instance.id == "kept"]
-        assert kept == ["up"]
+        retained = [c.kind for c in follower.changes if c.record.instance.id == "kept"]
+        assert retained == ["up"]
 
         gone = await follower.until("down", "kept")
         assert "lease expired" in gone.record.why

@@ -103,9 +103,11 @@ def test_a_secured_node_tells_systemd_and_saves_and_thins_out_backups(tmp_path: 
 
 
 def test_hourly_backups_stay_few_and_reach_back_six_weeks() -> None:
-    kept: set[datetime] = set()
+    retained: set[datetime] = set()
     for hour in range(24 * 70):
-        kept = worth_keeping([*kept, datetime(2026, 1, 1, tzinfo=UTC) + timedelta(hours=hour)])
+        retained = worth_keeping(
+            [*retained, datetime(2026, 1, 1, tzinfo=UTC) + timedelta(hours=hour)]
+        )
 
-    assert len(kept) <= 12 + 7 + 8
-    assert max(kept) - min(kept) > timedelta(weeks=6)
+    assert len(retained) <= 12 + 7 + 8
+    assert max(retained) - min(retained) > timedelta(weeks=6)

@@ -180,9 +180,9 @@ class Trial:
         async with self.calling("orders") as found["link_cut"]:
             sites.cut("a", "c")
             await asyncio.sleep(cut_s)
-            kept = await self.registry.resolve("orders.c")
+            cached = await self.registry.resolve("orders.c")
             sites.mend("a", "c")
-            found["link_cut"] |= {"kept": len(kept.records), "age_s": kept.age}
+            found["link_cut"] |= {"kept": len(cached.records), "age_s": cached.age}
             found["link_cut"]["back_after_s"] = await self.until_orders_are_at("bc")
 
         # The ordinary service is registered here, and loses one of its two machines with site b.

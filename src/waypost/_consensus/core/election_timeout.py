@@ -18,7 +18,7 @@ PAUSE_FACTOR: Final = 3
 """The timeout as a multiple of the longest recent pause. The margin tolerates longer pauses."""
 LONGEST: Final = 5
 """The maximum timeout, as a multiple of T. It bounds the failover time after a real failure."""
-KEPT: Final = 64
+SAMPLES_MAX: Final = 64
 """The length of a measurement window, as a multiple of T.
 
 A pause counts for at least one window, so the timeout stays raised between occasional pauses.
@@ -44,7 +44,7 @@ class ElectionTimeout:
             return  # Outages are not representative of normal pauses.
         if now >= self._until:
             self._before, self._worst = self._worst, 0
-            self._until = now + KEPT * self._election
+            self._until = now + SAMPLES_MAX * self._election
         elif silence <= self._worst:
             return
         self._worst = max(self._worst, silence)

@@ -30,7 +30,7 @@ from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.disk import Disk, File
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
-KEPT = 2
+RETAINED_SNAPSHOTS = 2
 """The number of snapshots to retain. The older snapshot is a fallback if the newer is damaged."""
 CHUNK_BYTES_MAX = 64 << 20
 """The maximum chunk size, which prevents a corrupt length from causing a huge allocation."""
@@ -72,13 +72,13 @@ class SnapshotStore:
         self._disk = disk
         self._cluster = cluster
         self._node = node
-        self._kept: list[Index] = []  # Newest first, excluding damaged snapshots.
+        self._retained: list[Index] = []  # Newest first, excluding damaged snapshots.
         try:
             for name in disk.names():
                 if name.startswith("snap-") and name.endswith(".tmp"):
                     disk.unlink(name)
                 elif name.startswith("snap-") and name.endswith(".snap"):
-                    self._kept.insert(0, int(name[5:-5], 16))
+                    self._retained.insert(0, int(name[5:-5], 16))
         except OSError as error:
             raise _failed("reading the snapshot directory", error) from error
 
@@ -89,7 +89,11 @@ class SnapshotStore:
         It is 0 until there are two snapshots, because the whole log is needed if the only snapshot
         turns out to be damaged.
         """
-        return self._kept[KEPT - 1] if len(self._kept) >= KEPT else 0
+        return (
+            self._retained[RETAINED_SNAPSHOTS - 1]
+            if len(self._retained) >= RETAINED_SNAPSHOTS
+            else 0
+        )
 
     def begin(self, snap: Snap, epoch: Epoch) -> "SnapshotWriter":
         """Start writing a snapshot. The store ignores it until ``finish`` is called."""
@@ -100,13 +104,13 @@ class SnapshotStore:
 
         The whole file is verified first, so a state machine never loads a partial snapshot.
         """
-        while self._kept:
-            name = _name(self._kept[0])
+        while self._retained:
+            name = _name(self._retained[0])
             try:
                 head = _verify(self._disk, name, self._cluster, self._node)
             except CorruptData as error:
                 self.notes.append(error.message)
-                del self._kept[0]
+                del self._retained[0]
             else:
                 assert head.epoch is not None, "Only a backup may lack an epoch."
                 return StoredSnapshot(head.snap, head.epoch, self._chunks(name, head.end))
@@ -127,9 +131,9 @@ class SnapshotStore:
         name = _name(snap.index)
         self._disk.rename(temporary, name)
         self._disk.sync_names()
-        kept = sorted({snap.index, *self._kept}, reverse=True)
-        self._kept = kept[:KEPT]
-        files = [_name(index) for index in self._kept]
+        retained = sorted({snap.index, *self._retained}, reverse=True)
+        self._retained = retained[:RETAINED_SNAPSHOTS]
+        files = [_name(index) for index in self._retained]
         for old in self._disk.names():
             if old.startswith("snap-") and old.endswith(".snap") and old not in files:
                 self._disk.unlink(old)

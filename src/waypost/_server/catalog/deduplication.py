@@ -133,10 +133,10 @@ class Origins:
             _, revision, outcome = fields[FIELDS * seqs.index(seq) :][:FIELDS]
             if outcome is not None:
                 return cast("Revision", revision), [outcome]
-            kept = self._bulk.get((client, seq))
-            if kept is None:
+            retained = self._bulk.get((client, seq))
+            if retained is None:
                 return index, _too_old(origin, part)
-            return cast("Revision", revision), _decode_outcomes(kept[1])
+            return cast("Revision", revision), _decode_outcomes(retained[1])
         if len(fields) == _FULL and seq < seqs[0]:
             return index, _too_old(origin, part)
         came = run(part, protocol)
@@ -162,8 +162,8 @@ class Origins:
                 self._bulk_count -= bulk.pop(oldest)[0] + _BULK_WRITE
 
 
-def _oldest(kept: dict[_Key, Any]) -> list[_Key]:
-    return list(islice(kept, len(kept) // _FORGOTTEN_SHARE or 1))
+def _oldest(retained: dict[_Key, Any]) -> list[_Key]:
+    return list(islice(retained, len(retained) // _FORGOTTEN_SHARE or 1))
 
 
 def _too_old(origin: Origin, part: Part) -> list[Outcome]:

@@ -144,14 +144,14 @@ def _claim_of_check(
 
 def _without_takeovers(catalog: Catalog, claims: dict[Thing, Share]) -> dict[Thing, Share]:
     """An admin who mends an instance must not take it along when he is revoked."""
-    kept: dict[Thing, Share] = {}
+    retained: dict[Thing, Share] = {}
     for thing, share in claims.items():
         before = catalog.owners.owned.get(thing)
         if before is not None:
-            kept[thing] = msgspec.structs.replace(share, owner=before.owner)
+            retained[thing] = msgspec.structs.replace(share, owner=before.owner)
         elif share.owner != OPERATOR and _find(catalog, thing) is None:
-            kept[thing] = share
-    return kept
+            retained[thing] = share
+    return retained
 
 
 def _find(catalog: Catalog, thing: Thing) -> object:

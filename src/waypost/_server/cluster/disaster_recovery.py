@@ -76,7 +76,7 @@ def plan(paths: Sequence[Path], *, engine: str = "") -> Recovery:
             f"{best.directory.path}: it has not begun any epoch: restore a backup instead",
             field="data directory",
         )
-    last = _last_kept(best)
+    last = _last_retained(best)
     tail = _entry_at(best, last)
     survivors = [_survivor(path, each, best, last) for path, each in found]
     taken = {each.findings.node for each in survivors if each.is_taken}
@@ -168,7 +168,7 @@ def _newest_number(found: Inspection) -> int:
     return max(known, default=0)
 
 
-def _last_kept(best: Inspection) -> Index:
+def _last_retained(best: Inspection) -> Index:
     """The last entry of the log, or the first Seal of its epoch if there is one."""
     epoch = best.boot.epoch
     assert epoch is not None

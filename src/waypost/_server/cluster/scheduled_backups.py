@@ -22,16 +22,16 @@ log = logging.getLogger("waypost.cluster")
 
 RETRY_S: Final = 60.0
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
-KEPT: Final = {_STAMP: 12, "%F": 7, "%G-%V": 8}
+RETENTION: Final = {_STAMP: 12, "%F": 7, "%G-%V": 8}
 """The last twelve, and the newest of each of seven days and of eight weeks."""
 
 
 def worth_keeping(times: list[datetime]) -> set[datetime]:
-    kept: set[datetime] = set()
-    for period, count in KEPT.items():
+    retained: set[datetime] = set()
+    for period, count in RETENTION.items():
         newest = {each.strftime(period): each for each in sorted(times)}
-        kept.update(list(newest.values())[-count:])
-    return kept
+        retained.update(list(newest.values())[-count:])
+    return retained
 
 
 class ScheduledBackups:

@@ -44,7 +44,7 @@ WINDOW: Final = 4
 OFFER_RETRY_S: Final = 0.5
 SILENT_S: Final = 5.0
 """The sender gives up if nothing moves for this long."""
-KEPT_S: Final = 30.0
+RETENTION_S: Final = 30.0
 """The receiver keeps an incomplete file for this long, so that the sender can continue."""
 
 Send = Callable[[int, int, bytes], bool]
@@ -257,7 +257,7 @@ class SnapshotReceiver:
     async def _work(self) -> None:
         while True:
             try:
-                async with asyncio.timeout(KEPT_S if self._incoming else None):
+                async with asyncio.timeout(RETENTION_S if self._incoming else None):
                     item = await self._inbox.get()
             except TimeoutError:
                 log.warning("an incomplete snapshot is given up: its sender has stopped")

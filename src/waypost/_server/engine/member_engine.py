@@ -28,7 +28,7 @@ from waypost.errors import CorruptData, Unavailable, WaypostError
 P = ParamSpec("P")
 log = logging.getLogger("waypost.consensus")
 
-FRESH_KEPT_NS: Final = 1_000_000
+FRESHNESS_CACHE_NS: Final = 1_000_000
 MEMBER: Final = "member"
 """The role of every node on an external log, where each node appends and none leads."""
 
@@ -145,7 +145,7 @@ class MemberEngine:
         if self._external is not None:
             return self._external.fresh_ns
         now = self._time.clock()
-        if self._fresh_ns != FOREVER and now - self._fresh_at_ns > FRESH_KEPT_NS:
+        if self._fresh_ns != FOREVER and now - self._fresh_at_ns > FRESHNESS_CACHE_NS:
             self._fresh_ns, self._fresh_at_ns = self._member.status.fresh, now
         return self._fresh_ns
 

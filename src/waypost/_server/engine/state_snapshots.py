@@ -156,13 +156,13 @@ class OwnSnapshots:
             assert self._staged is not None, "without a disk, states come from an external log"
             chunks, self._staged = self._staged, None
             return await asyncio.to_thread(self._sink.load, iter(chunks))
-        kept = await asyncio.to_thread(self._storage.snapshots.newest)
-        if kept is None or kept.snap.index != snap.index:
+        retained = await asyncio.to_thread(self._storage.snapshots.newest)
+        if retained is None or retained.snap.index != snap.index:
             raise CorruptData(
                 f"the snapshot at {snap.index}, which was just verified, cannot be read: "
                 "check the disk, and start this node with an empty data directory"
             )
-        return await asyncio.to_thread(self._sink.load, kept.chunks)
+        return await asyncio.to_thread(self._sink.load, retained.chunks)
 
     async def close(self) -> None:
         """Stop writing."""

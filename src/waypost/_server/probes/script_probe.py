@@ -100,14 +100,14 @@ class _Output(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.is_over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._kept = b""
+        self._buffer = b""
         self._count = 0
         self._pipe: asyncio.BaseTransport | None = None
 
     @property
     def text(self) -> str:
         """The last 4 KiB of the output."""
-        return self._kept.decode("utf-8", "replace")
+        return self._buffer.decode("utf-8", "replace")
 
     def close(self) -> None:
         if self._pipe is not None:
@@ -125,7 +125,7 @@ class _Output(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._count += len(data)
-        self._kept = (self._kept + data)[-OUTPUT_BYTES_MAX:]
+        self._buffer = (self._buffer + data)[-OUTPUT_BYTES_MAX:]
         if self._count > PRINTED_BYTES_MAX:
             self.close()
 

@@ -14,7 +14,7 @@ from ipaddress import ip_address
 from threading import Thread
 from typing import Final
 
-KEPT_S: Final = 5.0
+CACHE_TTL_S: Final = 5.0
 """For how long an answer is used again, and also that there was none."""
 THREADS_MAX: Final = 16
 _NAMES_MAX: Final = 4_096
@@ -90,7 +90,7 @@ class HostNames:
             self._look_ups = pending
         look_up = self._look_ups[host]
         look_up.result = result
-        look_up.until_s = loop.time() + KEPT_S
+        look_up.until_s = loop.time() + CACHE_TTL_S
         for each in look_up.waiting:
             if not each.done():
                 each.set_result(None)

@@ -16,7 +16,7 @@ from waypost.integrations._outbound.hedge_timer import HedgeTimer
 
 RETRY_SHARE: Final = 0.2
 RETRIES_SPARE: Final = 30
-_KEPT_EACH_S: Final = 0.9
+_DECAY_PER_S: Final = 0.9
 """So the budget is about the last ten seconds."""
 HEDGE_S_MIN: Final = 1.0
 _LOOKUP_LASTS_S: Final = 5.0
@@ -62,9 +62,9 @@ class Route:
         self.looks_again_s = float("inf") if self.is_host else monotonic() + _LOOKUP_LASTS_S
 
     def age(self, now_s: float) -> None:
-        kept = _KEPT_EACH_S ** (now_s - self.ages_s + 1)
-        self.calls *= kept
-        self._retries *= kept
+        decay = _DECAY_PER_S ** (now_s - self.ages_s + 1)
+        self.calls *= decay
+        self._retries *= decay
         self.slowest_s *= 0.99  # only in seconds with calls, or a rare slow one is always hedged
         self.note_time(0)
         self.ages_s = now_s + 1

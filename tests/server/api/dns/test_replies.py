@@ -132,10 +132,10 @@ def test_an_order_has_everybody_once(weights: list[float], chance: object) -> No
 def test_what_is_kept_is_bounded() -> None:
     api = full(1)
 
-    for at in range(replies.KEPT_MAX + 10):
+    for at in range(replies.CACHE_ENTRIES_MAX + 10):
         api.query(f"x{at}.service.waypost")
 
-    assert sum(map(len, api.replies._kept)) <= replies.KEPT_MAX
+    assert sum(map(len, api.replies._cache)) <= replies.CACHE_ENTRIES_MAX
 
 
 def test_the_first_of_very_many_are_drawn_by_weight_too() -> None:
@@ -192,10 +192,10 @@ def test_queries_that_differ_only_by_case_share_a_reply_and_no_others_do() -> No
 def test_what_is_kept_again_is_counted_once() -> None:
     api = full(20)
     api.query("web.service.waypost")
-    size = api.replies._kept_bytes
+    size = api.replies._cache_bytes
 
     for version in range(50):
         api.known.put(instance("web", "i0000", "10.0.0.0", version=str(version)))
         api.query("web.service.waypost")
 
-    assert api.replies._kept_bytes == size
+    assert api.replies._cache_bytes == size

@@ -103,15 +103,15 @@ async def test_connections_beyond_the_limit_are_sent_away(monkeypatch: pytest.Mo
 
     async with serving() as world:
         await world.register("web", "a", "10.0.0.1")
-        kept = [await asyncio.open_connection(*world.address) for _ in range(2)]
-        for reader, writer in kept:
+        retained = [await asyncio.open_connection(*world.address) for _ in range(2)]
+        for reader, writer in retained:
             writer.write(frame(bytes(DNSRecord.question("web.service.waypost").pack())))
             assert answer_texts(await read_reply(reader)) == ["10.0.0.1"]
         reader, writer = await asyncio.open_connection(*world.address)
         with contextlib.suppress(ConnectionError):
             assert await reader.read() == b""
         writer.close()
-        for _, each in kept:
+        for _, each in retained:
             each.close()
 
 

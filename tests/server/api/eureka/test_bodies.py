@@ -198,8 +198,8 @@ def test_every_key_is_the_name_of_an_element(key: str) -> None:
 def test_any_text_makes_xml_that_reads_the_same_or_says_what_it_lost(text: str) -> None:
     read = ElementTree.fromstring(element("x", {"@a": text, "$": text}))
 
-    kept = re.sub(NOT_IN_XML, "\ufffd", text)
-    assert (read.text or "") == read.attrib["a"] == kept
+    retained = re.sub(NOT_IN_XML, "\ufffd", text)
+    assert (read.text or "") == read.attrib["a"] == retained
 
 
 @given(st.binary(max_size=200))

@@ -52,14 +52,14 @@ async def test_a_list_that_was_kept_up_to_date_is_the_same_as_a_new_one(
     server: Mounted, seed: int
 ) -> None:
     chance = random.Random(seed)
-    kept = CatalogView(server.registry.unfiltered)
+    cached = CatalogView(server.registry.unfiltered)
     for _ in range(60):
         for _ in range(chance.randrange(1, 4)):
             await change(server, chance)
         form = chance.choice(FORMS)
         for what in ("all", "delta"):
             new = CatalogView(server.registry.unfiltered)
-            assert await kept.encoded(what, form, gzip=False) == await new.encoded(
+            assert await cached.encoded(what, form, gzip=False) == await new.encoded(
                 what, form, gzip=False
             )
 

@@ -236,8 +236,8 @@ async def test_a_registration_with_checks_is_taken_whole_or_not_at_all(world: Wo
     assert world.record("orders", "o-1").why == "check 'tcp' is critical"
     frame_id = peer.request(wire.CHECKS, "orders")
     checked = wire.decode_checked(await peer.receive(wire.CHECKED, frame_id))
-    kept = msgspec.structs.replace(check, registered_from="127.0.0.1")
-    assert [(state.id, state.check) for state in checked.checks] == [("o-1", kept)]
+    retained = msgspec.structs.replace(check, registered_from="127.0.0.1")
+    assert [(state.id, state.check) for state in checked.checks] == [("o-1", retained)]
     assert checked.count == 1
 
 

@@ -174,9 +174,9 @@ async def test_a_request_that_two_servers_could_read_differently_is_refused(
 async def test_http_1_0_is_answered_and_kept_open_if_asked_for(world: World) -> None:
     await world.put(of("web") + "/instances/a", INSTANCE)
     plain = await world.raw(f"GET {of('web')} HTTP/1.0\r\n\r\n".encode())
-    kept = await world.raw(
+    keep_alive = await world.raw(
         b"GET /healthz HTTP/1.0\r\nConnection: keep-alive\r\n\r\nGET /healthz HTTP/1.0\r\n\r\n"
     )
 
     assert b"Connection: close" in plain
-    assert kept.count(ALIVE) == 2
+    assert keep_alive.count(ALIVE) == 2

@@ -105,9 +105,9 @@ async def test_a_server_stops_within_a_second_whatever_clients_do(world: World) 
 
 
 def test_clients_close_their_idle_connections_before_the_server_does() -> None:
-    kept_s = {"Go": 90, "OkHttp": 300, "Prometheus": 300, "Google's load balancers": 600}
+    keep_alive_s = {"Go": 90, "OkHttp": 300, "Prometheus": 300, "Google's load balancers": 600}
 
-    assert max(kept_s.values()) * 1_000 < server.IDLE_MS
+    assert max(keep_alive_s.values()) * 1_000 < server.IDLE_MS
 
 
 async def test_what_closes_an_idle_connection_is_that_limit(

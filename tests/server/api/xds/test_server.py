@@ -236,7 +236,7 @@ def test_only_so_many_names_of_a_service_are_kept() -> None:
         assert found is not None
         assert found.name == f"orders:{port}"
 
-    assert len(cache._kept["orders"]) < 100
+    assert len(cache._cache["orders"]) < 100
 
 
 def test_the_registry_is_watched_only_while_somebody_listens(registry: Registry) -> None:

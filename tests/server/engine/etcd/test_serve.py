@@ -52,9 +52,9 @@ def test_what_one_process_registers_every_other_one_resolves(etcd: EtcdServer) -
         with waypost.connect(b["native"], cache_dir=None) as other:
             (instance,) = other.resolve("orders", consistency="linearizable").instances
     with serving(etcd, "a") as (again, _), waypost.connect(again["native"], cache_dir=None) as one:
-        (kept,) = one.resolve("orders").instances
+        (retained,) = one.resolve("orders").instances
 
-    assert instance.id == kept.id == "o-1"
+    assert instance.id == retained.id == "o-1"
 
 
 @pytest.mark.parametrize(

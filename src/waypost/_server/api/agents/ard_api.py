@@ -184,8 +184,8 @@ def _paged(
 
 
 def _buckets(facet: _Facet, counts: Counter[str]) -> Card:
-    kept = {value: n for value, n in counts.most_common(facet.limit) if n >= facet.min_count}
+    retained = {value: n for value, n in counts.most_common(facet.limit) if n >= facet.min_count}
     return {
-        "buckets": [{"value": value, "count": count} for value, count in kept.items()],
-        "otherCount": counts.total() - sum(kept.values()),
+        "buckets": [{"value": value, "count": count} for value, count in retained.items()],
+        "otherCount": counts.total() - sum(retained.values()),
     }

@@ -220,12 +220,12 @@ class Call:
         """Answer a read."""
         return self.plain(value, headers=self.headers(index))
 
-    async def reply_kept(
+    async def reply_cached(
         self, name: str, table: Table, index: Revision, make: Callable[[], Awaitable[list[bytes]]]
     ) -> AsgiResponse:
         """Answer a read of a whole table; ``make`` makes its JSON if none is cached."""
         is_own = self.query.is_narrowed or "filter" in self.query
-        parts = await (make() if is_own else self.state.kept(name, table, make))
+        parts = await (make() if is_own else self.state.cached(name, table, make))
         if self.query.is_pretty:
             return self.reply(msgspec.Raw(b"".join(parts)), index)
         return ChunkedResponse(parts, JSON, self.headers(index))

@@ -65,7 +65,7 @@ async def services(call: Call) -> AsgiResponse:
             shown = dict(row for name, row in rows.items() if shows(name))
             return [encode_json(dict(sorted({**shown, OWN_SERVICE: ()}.items())))]
 
-        return await call.reply_kept("services", call.state.tags, index, make)
+        return await call.reply_cached("services", call.state.tags, index, make)
     index = await call.read(call.state.checks)
     catalog = call.reads.catalog
     listed: dict[str, list[str]] = {}
@@ -101,7 +101,7 @@ async def nodes(call: Call) -> AsgiResponse:
                 found.append(encode_json(shown))
         return await json_array(found)
 
-    return await call.reply_kept("nodes", call.state.nodes, index, make)
+    return await call.reply_cached("nodes", call.state.nodes, index, make)
 
 
 async def node(call: Call) -> BufferedResponse:

@@ -338,18 +338,18 @@ class CatalogView:
 
 def check(state: CheckState, node: str, record: Record | None = None) -> dict[str, Any]:
     """A check of a node, or of the instance of ``record``."""
-    kept = state.check
+    stored = state.check
     return {
         **_synthetic_check(
-            node, kept.id, kept.name, state.status, kept.notes, state.output, record
+            node, stored.id, stored.name, state.status, stored.notes, state.output, record
         ),
-        "Type": "" if kept.kind == "manual" else kept.kind,
-        "Interval": interval_of(kept),
-        "Timeout": timeout_of(kept),
-        "Definition": definition_of(kept),
+        "Type": "" if stored.kind == "manual" else stored.kind,
+        "Interval": interval_of(stored),
+        "Timeout": timeout_of(stored),
+        "Definition": definition_of(stored),
         "CreateIndex": state.revision,
         "ModifyIndex": state.revision,
-        **external_of(kept),
+        **external_of(stored),
     }
 
 

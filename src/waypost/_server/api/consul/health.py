@@ -94,7 +94,7 @@ async def state(call: Call) -> AsgiResponse:
             json for *_, json in chain(of_nodes, await sorted_cooperatively(others))
         )
 
-    return await call.reply_kept(f"state {wanted}", call.state.checks, index, make)
+    return await call.reply_cached(f"state {wanted}", call.state.checks, index, make)
 
 
 def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list[dict[str, Any]]:

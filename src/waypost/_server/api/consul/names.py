@@ -71,8 +71,8 @@ NONE: Final = Extras()
 
 def extras_of(instance: Instance) -> Extras:
     """Read them from an instance."""
-    kept = instance.meta.get(KEY)
-    return NONE if kept is None else _decoded(kept)
+    stored = instance.meta.get(KEY)
+    return NONE if stored is None else _decoded(stored)
 
 
 def with_extras(meta: dict[str, str], extras: Extras) -> dict[str, str]:
@@ -88,9 +88,9 @@ def without_extras(meta: dict[str, str]) -> dict[str, str]:
 
 
 @functools.lru_cache(4096)
-def _decoded(kept: str) -> Extras:
+def _decoded(stored: str) -> Extras:
     try:
-        return msgspec.json.decode(kept, type=Extras)
+        return msgspec.json.decode(stored, type=Extras)
     except (msgspec.DecodeError, msgspec.ValidationError):
         return NONE  # a user's own key has the same name
 

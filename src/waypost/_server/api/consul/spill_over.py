@@ -15,7 +15,7 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
 _CHECKSUMS: Final = 1 << 20
-_KEPT_MAX: Final = 100_000
+_CACHE_MAX: Final = 100_000
 
 TimedIndexes = dict[ServiceName, tuple[object, Revision]]
 """For each service that has spilled over, its last returned state and the index of that state."""
@@ -45,17 +45,17 @@ class SpillTopic:
     def index(self) -> Revision:
         if not self._is_timed():
             return self._here.index()
-        found, kept = self._reads.locate(self._name), self._timed_indexes
+        found, cached = self._reads.locate(self._name), self._timed_indexes
         checks = self._reads.catalog.checks.revision_of(found.service)
         state = (found.version, checks) if found.instances else None
-        before, index = kept.get(self._name, (None, TIMED))
+        before, index = cached.get(self._name, (None, TIMED))
         if state != before:
             checksum = checks + self._reads.checksum(self._name)
             if checksum % _CHECKSUMS != index % _CHECKSUMS or before is None:
                 index = _next_with(checksum, max(index + 1, int(time.time()) * _CHECKSUMS))
-            if len(kept) >= _KEPT_MAX:
-                kept.clear()
-            kept[self._name] = state, index
+            if len(cached) >= _CACHE_MAX:
+                cached.clear()
+            cached[self._name] = state, index
         if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
             return self._since  # another node has told the same, at another time
         return _next_with(index, max(index, self._since))

@@ -107,17 +107,17 @@ class ConsulState:
         """Whether there is such a node even if nothing is on it."""
         return name in self.reads.catalog.nodes.entries or name in dict(self.servers())
 
-    async def kept(
+    async def cached(
         self, name: str, table: Table, make: Callable[[], Awaitable[list[bytes]]]
     ) -> list[bytes]:
         """What ``make`` makes of a table: made again only when the table changes."""
         needed = table.index()
         async with self._making[name]:  # those who waited here get what was made meanwhile
             servers = self.servers()
-            kept = self._lists.get(name, servers)
-            if kept is None or kept[0] < needed:
-                kept = self._lists.put(name, servers, (table.index(), await make()))
-            return kept[1]
+            cached = self._lists.get(name, servers)
+            if cached is None or cached[0] < needed:
+                cached = self._lists.put(name, servers, (table.index(), await make()))
+            return cached[1]
 
     def entries(self, service: ServiceName, *, is_passing: bool) -> bytes:
         """A service as ``health/service`` shows it: encoded again only when it changes.

@@ -44,8 +44,8 @@ from waypost._server.api.dns.message import (
 )
 from waypost._server.api.dns.zone import DnsRecord, Zone, ZoneAnswer, ZoneData
 
-KEPT_MAX: Final = 8_192
-KEPT_BYTES_MAX: Final = 64 << 20
+CACHE_ENTRIES_MAX: Final = 8_192
+CACHE_BYTES_MAX: Final = 64 << 20
 ORDERS: Final = 16
 """In how many orders a reply is kept."""
 _DRAWN_EVERY: Final = 8
@@ -61,7 +61,7 @@ _ALIAS_DATA_AT: Final = 12
 """Behind a compressed owner, type, class, TTL and length."""
 
 
-class _KeptReply:
+class _CachedReply:
     """A reply that may be sent again."""
 
     __slots__ = (
@@ -137,41 +137,41 @@ class Replies:
         self._draw = draw
         self._recursion = RA if forwards else 0
         self._forwards = forwards
-        self._kept: tuple[dict[bytes, _KeptReply], dict[bytes, _KeptReply]] = ({}, {})
-        self._kept_bytes = 0
+        self._cache: tuple[dict[bytes, _CachedReply], dict[bytes, _CachedReply]] = ({}, {})
+        self._cache_bytes = 0
 
     def reply(self, data: bytes, over_tcp: bool = False) -> bytes | Question | Alias | None:
         """Reply to a query; None for no reply, the question if another server has to answer.
 
         An alias is yet to be followed, and then ``told``.
         """
-        kept = self._kept[over_tcp].get(data[2:].lower())
-        if kept is None or not (kept.revision == self._known.revision or self._holds(kept)):
+        cached = self._cache[over_tcp].get(data[2:].lower())
+        if cached is None or not (cached.revision == self._known.revision or self._holds(cached)):
             return self._reply_anew(data, over_tcp)
-        if kept.answer.is_negative and not self._zone.may_deny:
+        if cached.answer.is_negative and not self._zone.may_deny:
             return self._reply_anew(data, over_tcp)
-        if data[kept.end - _TYPE_AND_CLASS :] != kept.rest:
+        if data[cached.end - _TYPE_AND_CLASS :] != cached.rest:
             return self._reply_anew(data, over_tcp)
-        return self._next(data, kept)
+        return self._next(data, cached)
 
     def forget(self) -> None:
         """Drop all that is kept, because other services may be told."""
-        for each in self._kept:
+        for each in self._cache:
             each.clear()
-        self._kept_bytes = 0
+        self._cache_bytes = 0
 
     def refuse(self, data: bytes, question: Question, code: int = REFUSED) -> bytes:
         """The reply that only has a code."""
         return self._render(data, question, ZoneAnswer(code, is_ours=False))
 
-    def _next(self, data: bytes, kept: _KeptReply) -> bytes:
+    def _next(self, data: bytes, cached: _CachedReply) -> bytes:
         """Send what is kept, in its next order."""
-        kept.turn += 1
-        if kept.wants_order:
-            self._draw_order(kept)
-        orders = kept.orders
-        head, tail = orders[kept.turn % len(orders)]
-        return data[:2] + head + data[QUESTION_AT : kept.end] + tail
+        cached.turn += 1
+        if cached.wants_order:
+            self._draw_order(cached)
+        orders = cached.orders
+        head, tail = orders[cached.turn % len(orders)]
+        return data[:2] + head + data[QUESTION_AT : cached.end] + tail
 
     def with_alias(
         self,
@@ -187,14 +187,14 @@ class Replies:
         answer = ZoneAnswer(NOERROR, items, is_cut=is_cut)
         return self._render(data, alias.question, answer, over_tcp=over_tcp)
 
-    def _holds(self, kept: _KeptReply) -> bool:
+    def _holds(self, cached: _CachedReply) -> bool:
         """Whether it is still right, or may be sent although it is outdated."""
-        answer = kept.answer
+        answer = cached.answer
         if answer.depends_on_all:
             return False
-        if kept.revisions != tuple(map(self._service_revision, answer.services)):
-            return self._now_s() < kept.good_until_s
-        kept.revision = self._known.revision
+        if cached.revisions != tuple(map(self._service_revision, answer.services)):
+            return self._now_s() < cached.good_until_s
+        cached.revision = self._known.revision
         return True
 
     def _reply_anew(self, data: bytes, over_tcp: bool) -> bytes | Question | Alias | None:
@@ -214,36 +214,39 @@ class Replies:
                 return alias
         limit = TCP_BYTES_MAX if over_tcp else question.payload
         rest = data[question.end - _TYPE_AND_CLASS :]
-        kept = _KeptReply(question, answer, rest, limit, self._known.revision)
-        kept.revisions = tuple(map(self._service_revision, answer.services))
+        cached = _CachedReply(question, answer, rest, limit, self._known.revision)
+        cached.revisions = tuple(map(self._service_revision, answer.services))
         if answer.considered > MANY:
-            kept.good_until_s = self._now_s() + answer.considered * PATIENCE_S
-        self._draw_order(kept)
-        self._keep(data[2:].lower(), kept, over_tcp)
-        return self._next(data, kept)
+            cached.good_until_s = self._now_s() + answer.considered * PATIENCE_S
+        self._draw_order(cached)
+        self._keep(data[2:].lower(), cached, over_tcp)
+        return self._next(data, cached)
 
-    def _keep(self, key: bytes, kept: _KeptReply, over_tcp: bool) -> None:
-        before = self._kept[over_tcp].pop(key, None)
+    def _keep(self, key: bytes, cached: _CachedReply, over_tcp: bool) -> None:
+        before = self._cache[over_tcp].pop(key, None)
         if before is not None:
-            self._kept_bytes -= before.size
-        if sum(map(len, self._kept)) >= KEPT_MAX or self._kept_bytes + kept.size > KEPT_BYTES_MAX:
+            self._cache_bytes -= before.size
+        if (
+            sum(map(len, self._cache)) >= CACHE_ENTRIES_MAX
+            or self._cache_bytes + cached.size > CACHE_BYTES_MAX
+        ):
             self.forget()
-        self._kept[over_tcp][key] = kept
-        self._kept_bytes += kept.size
+        self._cache[over_tcp][key] = cached
+        self._cache_bytes += cached.size
 
-    def _draw_order(self, kept: _KeptReply) -> None:
+    def _draw_order(self, cached: _CachedReply) -> None:
         """Put the reply in one more order, or in another one than the oldest."""
-        items = drawn = kept.answer.items
-        if kept.cumulative:
-            count = kept.limit // len(items[0].record) + 1
-            drawn = draw_first(items, kept.cumulative, count, self._draw)
+        items = drawn = cached.answer.items
+        if cached.cumulative:
+            count = cached.limit // len(items[0].record) + 1
+            drawn = draw_first(items, cached.cumulative, count, self._draw)
         elif len(items) > 1:
             drawn = put_in_order(items, self._draw)
-        made = self._fit(kept.question, kept.answer, drawn, kept.limit)
-        if len(kept.orders) < ORDERS:
-            kept.orders.append(made)
+        made = self._fit(cached.question, cached.answer, drawn, cached.limit)
+        if len(cached.orders) < ORDERS:
+            cached.orders.append(made)
         else:
-            kept.orders[kept.turn // (kept.mask + 1) % ORDERS] = made
+            cached.orders[cached.turn // (cached.mask + 1) % ORDERS] = made
 
     def _render(
         self, data: bytes, question: Question, answer: ZoneAnswer, *, over_tcp: bool = False

@@ -190,7 +190,7 @@ class CatalogView:
         self._reads = reads.across_sites(regions)
         self._with_regions: dict[frozenset[str], CatalogView] = {regions: self}
         self._shown: dict[ServiceName, ApplicationView] = {}
-        self._kept: dict[tuple[What, Form, bool], _SharedResponse] = {}
+        self._cache: dict[tuple[What, Form, bool], _SharedResponse] = {}
 
     def with_regions(self, regions: frozenset[str]) -> "CatalogView":
         """The same with all instances of these other sites."""
@@ -201,14 +201,14 @@ class CatalogView:
     async def encoded(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
         """Every application, or the delta: the same to all who ask at one revision."""
         requested_at = self._reads.catalog.revision
-        kept = self._kept.setdefault((what, form, gzip), _SharedResponse())
-        async with kept.lock:  # those who waited here get what was made meanwhile
-            if kept.revision < requested_at:
+        cached = self._cache.setdefault((what, form, gzip), _SharedResponse())
+        async with cached.lock:  # those who waited here get what was made meanwhile
+            if cached.revision < requested_at:
                 revision = self._reads.catalog.revision
                 body = await (self._all(form) if what == "all" else self._delta(form))
-                kept.body = await pack(body) if gzip else body
-                kept.revision = revision
-            return kept.body
+                cached.body = await pack(body) if gzip else body
+                cached.revision = revision
+            return cached.body
 
     async def _all(self, form: Form) -> list[bytes]:
         revision, counts, parts = self._reads.catalog.revision, Counter[Status](), list[bytes]()

@@ -136,12 +136,12 @@ class _Reader:
                 "each other",
                 field="body",
             )
-        kept: Fields = {}
+        retained: Fields = {}
         if self._open and self._open[-1].name == METADATA:
             name = decode_name(name)
         elif name in _WITH_ATTRIBUTES:
-            kept = {f"@{key}": value for key, value in attributes.items()}
-        self._open.append(_Open(name, kept))
+            retained = {f"@{key}": value for key, value in attributes.items()}
+        self._open.append(_Open(name, retained))
 
     def text(self, text: str) -> None:
         self._open[-1].text += text

@@ -12,16 +12,16 @@ class Cache(Generic[_Value]):
     def __init__(self, size_max: Callable[[], int]) -> None:
         """``size_max`` tells how many entries may be kept; beyond that, all are dropped."""
         self._size_max = size_max
-        self._kept: dict[Hashable, tuple[object, _Value]] = {}
+        self._cache: dict[Hashable, tuple[object, _Value]] = {}
 
     def get(self, key: Hashable, state: object) -> _Value | None:
         """Return what was made from exactly this state, or None."""
-        kept = self._kept.get(key)
-        return kept[1] if kept is not None and kept[0] == state else None
+        cached = self._cache.get(key)
+        return cached[1] if cached is not None and cached[0] == state else None
 
     def put(self, key: Hashable, state: object, value: _Value) -> _Value:
         """Keep what was made from a state, and return it."""
-        if len(self._kept) >= self._size_max():
-            self._kept.clear()
-        self._kept[key] = state, value
+        if len(self._cache) >= self._size_max():
+            self._cache.clear()
+        self._cache[key] = state, value
         return value

@@ -29,7 +29,7 @@ PRIVATE_DOMAINS: Final = ("localhost", "local", "internal", "svc", "home.arpa", 
 _NO_TOP_LEVEL: Final = re.compile(r"(?!xn--)[a-z]*[0-9_-][a-z0-9_-]*")
 _SIOCGIFADDR: Final = 0x8915
 """See netdevice(7)."""
-_KEPT: Final = 1_024
+_CACHE_MAX: Final = 1_024
 _LOGGED_MAX: Final = 100
 
 
@@ -41,7 +41,7 @@ class Hosts:
         self._names = frozenset(map(_bare, names))
         self._ends = tuple(f".{domain}" for domain in (*PRIVATE_DOMAINS, *domains))
         self._refused: set[bytes] = set()
-        self._is_known = functools.lru_cache(_KEPT)(self._judge)
+        self._is_known = functools.lru_cache(_CACHE_MAX)(self._judge)
 
     def check(self, scope: Scope) -> None:
         """Raise ``UnknownHost`` for a request that was sent to a name that is not the registry's.

@@ -108,7 +108,7 @@ class Registrations:
                 "the others one by one",
                 field="instances",
             )
-        kept = {instance_of(name, host, name.hashed).id for host in hosts}
+        retained = {instance_of(name, host, name.hashed).id for host in hosts}
         if hosts and not self._service_of(name):
             await self.register(name, hosts[0], session, "")
         service, catalog = self._service_of(name) or name.plain, self._node.catalog
@@ -117,7 +117,7 @@ class Registrations:
             commands += _commands(name, host, service, self.find(name, host), session)
         opened = catalog.sessions.find(session)
         held = [] if opened is None else [record.instance for record in catalog.held(opened)]
-        gone = [each for each in held if each.id not in kept and name_of(each) == name]
+        gone = [each for each in held if each.id not in retained and name_of(each) == name]
         commands += [Deregister(each.service, each.id) for each in gone]
         if commands:
             await self._write(commands)

@@ -25,7 +25,7 @@ _FLUSHING_S: Final = 0.2
 LEAVING_MAX: Final = 64
 """So many clients are on their way to other nodes at a time, unless some do not go at all."""
 _LEAVING_S_MAX: Final = 10.0
-_SENT_KEPT: Final = 10
+_SENT_HISTORY_MAX: Final = 10
 """Who has not gone after so many times that others were sent does not go at all."""
 _STEP_S: Final = 0.25
 _STEPS_ALONE_MAX: Final = 8
@@ -45,7 +45,7 @@ class NativeServer:
         self._to_flush: list[NativeConnection] = []
         self._to_notify: list[NativeConnection] = []
         """Those that are to go to other nodes, and do not know it yet."""
-        self._sent: deque[list[NativeConnection]] = deque(maxlen=_SENT_KEPT)
+        self._sent: deque[list[NativeConnection]] = deque(maxlen=_SENT_HISTORY_MAX)
         """Those that were last told to go where there are fewer clients."""
         self._is_stopping = self._has_stopped = False
         self._native_port: NativePort | None = None

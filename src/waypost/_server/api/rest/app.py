@@ -133,17 +133,17 @@ class RestApi(HttpApi[Operation]):
         revision = catalog.service_revision(service)
         if revision is None:
             return None
-        kept = self._encoded.get(service, revision)
-        if kept is None:
+        cached = self._encoded.get(service, revision)
+        if cached is None:
             records = select((catalog.service(service) or {}).values(), PLAIN_QUERY)
             instances = msgspec.json.encode([instance_view(record) for record in records])
             tag = etag(instances)
             headers = [(b"content-type", b"application/json"), (b"etag", tag.encode())]
-            kept = _EncodedService(
+            cached = _EncodedService(
                 self.reads.summary(service).shown_service, instances, tag, headers
             )
-            self._encoded.put(service, revision, kept)
-        return kept
+            self._encoded.put(service, revision, cached)
+        return cached
 
     async def call(
         self, route: Operation, request: Request, parameters: dict[str, str]

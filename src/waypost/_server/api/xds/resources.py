@@ -43,7 +43,7 @@ FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
 """In the state of the world, a resource that a response leaves out is deleted; of the other two
 types, a response holds what changed, and nothing can be deleted."""
 CONNECT_TIMEOUT_S: Final = 5
-_ENDPOINTS_KEPT: Final = 32_768
+_ENDPOINT_CACHE_MAX: Final = 32_768
 _HTTP: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _AS_SPOKEN_TO: Final[dict[str, Any]] = {
     "use_downstream_protocol_config": {"http_protocol_options": {}, "http2_protocol_options": {}}
@@ -162,7 +162,7 @@ def _locality(locality: Locality) -> bytes:
     return protobuf.message(2, _encoded(message) + endpoints)
 
 
-@lru_cache(_ENDPOINTS_KEPT)
+@lru_cache(_ENDPOINT_CACHE_MAX)
 def _endpoint(endpoint: XdsEndpoint) -> bytes:
     """One of the ``lb_endpoints`` of a locality."""
     address = {"address": endpoint.host, "port_value": endpoint.port}
@@ -182,7 +182,7 @@ class ResourceCache:
 
     def __init__(self, catalog: Callable[[], CatalogReader]) -> None:
         self._catalog = catalog
-        self._kept: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
+        self._cache: dict[ServiceName, dict[tuple[Kind, str], Resource]] = {}
         self._warned: set[ServiceName] = set()
 
     def find(self, kind: Kind, name: str) -> Resource | None:
@@ -199,12 +199,12 @@ class ResourceCache:
         records = self._catalog().service(service)
         if records is None:  # not cached: there is no limit to unknown names
             return encode_resource(kind, name, service, ())
-        kept = self._kept.setdefault(service, {})
-        found = kept.get((kind, name))
+        cached = self._cache.setdefault(service, {})
+        found = cached.get((kind, name))
         if found is None:
             found = encode_resource(kind, name, service, records.values())
-            if len(kept) < _NAMES_PER_SERVICE_MAX:
-                kept[kind, name] = found
+            if len(cached) < _NAMES_PER_SERVICE_MAX:
+                cached[kind, name] = found
             if kind == EDS:
                 self._warn_unreachable(service, [r.instance.host for r in records.values()])
         return found
@@ -222,11 +222,11 @@ class ResourceCache:
 
     def forget(self, services: Iterable[ServiceName]) -> None:
         for service in services:
-            self._kept.pop(service, None)
+            self._cache.pop(service, None)
 
     def forget_all(self) -> None:
         """Drop everything: it changed, or there are no more streams."""
-        self._kept.clear()
+        self._cache.clear()
 
     def seen_in(self, catalog: Callable[[], CatalogReader]) -> "VisibleResources":
         """The same resources, without the services that a catalog hides."""

@@ -31,7 +31,7 @@ STREAMS_MAX: Final = 4_096
 ROUND_S: Final = 0.01
 """The least rest between two rounds."""
 WOKEN_AT_ONCE: Final = 8
-_REFUSALS_KEPT: Final = 256
+_REFUSALS_MAX: Final = 256
 _NAMES_SHOWN: Final = 5
 
 
@@ -96,7 +96,7 @@ class XdsStreams:
         """Count it; and say once what was refused, as every client says the same."""
         self.refused += 1
         key = (refusal.kind, refusal.why)
-        if key in self._refusals or len(self._refusals) >= _REFUSALS_KEPT:
+        if key in self._refusals or len(self._refusals) >= _REFUSALS_MAX:
             return
         self._refusals.add(key)
         names = refusal.names

@@ -10,7 +10,7 @@ from waypost.model import Revision
 
 ALIVE: Final = "serfHealth"
 """The check that every node has in Consul; it fails with the node alone, so it is none here."""
-_DELAYS_KEPT_MIN: Final = 64
+_DELAYS_RETAINED_MIN: Final = 64
 
 
 class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -36,7 +36,7 @@ class LockSessionTable:
     Invariant: ``dependent`` lists exactly those that depend on a check.
     """
 
-    __slots__ = ("_by_id", "_delays", "_delays_kept", "dependent", "revision")
+    __slots__ = ("_by_id", "_delays", "_delays_retained", "dependent", "revision")
 
     def __init__(self) -> None:
         self.revision: Revision = 0
@@ -45,7 +45,7 @@ class LockSessionTable:
         self.dependent: dict[NodeName, dict[str, None]] = {}
         """By node, those that some check keeps alive."""
         self._delays: dict[str, int] = {}
-        self._delays_kept = _DELAYS_KEPT_MIN
+        self._delays_retained = _DELAYS_RETAINED_MIN
 
     def __len__(self) -> int:
         return len(self._by_id)
@@ -73,9 +73,9 @@ class LockSessionTable:
         """Let nobody acquire a key until then."""
         self._delays.pop(key, None)  # one that is over may be here still, and not after a restart
         self._delays[key] = until_ms
-        if len(self._delays) > self._delays_kept:
+        if len(self._delays) > self._delays_retained:
             self._delays = dict(self.delays(now_ms))
-            self._delays_kept = max(_DELAYS_KEPT_MIN, 2 * len(self._delays))
+            self._delays_retained = max(_DELAYS_RETAINED_MIN, 2 * len(self._delays))
 
     def is_held_back(self, key: str, now_ms: int) -> bool:
         """Whether nobody may acquire a key yet."""

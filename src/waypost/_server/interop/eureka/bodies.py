@@ -395,30 +395,30 @@ def _ports_in(info: InstanceInfo) -> tuple[int, dict[str, int]]:
 
 def _meta_in(info: InstanceInfo) -> dict[str, str]:
     center = info.data_center
-    kept = {_HOST: info.host_name, **{PREFIX + name: text for name, text in info.texts.items()}}
+    stored = {_HOST: info.host_name, **{PREFIX + name: text for name, text in info.texts.items()}}
     if not info.port.enabled:
-        kept[_PORT] = str(info.port.number)
+        stored[_PORT] = str(info.port.number)
     if not info.secure_port.enabled and info.secure_port.number != SECURE_PORT.number:
-        kept[_SECURE_PORT] = str(info.secure_port.number)
+        stored[_SECURE_PORT] = str(info.secure_port.number)
     missing = [name for name, port in _by_name(info) if port.enabled and not port.number]
     if missing:
-        kept[_NO_PORT] = ",".join(missing)
+        stored[_NO_PORT] = ",".join(missing)
     if info.country_id != 1:
-        kept[_COUNTRY] = str(info.country_id)
+        stored[_COUNTRY] = str(info.country_id)
     if info.renewal_s != RENEWAL_S:
-        kept[_RENEWAL] = str(info.renewal_s)
+        stored[_RENEWAL] = str(info.renewal_s)
     if info.duration_s != DURATION_S:
-        kept[_DURATION] = str(info.duration_s)
+        stored[_DURATION] = str(info.duration_s)
     if info.is_coordinating:
-        kept[_COORDINATING] = "true"
+        stored[_COORDINATING] = "true"
     if info.dirty_ms:
-        kept[_DIRTY] = str(info.dirty_ms)
+        stored[_DIRTY] = str(info.dirty_ms)
     if center.name != DATA_CENTER:
-        kept[_CENTER_NAME] = center.name
+        stored[_CENTER_NAME] = center.name
     if center.class_name != class_of(center.name):
-        kept[_CENTER_CLASS] = center.class_name
-    kept.update((_CENTER_META + key, value) for key, value in center.metadata.items())
-    return kept | own_meta(info.metadata)
+        stored[_CENTER_CLASS] = center.class_name
+    stored.update((_CENTER_META + key, value) for key, value in center.metadata.items())
+    return stored | own_meta(info.metadata)
 
 
 def _by_name(info: InstanceInfo) -> tuple[tuple[str, Port], ...]:
@@ -446,7 +446,7 @@ def ttl_ms_of(info: InstanceInfo) -> int:
 
 def dirty_ms_of(record: Record) -> int:
     """When its provider last changed it, as the provider said; 0 if it did not say."""
-    return _kept_number(record.instance.meta, _DIRTY, 0)
+    return _stored_number(record.instance.meta, _DIRTY, 0)
 
 
 def info_of_record(
@@ -469,14 +469,14 @@ def info_of_record(
         overridden=override,
         port=port,
         secure_port=secure_port,
-        country_id=_kept_number(meta, _COUNTRY, 1),
+        country_id=_stored_number(meta, _COUNTRY, 1),
         data_center=DataCenter(
             center,
             meta.get(_CENTER_CLASS, class_of(center)),
             _within(meta, _CENTER_META),
         ),
-        renewal_s=_kept_number(meta, _RENEWAL, RENEWAL_S),
-        duration_s=_kept_number(meta, _DURATION, DURATION_S),
+        renewal_s=_stored_number(meta, _RENEWAL, RENEWAL_S),
+        duration_s=_stored_number(meta, _DURATION, DURATION_S),
         metadata={key: value for key, value in meta.items() if not key.startswith(PREFIX)}
         | _within(meta, _META),
         texts={name: meta[PREFIX + name] for name in TEXTS if PREFIX + name in meta},
@@ -492,7 +492,7 @@ def _within(meta: dict[str, str], prefix: str) -> dict[str, str]:
     }
 
 
-def _kept_number(meta: dict[str, str], key: str, default: int) -> int:
+def _stored_number(meta: dict[str, str], key: str, default: int) -> int:
     """A number that this door wrote into the meta, where others may have changed it since."""
     text = meta.get(key, "")
     return int(text) if text.isascii() and text.isdigit() else default
@@ -501,8 +501,8 @@ def _kept_number(meta: dict[str, str], key: str, default: int) -> int:
 def _ports_out(instance: Instance) -> tuple[Port, Port]:
     meta = instance.meta
     missing = meta.get(_NO_PORT, "").split(",")
-    port = Port(_kept_number(meta, _PORT, instance.port), _PORT not in meta)
-    secure = Port(_kept_number(meta, _SECURE_PORT, SECURE_PORT.number), False)
+    port = Port(_stored_number(meta, _PORT, instance.port), _PORT not in meta)
+    secure = Port(_stored_number(meta, _SECURE_PORT, SECURE_PORT.number), False)
     if SECURE in instance.ports:
         secure = Port(instance.ports[SECURE], True)
     return (

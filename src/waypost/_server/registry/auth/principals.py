@@ -42,7 +42,7 @@ from waypost.model import ServiceName
 
 SOCKET: Final = "socket"
 """The door of requests that come by a node's unix socket."""
-_ALLOWED_KEPT: Final = 1_024
+_PERMISSION_CACHE_MAX: Final = 1_024
 _NO_TOKEN: Final = (
     "token: this registry wants to know who asks: set $WAYPOST to what 'waypost allow' printed, "
     "'wpt_...@host:port'"
@@ -143,7 +143,7 @@ class Principal:
                     continue
                 if not may(self.identity, command):
                     raise denied(self.identity, what_it_does(command))
-                if subject is not None and len(self._allowed) < _ALLOWED_KEPT:
+                if subject is not None and len(self._allowed) < _PERMISSION_CACHE_MAX:
                     self._allowed.add(subject)
 
     def require_request(self, kind: int, what: str, service: ServiceName = "") -> None:

@@ -98,12 +98,12 @@ class Diagnostics:
         catalog, part = self._visible().catalog, name.lower()
         names = [*filter(catalog.shows, sorted(missing)), *catalog.service_names()]
         names = [each for each in dict.fromkeys(names) if part in each]
-        kept = self._node.observers.responses.healths
-        async for each in cooperatively([each for each in names if each not in kept]):
-            _ = kept[each]
+        cached = self._node.observers.responses.healths
+        async for each in cooperatively([each for each in names if each not in cached]):
+            _ = cached[each]
         if query is not None:
             names = await self._matching(names, query)
-        found = [kept[each] for each in names]
+        found = [cached[each] for each in names]
         return sorted(
             found, key=lambda s: (s.pickable / (s.instances or 1), "warning" not in s.by_health)
         )

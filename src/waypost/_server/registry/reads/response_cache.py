@@ -54,22 +54,22 @@ class ResponseCache:
 
     def native(self, service: str) -> bytes:
         """The tail of an encoded ``Resolved``: whether the service is known, and its records."""
-        kept = self._native.get(service)
-        if kept is None:
+        cached = self._native.get(service)
+        if cached is None:
             known, records = self.select(service, PLAIN_QUERY)
-            kept = encode(known) + encode(records)
+            cached = encode(known) + encode(records)
             if known:  # clients may ask for any number of unknown names
-                self._native[service] = kept
-        return kept
+                self._native[service] = cached
+        return cached
 
     def summary(self, service: str) -> ServiceSummary:
         """The summary of a known service."""
-        kept = self._summaries.get(service)
-        if kept is None:
+        cached = self._summaries.get(service)
+        if cached is None:
             instances = self._catalog.service(service)
             assert instances, "a listed service has instances"
             records = instances.values()
-            kept = ServiceSummary(
+            cached = ServiceSummary(
                 service,
                 len(instances),
                 sum(map(is_pickable, records)),
@@ -77,8 +77,8 @@ class ResponseCache:
                 registered_name(records),
                 max(record.since_ms for record in records),
             )
-            self._summaries[service] = kept
-        return kept
+            self._summaries[service] = cached
+        return cached
 
     def select(self, service: str, query: Query) -> tuple[bool, list[Record]]:
         """Return whether the service is known, and its matching records, ordered by id."""

@@ -59,21 +59,21 @@ class Lookups:
         self._own_name = own_name
         self.sites = sites
         self._always = always
-        self._kept: dict[ServiceName, Lookup] = {}
+        self._cache: dict[ServiceName, Lookup] = {}
         self.version = 0
 
     def find(self, name: ServiceName) -> Lookup:
-        found = self._kept.get(name)
+        found = self._cache.get(name)
         if found is None:
             found = self._find(name)
             if found.instances:  # there is no limit to unknown names
-                self._kept[name] = found
+                self._cache[name] = found
         return found
 
     def forget(self, names: Iterable[ServiceName]) -> None:
         self.version += 1
         for name in names:
-            self._kept.pop(name, None)
+            self._cache.pop(name, None)
 
     def _find(self, name: ServiceName) -> Lookup:
         local = self._here().services.by_name
