@@ -40,12 +40,12 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def records(n: int) -> list[Record]:
-    chance = Random(n)
+    rng = Random(n)
     return [
         Record(
             instance=Instance(
                 service="orders", id=f"orders-{i}", host="10.0.0.1", port=8080,
-                weight=float(chance.randint(1, 10)), zone="ab"[i >= 8], incarnation=1,
+                weight=float(rng.randint(1, 10)), zone="ab"[i >= 8], incarnation=1,
             ),
             health="passing", since_ms=0, why="", suspect=False, session="", revision=1,
         )
@@ -63,21 +63,21 @@ def busy_pool(policy: str, n: int) -> Pool:
 
     The largest also has a zone that spills over, instances that are ejected, and load weights.
     """
-    chance = Random(1)
+    rng = Random(1)
     pool = Pool(
-        policy, random=chance.random, clock=time.perf_counter_ns, zone="a" if n == SIZES[-1] else ""
+        policy, random=rng.random, clock=time.perf_counter_ns, zone="a" if n == SIZES[-1] else ""
     )
     pool.replace(records(n))
     for endpoint in pool.endpoints:
         pool.start(endpoint)
-        pool.finish(endpoint, chance.randint(10_000_000, 100_000_000), True)
-        if chance.random() < 0.3:
+        pool.finish(endpoint, rng.randint(10_000_000, 100_000_000), True)
+        if rng.random() < 0.3:
             pool.start(endpoint)
     if n == SIZES[-1]:
         for endpoint in [each for each in pool.endpoints if each.instance.zone == "a"][:6] * 5:
             pool.start(endpoint)
             pool.finish(endpoint, 0, False)
-        pool.weigh({each.id: chance.uniform(0.1, 1) for each in pool.endpoints})
+        pool.weigh({each.id: rng.uniform(0.1, 1) for each in pool.endpoints})
     return pool
 
 

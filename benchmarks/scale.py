@@ -165,11 +165,11 @@ async def _change_cost(node: Node, writer: Writer, *, among: int) -> float:
             await writer.write(
                 [Register(instance(n)) for n in range(start, start + PER_WRITE)], at_once=1
             )
-    draw = random.Random(1)
+    rng = random.Random(1)
     took = []
     for turn in range(200):
         commands: list[Command] = [
-            Register(instance(draw.randrange(among), f"turn-{turn}")) for _ in range(64)
+            Register(instance(rng.randrange(among), f"turn-{turn}")) for _ in range(64)
         ]
         begun = time.thread_time()
         await writer.write(commands, at_once=1)

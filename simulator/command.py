@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import click
 import msgspec
 
-from simulator.plan import ENGINES, Engine, draw_plan
+from simulator.plan import ENGINES, Engine, generate_plan
 from waypost._cli import exits
 from waypost._cli.options import Word, json_option
 from waypost._cli.output import is_for_people, is_json_chosen, print_json, print_table
@@ -104,7 +104,7 @@ def _run_one(engine: Engine, seed: int, out: Path, *, trace: bool) -> int:
     from simulator.run import run_plan
     from simulator.trace import text
 
-    plan = draw_plan(seed, engine)
+    plan = generate_plan(seed, engine)
     outcome = run_plan(plan, details=True)
     failure = outcome.failure
     if is_json_chosen():
@@ -159,7 +159,7 @@ def _report_failure(engine: Engine, seed: int, out: Path) -> None:
     from simulator.run import run_plan
     from simulator.shrink import shrink
 
-    plan = draw_plan(seed, engine)
+    plan = generate_plan(seed, engine)
     failure = run_plan(plan).failure
     assert failure is not None, f"seed {seed} failed once and not again: it is not deterministic"
     small, outcome = shrink(plan, failure.invariant)

@@ -50,10 +50,10 @@ class SimulatedConnection:
 class SimulatedConnections:
     """The client connections of one process."""
 
-    def __init__(self, node: SessionOwner, draw: Callable[[], float], marks: Marks) -> None:
+    def __init__(self, node: SessionOwner, random: Callable[[], float], marks: Marks) -> None:
         self.liveness = Liveness(node)
         self._node = node
-        self._draw = draw
+        self._random = random
         self._marks = marks
         self._open: list[SimulatedConnection] = []
 
@@ -90,7 +90,7 @@ class SimulatedConnections:
                     f"{self._node.name} has not told a connection that its session {session.id} "
                     f"is attached to {session.node} now",
                 )
-        if still_open and self._draw() < BREAKS:
+        if still_open and self._random() < BREAKS:
             self._marks.hit("connection broke")
-            broken = still_open.pop(int(self._draw() * len(still_open)))
+            broken = still_open.pop(int(self._random() * len(still_open)))
             self.liveness.sessions.disconnected(broken, broken.session, now)

@@ -13,7 +13,7 @@ _CORES = {"raft": RaftCore, "paxos": PaxosCore}
 
 
 def core_maker(
-    me: Nid, settings: Settings, draw: Callable[[], float], clock: Callable[[], Ns]
+    me: Nid, settings: Settings, random: Callable[[], float], clock: Callable[[], Ns]
 ) -> MakeCore:
     """Return the function that creates the cores of one node."""
 
@@ -25,7 +25,7 @@ def core_maker(
             now=clock(),
             may_lead_first=may_lead_first,
             settings=settings,
-            draw=draw,
+            random=random,
         )
 
     return make

@@ -146,7 +146,7 @@ class WalDrive(MemoryDrive):
             snap=None if newest is None else newest[0],
             segment_bytes=SEGMENT_BYTES,
             has_peers=True,
-            draw_id=self._draw_id,
+            generate_id=self._generate_id,
         )
         self.notes += self._wal.notes
         if not self._is_rotten:
@@ -216,7 +216,7 @@ class WalDrive(MemoryDrive):
             f"number of writes; after all of them it is {_identity(self._possible[-1].boot())}",
         )
 
-    def _draw_id(self) -> int:
+    def _generate_id(self) -> int:
         self._last_id += 1
         return self._node << 32 | self._last_id
 

@@ -144,7 +144,7 @@ class Machine:
                 self._rng.random,
                 lambda: self.clock.read(self._environment.now),
             ),
-            draw=self._rng.random,
+            random=self._rng.random,
             settings=self._settings,
             snapshot_every=self._setting.snapshot_every,
         )

@@ -44,14 +44,14 @@ class Snapshots:
         catalog.is_compiled &= self._machine.number % 2 == 0
         return catalog
 
-    def load(self, index: Index, draw: float) -> None:
+    def load(self, index: Index, roll: float) -> None:
         """Load a snapshot in the background after a random delay, which is usually short."""
         machine = self._machine
 
         def loaded(now: Ns, process: Process) -> None:
             process.loaded(machine.clock.read(now), self.read(index))
 
-        machine.later(self._environment.now + int(draw**3 * LOADING_MAX), loaded)
+        machine.later(self._environment.now + int(roll**3 * LOADING_MAX), loaded)
 
     def take(self, snap: Snap, data: bytes) -> None:
         """Write a snapshot, then notify the process of how much log it may drop."""

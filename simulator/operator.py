@@ -65,9 +65,9 @@ class Operator:
             if change.kind == "switch":
                 engine = "paxos" if epoch.engine == "raft" else "raft"
         members = dict(sorted(members.items()))
-        draw = self._rng.random()
-        first: Nid = leader.nid if leader.nid in members and draw < 0.6 else 0
-        if draw > 0.8 or (first == 0 and draw < 0.6):
+        roll = self._rng.random()
+        first: Nid = leader.nid if leader.nid in members and roll < 0.6 else 0
+        if roll > 0.8 or (first == 0 and roll < 0.6):
             first = self._rng.choice(list(members))
         try:
             leader.process.change(leader.clock.read(now), engine, members, first)

@@ -231,18 +231,18 @@ def stream(seed: int, name: str) -> Random:
     return Random(f"{seed} {name}")
 
 
-def draw_plan(seed: int, engine: Engine) -> Plan:
+def generate_plan(seed: int, engine: Engine) -> Plan:
     """Generate the plan for a seed. Both engines get the same faults and tasks."""
     rng = stream(seed, "plan")
     pace = rng.choice(PACES)
-    setting = _draw_setting(rng, engine, pace)
+    setting = _generate_setting(rng, engine, pace)
     is_wild = pace in _WILD
     horizon = rng.choice((3000, 4500) if is_wild else (1500, 2500, 2500, 4000)) * MS
-    faults = _draw_faults(rng, setting, horizon, pace)
-    return Plan(seed, setting, faults, _draw_tasks(rng, setting, horizon, pace), horizon)
+    faults = _generate_faults(rng, setting, horizon, pace)
+    return Plan(seed, setting, faults, _generate_tasks(rng, setting, horizon, pace), horizon)
 
 
-def _draw_setting(rng: Random, engine: Engine, pace: Pace) -> Setting:
+def _generate_setting(rng: Random, engine: Engine, pace: Pace) -> Setting:
     members = rng.choice((3, 3, 5, 5) if pace in _WILD else (1, 2, 3, 3, 3, 3, 3, 4, 5, 5))
     spares = rng.choice((0, 0, 1, 2))
     machines = members + spares
@@ -280,7 +280,7 @@ def _draw_setting(rng: Random, engine: Engine, pace: Pace) -> Setting:
     )
 
 
-def _draw_faults(
+def _generate_faults(
     rng: Random, setting: Setting, horizon: Ns, pace: Pace
 ) -> tuple[PlannedFault, ...]:
     machines = setting.members + setting.spares
@@ -293,7 +293,7 @@ def _draw_faults(
     is_wild = pace in _WILD
     prefers_leader = rng.choice((0.5, 0.9) if is_wild else (0.1, 0.4, 0.8))
     faults: list[PlannedFault] = []
-    for at, span in _draw_times(rng, horizon, pace):
+    for at, span in _generate_times(rng, horizon, pace):
         kind = rng.choices(kinds, weights)[0]
         machine = rng.randrange(machines)
         other = (machine + rng.randrange(1, machines)) % machines if machines > 1 else machine
@@ -303,7 +303,7 @@ def _draw_faults(
     return tuple(sorted(faults, key=_when))
 
 
-def _draw_times(rng: Random, horizon: Ns, pace: Pace) -> list[tuple[Ns, Ns]]:
+def _generate_times(rng: Random, horizon: Ns, pace: Pace) -> list[tuple[Ns, Ns]]:
     """Generate the start times and durations of faults, either scattered or back to back."""
     if pace not in _WILD:  # 10 ms to 1.3 s, most of them short
         return [
@@ -319,7 +319,7 @@ def _draw_times(rng: Random, horizon: Ns, pace: Pace) -> list[tuple[Ns, Ns]]:
     return times
 
 
-def _draw_tasks(rng: Random, setting: Setting, horizon: Ns, pace: Pace) -> tuple[Task, ...]:
+def _generate_tasks(rng: Random, setting: Setting, horizon: Ns, pace: Pace) -> tuple[Task, ...]:
     machines = setting.members + setting.spares
     kinds: list[TaskKind] = list(_TASK_WEIGHTS)
     weights = [_TASK_WEIGHTS[kind] * rng.choice((0, 1, 1, 4)) for kind in kinds]

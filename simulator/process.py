@@ -121,7 +121,7 @@ class Process:
         now: Ns,
         lineage: int,
         make_core: MakeCore,
-        draw: Callable[[], float],
+        random: Callable[[], float],
         settings: Settings,
         snapshot_every: int,
     ) -> None:
@@ -146,7 +146,7 @@ class Process:
         self.operator_keys: tuple[bytes, ...] = ()
         self._last_contact: dict[str, Ns] = {}
         self._fresh: Ns = 0
-        self._connections = SimulatedConnections(self, draw, marks)
+        self._connections = SimulatedConnections(self, random, marks)
         self._connections.liveness.reconcile(now)
         self._has_space = True
         self._snapshot_at = boot.snap.index
@@ -167,7 +167,7 @@ class Process:
             applied=boot.snap.index,
             now=now,
             make_core=make_core,
-            draw=draw,
+            random=random,
             settings=settings,
         )
         self.member.watch = self._watch

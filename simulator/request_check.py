@@ -29,7 +29,7 @@ class RequestCheck:
 
     def __init__(self, shadow: list[Entry]) -> None:
         self._shadow = shadow
-        self._chances: dict[bytes, int] = {}  # how often each payload may still be committed
+        self._commits_left: dict[bytes, int] = {}  # how often each payload may still be committed
 
     def on_request(
         self, history: ProcessHistory, request_id: RequestId, payload: bytes = b""
@@ -37,7 +37,7 @@ class RequestCheck:
         """Record that a process has submitted a proposal or a read."""
         history.pending[request_id] = payload
         if payload:
-            self._chances[payload] = self._chances.get(payload, 0) + 1
+            self._commits_left[payload] = self._commits_left.get(payload, 0) + 1
 
     def on_response(self, history: ProcessHistory, done: Done) -> None:
         """Check that a proposal's result is correct and is reported only once."""
@@ -53,17 +53,17 @@ class RequestCheck:
 
     def spend(self, payload: bytes, index: Index) -> None:
         """Record that a payload is at ``index``, or will never be in the log if it is 0."""
-        chances = self._chances.get(payload)
-        if chances is None:
+        commits_left = self._commits_left.get(payload)
+        if commits_left is None:
             return
-        if chances == 0:
+        if commits_left == 0:
             raise Violation(
                 "G4",
                 f"a proposal was refused or lost, but it is in the log (entry {index})"
                 if index
                 else "a proposal is in the log, but was answered with refused or lost",
             )
-        self._chances[payload] = chances - 1
+        self._commits_left[payload] = commits_left - 1
 
     def confirms(
         self, history: ProcessHistory, request_id: RequestId, index: Index, committed: Index

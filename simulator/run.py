@@ -12,7 +12,7 @@ from simulator.checkers.session_guarantees import check_monotonic, check_once, c
 from simulator.checkers.watch_order import check_watch
 from simulator.checkers.wgl import check_linearizable
 from simulator.checkers.witness import check_witness
-from simulator.plan import MS, Engine, Plan, draw_plan
+from simulator.plan import MS, Engine, Plan, generate_plan
 from simulator.trace import Line
 from simulator.violation import Violation
 from simulator.world import World
@@ -59,7 +59,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 def run_seed(seed: int, engine: Engine) -> Outcome:
     """Generate the plan for a seed and run it."""
-    return run_plan(draw_plan(seed, engine))
+    return run_plan(generate_plan(seed, engine))
 
 
 def run_plan(plan: Plan, *, details: bool = False) -> Outcome:

@@ -17,8 +17,8 @@ class LeastRequest:
         self._open = [0] * len(world.servers)
 
     def _pick(self) -> int:
-        drawn = self._world.draw.choices(range(len(self._open)), k=2)
-        return min(drawn, key=self._open.__getitem__)
+        sampled = self._world.rng.choices(range(len(self._open)), k=2)
+        return min(sampled, key=self._open.__getitem__)
 
     def begin(self) -> int:
         self._open[number := self._pick()] += 1
@@ -40,7 +40,7 @@ class PeakEwma(LeastRequest):
         return cost * exp((at - self._world.now) / 10) * (self._open[number] + 1)
 
     def _pick(self) -> int:
-        return min(self._world.draw.sample(range(len(self._open)), 2), key=self._cost)
+        return min(self._world.rng.sample(range(len(self._open)), 2), key=self._cost)
 
     def end(self, number: int, took_s: float) -> None:
         super().end(number, took_s)
@@ -72,13 +72,13 @@ class Prequal:
     def begin(self) -> int:
         world = self._world
         probes = self._probes = {n: p for n, p in self._probes.items() if world.now - p.at < 1}
-        number = world.draw.randrange(len(world.servers)) if len(probes) < 2 else self._choose()
-        for each in world.draw.sample(range(len(world.servers)), 3):
+        number = world.rng.randrange(len(world.servers)) if len(probes) < 2 else self._choose()
+        for each in world.rng.sample(range(len(world.servers)), 3):
             server = world.servers[each]
             times = server.recent.get(server.open)
             if not times and server.recent:
                 times = server.recent[min(server.recent, key=lambda n: abs(n - server.open))]
-            uses = int(self._reuse + world.draw.random())
+            uses = int(self._reuse + world.rng.random())
             probes.pop(each, None)
             probes[each] = Probe(each, server.open, median(times or [0]), world.now, uses)
             self._seen.append(server.open)

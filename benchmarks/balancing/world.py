@@ -34,9 +34,9 @@ class Setting(NamedTuple):
     clients: int = 100
 
 
-def with_antagonists(_: int, draw: Random) -> float:
+def with_antagonists(_: int, rng: Random) -> float:
     """Most machines have time to spare; on some, other programs take all beyond the allocation."""
-    return 1.0 if draw.random() < 0.15 else 2.5
+    return 1.0 if rng.random() < 0.15 else 2.5
 
 
 def unequal(number: int, _: Random) -> float:
@@ -44,10 +44,10 @@ def unequal(number: int, _: Random) -> float:
 
 
 class Server:
-    def __init__(self, number: int, setting: Setting, draw: Random) -> None:
-        offset = draw.random()
+    def __init__(self, number: int, setting: Setting, rng: Random) -> None:
+        offset = rng.random()
         self._changes = [(n + offset) * DWELL_S for n in range(20)]
-        self._speeds = [setting.speed(number, draw) for _ in self._changes]
+        self._speeds = [setting.speed(number, rng) for _ in self._changes]
         self._free = [0.0] * WORKERS
         self.open = self.completed = 0
         self.open_s = self._counted = 0.0
@@ -83,7 +83,7 @@ class World:
 
     def __init__(self, setting: Setting, seed: int) -> None:
         self._setting, self._requests = setting, Random(seed)
-        self.draw = Random(-seed - 1_000)
+        self.rng = Random(-seed - 1_000)
         self.now = 0.0
         self.servers = [Server(n, setting, self._requests) for n in range(setting.servers)]
         self.weighed: list[Pool] = []
@@ -91,13 +91,13 @@ class World:
 
     def run(self, make: Callable[["World"], Client]) -> list[float]:
         """The response times in seconds, sorted."""
-        setting, draw = self._setting, self._requests
+        setting, rng = self._setting, self._requests
         clients = [make(self) for _ in range(setting.clients)]
         rate = setting.load * setting.servers * WORKERS / setting.work_s
         ends: list[tuple[float, float, int, int, int]] = []
         took: list[float] = []
         arrival, step = 0.0, 0
-        while (arrival := arrival + draw.expovariate(rate)) < WARM_UP_S + MEASURED_S:
+        while (arrival := arrival + rng.expovariate(rate)) < WARM_UP_S + MEASURED_S:
             while ends and ends[0][0] <= arrival:
                 self.now, began, number, client, were_open = heapq.heappop(ends)
                 server = self.servers[number]
@@ -109,9 +109,9 @@ class World:
             if self.weighed and arrival >= step * REPORT_S / _STEPS:
                 self._report(step % _STEPS)
                 step += 1
-            while (work := draw.gauss(1, 1)) <= 0:
+            while (work := rng.gauss(1, 1)) <= 0:
                 pass
-            client = draw.randrange(setting.clients)
+            client = rng.randrange(setting.clients)
             server = self.servers[number := clients[client].begin()]
             end = server.end_of(arrival, work / 1.288 * setting.work_s)
             heapq.heappush(ends, (end, arrival, number, client, server.open))
@@ -136,7 +136,7 @@ class World:
 
 class Ours:
     def __init__(self, world: World, policy: str, *, is_weighed: bool = False) -> None:
-        self._pool = Pool(policy, random=world.draw.random, clock=lambda: int(world.now * 1e9))
+        self._pool = Pool(policy, random=world.rng.random, clock=lambda: int(world.now * 1e9))
         instances = (Instance("s", str(n), "h", 1) for n in range(len(world.servers)))
         self._pool.replace(Record(each, "passing", 0, "", False, "", 1) for each in instances)
         self._endpoints: list[Endpoint] = sorted(self._pool.endpoints, key=lambda e: int(e.id))

@@ -46,7 +46,7 @@ class World:
         self.now_ns = 0
         self.instances = instances
         self.calls: list[Call] = []
-        self._chance = Random(seed)
+        self._rng = Random(seed)
         self._events: list[tuple[int, int, Callable[[], None]]] = []
         self._events_count = 0
         self._records = [record(name) for name in instances]
@@ -68,7 +68,7 @@ class World:
         end_ns = self.now_ns + int(seconds * SECOND)
         arrival_ns = self.now_ns
         while True:
-            arrival_ns += 1 + int(self._chance.expovariate(calls_per_s) * SECOND)
+            arrival_ns += 1 + int(self._rng.expovariate(calls_per_s) * SECOND)
             self._run_events(min(arrival_ns, end_ns))
             if arrival_ns >= end_ns:
                 return
@@ -90,7 +90,7 @@ class World:
         heappush(self._events, (self.now_ns + int(delay_ns), self._events_count, happen))
 
     def _call(self) -> None:
-        pool = self._pools[int(self._chance.random() * len(self._pools))]
+        pool = self._pools[int(self._rng.random() * len(self._pools))]
         endpoint = pool.pick()
         pool.start(endpoint)
         instance = self.instances[endpoint.id]
@@ -107,12 +107,12 @@ class World:
 
         def served() -> None:
             instance.workers += 1
-            ok = self._chance.random() >= instance.failure_rate
+            ok = self._rng.random() >= instance.failure_rate
             self._end(pool, endpoint, began_ns, ok=ok)
             if instance.waiting:
                 self._serve(instance, *instance.waiting.popleft())
 
-        self._after(self._chance.expovariate(1 / instance.work_ns), served)
+        self._after(self._rng.expovariate(1 / instance.work_ns), served)
 
     def _end(self, pool: Pool, endpoint: Endpoint, began_ns: int, *, ok: bool) -> None:
         elapsed_ns = self.now_ns - began_ns

@@ -16,8 +16,8 @@ def every_pair(n: int) -> list[float]:
     return [(k + 0.5) / pairs for k in range(pairs)]
 
 
-def pool_of(n: int, draws: list[float]) -> Pool:
-    pool = Pool("least_response_time", random=cycle(draws).__next__, clock=lambda: 0)
+def pool_of(n: int, rolls: list[float]) -> Pool:
+    pool = Pool("least_response_time", random=cycle(rolls).__next__, clock=lambda: 0)
     pool.replace([record(f"i{i:02}") for i in range(n)])
     return pool
 
@@ -52,8 +52,8 @@ def test_ties_are_spread_evenly(n: int) -> None:
 
 
 def test_a_single_one_is_picked() -> None:
-    for draw in (0.0, 0.5, 1 - 2**-53):
-        pool = pool_of(1, [draw])
+    for roll in (0.0, 0.5, 1 - 2**-53):
+        pool = pool_of(1, [roll])
 
         assert pool.pick().id == "i00"
 

@@ -98,8 +98,8 @@ def test_the_lightest_has_several_slots_to_be_told_from_its_like() -> None:
 
 @pytest.mark.parametrize("n", [1_000, 10_000, 40_000])
 def test_every_positive_weight_has_a_slot_however_many_there_are(n: int) -> None:
-    chance = Random(n)
-    slots = slots_of([chance.uniform(0.001, 100) for _ in range(n)])
+    rng = Random(n)
+    slots = slots_of([rng.uniform(0.001, 100) for _ in range(n)])
 
     assert min(slots) >= 1
     assert sum(slots) <= max(SLOTS_MAX, 2 * n) + n

@@ -11,7 +11,7 @@ from tests.cli.programs import World
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
-from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 OWN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
 
@@ -105,7 +105,7 @@ def test_who_reads_the_data_directory_lets_himself_in_when_every_admin_token_is_
     world: World, tmp_path: Path, has_secret: bool
 ) -> None:
     secret = tmp_path / "secret"
-    secret.write_text(draw_cluster_secret())
+    secret.write_text(generate_cluster_secret())
     config = NodeConfig(
         data_dir=str(tmp_path / "data"), secret_file=str(secret) if has_secret else ""
     )

@@ -9,14 +9,14 @@ from tests.cli.programs import World
 from waypost._server.app import ServerThread
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
-from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 
 def test_a_client_that_knows_what_ca_prints_trusts_https_and_each_way_to_ask_says_the_same(
     world: World, tmp_path: Path
 ) -> None:
     secret, data = tmp_path / "secret", tmp_path / "data"
-    secret.write_text(draw_cluster_secret())
+    secret.write_text(generate_cluster_secret())
     config = NodeConfig(data_dir=str(data), secret_file=str(secret))
     thread = ServerThread(
         ServerConfig(node=config, native_port=0, http_port=0, https_port=0)

@@ -9,8 +9,8 @@ from waypost.errors import Overloaded, ReadOnly, Unavailable
 NO_LEADER = Unavailable("no leader")
 
 
-def retry(leave: Callable[[], None] = lambda: None, draw: float = 0.0) -> Retry:
-    return Retry(lambda: None, leave, draw=lambda: draw)
+def retry(leave: Callable[[], None] = lambda: None, random: float = 0.0) -> Retry:
+    return Retry(lambda: None, leave, random=lambda: random)
 
 
 def test_the_first_retry_of_a_request_is_made_at_once_and_the_next_ones_after_jitter() -> None:
@@ -29,7 +29,7 @@ def test_a_registry_that_sheds_load_is_asked_again_when_it_said_and_not_before()
 
 
 def test_each_failure_in_a_row_is_waited_for_longer_up_to_a_cap_and_at_random() -> None:
-    longest, shortest = retry(draw=1 - 1e-9), retry()
+    longest, shortest = retry(random=1 - 1e-9), retry()
 
     waits = [longest.failed(NO_LEADER, 0) for _ in range(12)]
 
@@ -40,7 +40,7 @@ def test_each_failure_in_a_row_is_waited_for_longer_up_to_a_cap_and_at_random() 
 
 def test_a_success_is_the_end_of_all_that() -> None:
     left: list[None] = []
-    work = retry(lambda: left.append(None), draw=1 - 1e-9)
+    work = retry(lambda: left.append(None), random=1 - 1e-9)
     for _ in range(9):
         work.failed(NO_LEADER, 0)
 

@@ -128,10 +128,10 @@ def test_alike_replicas_share_the_calls_after_a_slow_first_request(
 def test_alike_replicas_share_the_calls_although_no_two_answers_take_the_same_time(
     loop: asyncio.AbstractEventLoop, seed: int
 ) -> None:
-    chance = Random(f"not the policy's {seed}")
+    rng = Random(f"not the policy's {seed}")
 
     def respond(call: int) -> float:
-        return chance.expovariate(1 / 20)
+        return rng.expovariate(1 / 20)
 
     consumer = Consumer({"a": respond, "b": respond}, loop, seed)
 
@@ -174,13 +174,13 @@ def test_when_all_have_hung_the_first_that_answers_does_not_get_all_calls(
 def test_who_gives_up_early_and_often_still_calls_everybody(
     loop: asyncio.AbstractEventLoop, seed: int
 ) -> None:
-    chance = Random(f"not the policy's {seed}")
+    rng = Random(f"not the policy's {seed}")
     consumer = Consumer({"a": steady, "b": steady}, loop, seed)
     consumer.call(20)
 
     calls: Counter[str] = Counter()
     for _ in range(1_000):
-        consumer.deadline_ms = 60 * chance.random()
+        consumer.deadline_ms = 60 * rng.random()
         calls += consumer.call(1)
 
     assert 350 <= calls["a"] <= 650

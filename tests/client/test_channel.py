@@ -40,7 +40,7 @@ def in_order() -> float:
 
 def opened(ear: Ear, *addresses: Address, timeout_s: float = 0.2) -> Channel:
     options = ConnectOptions(addresses=addresses, connect_timeout_s=timeout_s)
-    channel = Channel(options, draw=in_order)
+    channel = Channel(options, random=in_order)
     channel.open(ear)
     return channel
 

@@ -21,12 +21,12 @@ from waypost._protocol.identities import token_of
 from waypost._server.app import Server
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.config import ServerConfig
-from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.pki.operator_token import operator_token
 from waypost.errors import Unavailable
 
 TOKEN = token_of(bytes(range(32)))
-SECRET = draw_cluster_secret()
+SECRET = generate_cluster_secret()
 REGISTRY = registry_key(SECRET.encode())
 FINGERPRINT = certificates.fingerprint(REGISTRY)
 KEY = ec.generate_private_key(ec.SECP256R1())

@@ -2,7 +2,7 @@ import os
 import random
 
 import waypost
-from waypost._client.rng import draw
+from waypost._client import rng
 from waypost.testing._registry import TemporaryRegistry
 
 
@@ -27,11 +27,11 @@ def test_processes_forked_from_one_do_not_draw_the_same() -> None:
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:
-        os.write(writing, repr(draw()).encode())
+        os.write(writing, repr(rng.random()).encode())
         os._exit(0)
     os.waitpid(child, 0)
     os.close(writing)
     with os.fdopen(reading) as pipe:
-        drawn_there = float(pipe.read())
+        child_value = float(pipe.read())
 
-    assert drawn_there != draw()
+    assert child_value != rng.random()

@@ -125,7 +125,7 @@ async def test_a_write_that_was_certainly_refused_is_raised_as_that() -> None:
     async with scenario(timeout=0.4) as (registry, here, _):
         here.responders[wire.WRITE] = always("unavailable", "no leader")
         # It is said after 0, 74 and 198 ms, and would be after 422: at 400 none is under way.
-        registry._writes.retry._draw = lambda: 1 - 1e-9
+        registry._writes.retry._random = lambda: 1 - 1e-9
         with pytest.raises(Unavailable, match=r"no leader \(tried \d+ times") as caught:
             await registry.deregister("orders", "o1")
         assert type(caught.value) is Unavailable

@@ -100,7 +100,7 @@ async def replicas(
 
 def certified(name: str, folder: Path) -> tuple[Path, Path]:
     """The file of an authority, and one with the key and the certificate of a server."""
-    authority, key = certificates.draw_key(), certificates.draw_key()
+    authority, key = certificates.generate_key(), certificates.generate_key()
     now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(1)
     signed = certificates.server_certificate([name], key, authority, now - day, now + day)
     ca, server = folder / "ca.pem", folder / "server.pem"

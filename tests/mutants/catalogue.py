@@ -385,7 +385,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "34",
         "questions-are-numbered-from-zero",
         _C + "follower",
-        "self.pending_reads = FollowerReads(int(state.draw() * (1 << 52)))",
+        "self.pending_reads = FollowerReads(int(state.random() * (1 << 52)))",
         "self.pending_reads = FollowerReads(0)",
         ("tests/consensus/core/test_reads.py", "walk"),
     ),

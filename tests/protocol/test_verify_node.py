@@ -9,7 +9,7 @@ from waypost.errors import Unavailable
 
 REGISTRY = certificates.registry_key(b"secret")
 FINGERPRINT = certificates.fingerprint(REGISTRY)
-CERTIFICATE = certificates.node_certificate("a", certificates.draw_key(), REGISTRY)
+CERTIFICATE = certificates.node_certificate("a", certificates.generate_key(), REGISTRY)
 GENUINE = CERTIFICATE.public_bytes(Encoding.DER)
 
 

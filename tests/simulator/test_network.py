@@ -3,7 +3,7 @@ from random import Random
 import msgspec
 
 from simulator.network import Network
-from simulator.plan import MS, Setting, draw_plan
+from simulator.plan import MS, Setting, generate_plan
 
 
 class Arrivals:
@@ -19,7 +19,7 @@ class Arrivals:
 
 
 def quiet(**changes: object) -> Setting:
-    setting = draw_plan(0, "raft").setting
+    setting = generate_plan(0, "raft").setting
     plain: dict[str, object] = {"loss_ppm": 0, "repeat_ppm": 0, "tail_ppm": 0, "in_order": False}
     return msgspec.structs.replace(setting, delay_min=MS, delay_max=9 * MS, **(plain | changes))
 

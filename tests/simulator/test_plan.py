@@ -3,23 +3,23 @@ from typing import get_args
 
 import pytest
 
-from simulator.plan import ENGINES, LEADER, MS, FaultKind, draw_plan
+from simulator.plan import ENGINES, LEADER, MS, FaultKind, generate_plan
 
 
 def test_the_same_seed_is_the_same_plan() -> None:
-    assert draw_plan(5, "raft") == draw_plan(5, "raft")
-    assert draw_plan(5, "raft") != draw_plan(6, "raft")
+    assert generate_plan(5, "raft") == generate_plan(5, "raft")
+    assert generate_plan(5, "raft") != generate_plan(6, "raft")
 
 
 def test_both_engines_meet_the_same_faults_and_the_same_work() -> None:
     for seed in range(20):
-        raft, paxos = (draw_plan(seed, engine) for engine in ENGINES)
+        raft, paxos = (generate_plan(seed, engine) for engine in ENGINES)
         assert (raft.faults, raft.tasks, raft.horizon) == (paxos.faults, paxos.tasks, paxos.horizon)
 
 
 @pytest.mark.parametrize("seed", range(50))
 def test_a_plan_names_only_machines_and_clients_that_there_are(seed: int) -> None:
-    plan = draw_plan(seed, "raft")
+    plan = generate_plan(seed, "raft")
     setting = plan.setting
     machines = range(setting.members + setting.spares)
     assert len(setting.drift_ppm) == len(setting.offset) == len(setting.lag) == len(machines)
@@ -35,7 +35,7 @@ def test_a_plan_names_only_machines_and_clients_that_there_are(seed: int) -> Non
 
 
 def test_every_kind_of_fault_is_drawn_and_no_seed_has_all() -> None:
-    kinds = [Counter(f.kind for f in draw_plan(seed, "raft").faults) for seed in range(300)]
+    kinds = [Counter(f.kind for f in generate_plan(seed, "raft").faults) for seed in range(300)]
     total = Counter[str]()
     for some in kinds:
         total.update(some)

@@ -4,7 +4,7 @@ import pytest
 from msgspec import structs
 
 from simulator.many_seeds import Summary, run_all
-from simulator.plan import ENGINES, LEADER, MS, Engine, PlannedFault, draw_plan
+from simulator.plan import ENGINES, LEADER, MS, Engine, PlannedFault, generate_plan
 from simulator.report import story
 from simulator.run import run_plan
 from waypost._server.registry.writes.replica import Replica
@@ -16,7 +16,7 @@ from waypost._server.registry.writes.replica import Replica
 def test_three_hundred_seeds_hold(engine: Engine) -> None:
     summary = Summary(engine)
     for outcome in run_all(engine, range(300), 1):
-        assert outcome.failure is None, story(draw_plan(outcome.seed, engine), outcome)
+        assert outcome.failure is None, story(generate_plan(outcome.seed, engine), outcome)
         summary.add(outcome)
     for mark in REACHED:
         assert summary.marks.get(mark), f"{mark}: never reached in 300 seeds"
@@ -62,7 +62,7 @@ REACHED = (
 
 
 def test_no_member_is_removed_while_the_rest_would_be_no_majority() -> None:
-    plan = draw_plan(120, "raft")
+    plan = generate_plan(120, "raft")
     setting = structs.replace(plan.setting, members=3, spares=0)
     faults = (
         PlannedFault(400 * MS, "wipe", 2, 0, 900 * MS, 0),
@@ -81,7 +81,7 @@ def test_a_run_on_two_processes_is_the_run_on_one(seed: int) -> None:
 
 
 def test_a_story_tells_what_happened() -> None:
-    plan = draw_plan(4, "raft")
+    plan = generate_plan(4, "raft")
     output = story(plan, run_plan(plan, details=True))
     assert "the faults stop" in output
     assert "starts as node" in output

@@ -7,7 +7,7 @@ import pytest
 from msgspec import structs
 
 from simulator import command as simulate
-from simulator.plan import Engine, draw_plan
+from simulator.plan import Engine, generate_plan
 from simulator.report import picture, story
 from simulator.run import run_seed
 from simulator.shrink import shrink
@@ -125,7 +125,7 @@ def test_a_broken_rule_is_found(broken: Break, monkeypatch: pytest.MonkeyPatch) 
 def test_a_failing_plan_becomes_small_and_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     vote_for_any_log(monkeypatch)
     seed, invariant = first_failure("raft")
-    plan = draw_plan(seed, "raft")
+    plan = generate_plan(seed, "raft")
     small, outcome = shrink(plan, invariant, attempts=60)
     assert len(small.faults) + len(small.tasks) < (len(plan.faults) + len(plan.tasks)) / 2
     assert outcome.failure is not None

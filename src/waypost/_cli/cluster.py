@@ -25,7 +25,11 @@ from waypost._protocol.wire import (
     ClusterState,
     MemberView,
 )
-from waypost._server.pki.cluster_secret import draw_cluster_secret, draw_invite, read_cluster_secret
+from waypost._server.pki.cluster_secret import (
+    generate_cluster_secret,
+    generate_invite,
+    read_cluster_secret,
+)
 
 _STYLES: Final = {
     "leader": "green",
@@ -58,7 +62,7 @@ def secret() -> None:
 
     Whoever has it can add a node, and so read and change everything.
     """
-    output.print_line(draw_cluster_secret())
+    output.print_line(generate_cluster_secret())
 
 
 @cluster.command("invite")
@@ -75,9 +79,11 @@ def invite(name: str, server: str) -> int | None:
         validate_member_name(name)
 
     async def send_request() -> None:
-        drawn = draw_invite()
-        state = await request_access(server, AccessRequest("invite", name, sha256=sha256_of(drawn)))
-        line = line_of(drawn, server, state)
+        invite = generate_invite()
+        state = await request_access(
+            server, AccessRequest("invite", name, sha256=sha256_of(invite))
+        )
+        line = line_of(invite, server, state)
         if output.is_json_chosen():
             output.print_json({"invite": line})
         elif output.is_for_people():

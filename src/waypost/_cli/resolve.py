@@ -10,7 +10,7 @@ from waypost._cli import output
 from waypost._cli.client_calls import client_command
 from waypost._cli.options import Word, duration, moment, pair
 from waypost._cli.terminal import warn
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
 from waypost.balance import DEFAULT_POLICY, POLICIES, PolicyName, Pool
 from waypost.balance.refusal import why_none
@@ -91,7 +91,7 @@ async def resolve(
     if cut_off := sorted({each.site for each in records if AS_OF_KEY in each.instance.meta}):
         warn(f"no link to site {', '.join(cut_off)}: this is how it was {result.age:.0f} s ago")
     if one and records:
-        pool = Pool(policy or DEFAULT_POLICY, random=draw, clock=time.monotonic_ns, service=name)
+        pool = Pool(policy or DEFAULT_POLICY, random=random, clock=time.monotonic_ns, service=name)
         pool.replace(records)
         records = (pool.pick().record,)
     age_ms = round(result.age * 1000)

@@ -19,7 +19,7 @@ import click
 
 from waypost._cli.options import SERVER_DEFAULT, is_given
 from waypost._client.admin import read_certificate
-from waypost._protocol.certificates import draw_key, key_pem, signing_request
+from waypost._protocol.certificates import generate_key, key_pem, signing_request
 from waypost._protocol.connection_string import parse_connection_string
 from waypost._protocol.host_port import join_host_port, parse_host_port
 from waypost._protocol.identities import sha256_of
@@ -68,7 +68,7 @@ def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) 
 
 async def write_certificate(line: str, folder: Path) -> dict[str, str]:
     """Draw a key, let the registry sign it, and return the files as gRPC names them (gRFC A65)."""
-    key = draw_key()
+    key = generate_key()
     request = signing_request(key, sha256_of(parse_connection_string(line).token))
     contents = {
         "certificate": await read_certificate(line, request),

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost.errors import Denied, Overloaded, ReadOnly, WaypostError
 
 MOVE_AFTER_MS: Final = 500
@@ -28,16 +28,16 @@ class Backoff(msgspec.Struct, frozen=True, gc=False):
     min_ms: int = 0
     """Is added to each wait."""
 
-    def wait_ms(self, failures: int, draw: float, error: WaypostError | None = None) -> int:
+    def wait_ms(self, failures: int, roll: float, error: WaypostError | None = None) -> int:
         """Say how long to wait after so many failures in a row; after none, not at all.
 
         ``draw`` is a random number in [0, 1), and ``error`` the latest failure.
         """
         if isinstance(error, Overloaded):
-            return int(error.retry_after * 1000 * (1 + draw / 4))
+            return int(error.retry_after * 1000 * (1 + roll / 4))
         if failures < 1:
             return 0
-        return self.min_ms + int(draw * min(self.cap_ms, self.base_ms << min(failures - 1, 16)))
+        return self.min_ms + int(roll * min(self.cap_ms, self.base_ms << min(failures - 1, 16)))
 
 
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000, min_ms=25)
@@ -57,7 +57,7 @@ class Retry:
         work: Callable[[], None],
         leave: Callable[[], None],
         *,
-        draw: Callable[[], float] = draw,
+        random: Callable[[], float] = random,
     ) -> None:
         """``leave`` moves to another node."""
         self.failures = 0
@@ -66,7 +66,7 @@ class Retry:
         """The latest of them."""
         self._work = work
         self._leave = leave
-        self._draw = draw
+        self._random = random
         self._since_ms = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -105,7 +105,7 @@ class Retry:
         if is_the_nodes_fault and now_ms - self._since_ms >= MOVE_AFTER_MS:
             self._since_ms = now_ms
             self._leave()
-        return BACKOFF.wait_ms(self.failures, self._draw(), error)
+        return BACKOFF.wait_ms(self.failures, self._random(), error)
 
     def _now(self) -> None:
         self._timer = None

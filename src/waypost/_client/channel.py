@@ -21,7 +21,7 @@ from typing import Final, Protocol
 from waypost._client.connection import ClientOrigin, Connection, open_connection
 from waypost._client.failover import Failover
 from waypost._client.options import ConnectOptions
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.identities import WARN_OF_END_MS
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
@@ -55,16 +55,16 @@ class ChannelListener(Protocol):
 class Channel:
     """Keeps one connection to a registry of one address or several, from ``open`` to ``close``."""
 
-    def __init__(self, options: ConnectOptions, *, draw: Callable[[], float] = draw) -> None:
+    def __init__(self, options: ConnectOptions, *, random: Callable[[], float] = random) -> None:
         self.identity = ClientOrigin(options.registry)
         self.seen: Revision = 0
         """The highest revision that this client has seen; no later answer may be older."""
         self.cluster = ""
         self._is_static = options.static is not None
-        self._draw = draw
+        self._random = random
         self._spreading: asyncio.TimerHandle | None = None
         self._token_warning: asyncio.TimerHandle | None = None
-        self._failover = Failover(options.addresses, draw)
+        self._failover = Failover(options.addresses, random)
         self._listener: ChannelListener
         self._connect_timeout_s = options.connect_timeout_s
         self._connection: Connection | None = None
@@ -212,7 +212,7 @@ class Channel:
             successor = await self._successor(connection)
             if successor is None:
                 if self.has_choice and connection.is_going_away:
-                    wait_s = STILL_HERE_S * (0.5 + self._draw())
+                    wait_s = STILL_HERE_S * (0.5 + self._random())
                     self._loop.call_later(wait_s, self._still_here, connection)
             else:
                 self._use(successor)
@@ -230,7 +230,7 @@ class Channel:
         if not self.has_choice:
             return None
         was_silent = connection.is_silent
-        await asyncio.wait([connection.closed], timeout=MOVE_WITHIN_S * self._draw())
+        await asyncio.wait([connection.closed], timeout=MOVE_WITHIN_S * self._random())
         try:
             other = await self.elsewhere(connection, able=True)
         except Unavailable as error:
@@ -299,12 +299,12 @@ class Channel:
                 log.info("%s names a member that cannot be: %s", connection.address, error)
         has_found = bool(self._failover.learn(members))
         if has_found and not self._has_connected:
-            wait_s = SPREAD_S * (0.5 + self._draw())
+            wait_s = SPREAD_S * (0.5 + self._random())
             self._spreading = self._loop.call_later(wait_s, self._spread)
 
     def _spread(self) -> None:
         """Move to another node, unless this client is in the share that should stay at this one."""
-        if self._draw() * len(self._failover.others) >= 1:
+        if self._random() * len(self._failover.others) >= 1:
             self.leave()
 
     def _notify_waiters(self) -> None:

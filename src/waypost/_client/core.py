@@ -19,7 +19,7 @@ from waypost._client.loop_watchdog import LoopWatchdog
 from waypost._client.options import ConnectOptions
 from waypost._client.registration import Registration
 from waypost._client.request_sender import RequestSender
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._client.service import LiveService
 from waypost._client.service_cache import ServiceCache
 from waypost._client.session import ClientSession
@@ -125,7 +125,7 @@ class ClientCore:
                 query,
                 policy,
                 client_loop=self._client_loop,
-                random=draw,
+                random=random,
                 clock_ns=time.monotonic_ns,
                 timeout_s=self.timeout_s,
                 near=near,

@@ -41,13 +41,13 @@ class Attempt(msgspec.Struct, frozen=True, gc=False):
 class Failover:
     """The order of the addresses of one registry, as one client goes through them."""
 
-    __slots__ = ("_at", "_backoff", "_draw", "_failures", "_given", "_order", "_whys")
+    __slots__ = ("_at", "_backoff", "_failures", "_given", "_order", "_random", "_whys")
 
-    def __init__(self, addresses: Sequence[Address], draw: Callable[[], float]) -> None:
+    def __init__(self, addresses: Sequence[Address], random: Callable[[], float]) -> None:
         """``draw`` yields random numbers in [0, 1)."""
-        self._draw = draw
+        self._random = random
         self._given = frozenset(addresses)
-        self._order = _shuffled(addresses, draw)
+        self._order = _shuffled(addresses, random)
         self._at = 0
         self._failures = 0
         self._whys: dict[Address, str] = {}
@@ -78,7 +78,7 @@ class Failover:
         at = self._order[self._at]
         fresh = [member for member in dict.fromkeys(members) if member not in self._order]
         for address in fresh:
-            self._order.insert(int(self._draw() * (len(self._order) + 1)), address)
+            self._order.insert(int(self._random() * (len(self._order) + 1)), address)
         retained = self._given | {at, *members}
         for address in [each for each in self._order if each not in retained]:
             if len(self._order) > ADDRESSES_MAX:
@@ -89,7 +89,7 @@ class Failover:
     def next(self) -> Attempt:
         """Say where to connect, and how long to wait before."""
         count = len(self._order)
-        wait_ms = self._backoff.wait_ms(self._failures - count + 1, self._draw())
+        wait_ms = self._backoff.wait_ms(self._failures - count + 1, self._random())
         patience = 1 << min(self._failures // count, PATIENCE_DOUBLINGS)
         return Attempt(self._order[self._at], wait_ms, patience)
 
@@ -122,10 +122,10 @@ class Failover:
             self._at = (self._at + 1) % len(self._order)
 
 
-def _shuffled(addresses: Sequence[Address], draw: Callable[[], float]) -> list[Address]:
+def _shuffled(addresses: Sequence[Address], random: Callable[[], float]) -> list[Address]:
     """Fisher and Yates' shuffle."""
     order = list(addresses)
     for end in range(len(order) - 1, 0, -1):
-        other = int(draw() * (end + 1))
+        other = int(random() * (end + 1))
         order[end], order[other] = order[other], order[end]
     return order

@@ -14,7 +14,7 @@ from typing import Final
 from waypost._client.backoff import Backoff
 from waypost._client.channel import Channel
 from waypost._client.connection import Connection
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._client.thread import CLOSED
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
@@ -116,7 +116,7 @@ class RequestSender:
                     except Unavailable as error:
                         refused = error
                         tried.append(_describe_failure(connection.address, error))
-                        wait_s = BACKOFF.wait_ms(len(tried) - 1, draw(), error) / 1000
+                        wait_s = BACKOFF.wait_ms(len(tried) - 1, random(), error) / 1000
                         is_too_late = loop.time() + wait_s >= deadline
                         # What a lost connection owed is asked once on each that takes its place:
                         # that adds no load to what the registry can have seen.

@@ -10,7 +10,7 @@ from random import Random
 from typing import Final
 
 _random = Random()
-draw: Final = _random.random
+random: Final = _random.random
 """Return a random number from 0 up to, but not including, 1."""
 
 # Without this, processes forked from one parent would all draw the same numbers.

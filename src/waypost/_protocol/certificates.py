@@ -41,7 +41,7 @@ needs no entry in a list (X.667). This is a string because clients import this m
 cryptography before version 44 rejects an ``ObjectIdentifier`` with such a large number."""
 _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 """Of the curve P-256 (FIPS 186-5)."""
-_DRAWN_BYTES: Final = 48
+_RANDOM_BYTES: Final = 48
 """16 more than the order has, so that the remainder favours no key (FIPS 186-5, A.2.1)."""
 _BEGINS: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 """Where the clock of a machine without a battery begins."""
@@ -78,11 +78,11 @@ def clients_key(secret: bytes) -> SigningKey:
 
 
 def _derived_key(secret: bytes, label: bytes) -> SigningKey:
-    number = int.from_bytes(derive(secret, label, _DRAWN_BYTES), "big") % (_ORDER - 1) + 1
+    number = int.from_bytes(derive(secret, label, _RANDOM_BYTES), "big") % (_ORDER - 1) + 1
     return ec.derive_private_key(number, ec.SECP256R1())
 
 
-def draw_key() -> SigningKey:
+def generate_key() -> SigningKey:
     return ec.generate_private_key(ec.SECP256R1())
 
 

@@ -216,11 +216,14 @@ class Pool:
         compared = self._policy.compared if isinstance(self._policy, LeastResponseTime) else ()
         if chosen not in compared:  # another thread has picked since
             compared = ()
-        drawn, known = map(candidate, dict.fromkeys(compared)), map(candidate, self._known.values())
+        sampled, known = (
+            map(candidate, dict.fromkeys(compared)),
+            map(candidate, self._known.values()),
+        )
         return Choice(
             self._policy_name,
             None if chosen is None else candidate(chosen),
-            tuple(drawn),
+            tuple(sampled),
             tuple(known),
             self._latency.usual_ns / 1e6,
         )

@@ -113,14 +113,14 @@ class Host:
         epoch: Epoch,
         engine: str,
         settings: Settings,
-        draw: Callable[[], float],
+        random: Callable[[], float],
         hard: Hard,
     ) -> None:
         self.nid = nid
         self.epoch = epoch
         self.engine = engine
         self.settings = settings
-        self.draw = draw
+        self.random = random
         self.disk = Disk(hard)
         self.core: Core | None = None
         self.flying: list[Write] = []
@@ -141,7 +141,7 @@ class Host:
             now=now,
             may_lead_first=may_lead_first,
             settings=self.settings,
-            draw=self.draw,
+            random=self.random,
         )
         self.applied = boot.snap.index
         self.state = self.snapshots[boot.snap.index]

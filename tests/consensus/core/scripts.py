@@ -273,8 +273,8 @@ class Stage:
         promised = Ballot(EPOCH, 1, first) if first else Ballot(EPOCH, 0, 0)
         for nid in peers:
             hard = Hard(promised, Ballot(EPOCH, 0, 0))
-            draw = _steady(nid / 10)
-            self.hosts[nid] = Host(nid, epoch, self.engine, settings, draw, hard)
+            random = _steady(nid / 10)
+            self.hosts[nid] = Host(nid, epoch, self.engine, settings, random, hard)
         self.is_quiet = True
         for host in self.hosts.values():
             host.boot(self.now, may_lead_first=True)

@@ -19,7 +19,7 @@ STARTED = Boot(Hard(Ballot(1, 1, 1), Ballot(1, 0, 0)))
 
 def core_of(engine: str, boot: Boot = STARTED) -> Core:
     return ENGINES[engine](
-        1, EPOCH, boot, now=0, may_lead_first=True, settings=LAN, draw=lambda: 0.5
+        1, EPOCH, boot, now=0, may_lead_first=True, settings=LAN, random=lambda: 0.5
     )
 
 

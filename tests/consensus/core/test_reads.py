@@ -66,9 +66,9 @@ def test_freshness_is_granted_when_what_it_speaks_of_is_applied() -> None:
     assert freshness.at == 300
 
 
-def started_member(chance: float) -> MemberState:
+def started_member(roll: float) -> MemberState:
     epoch = Epoch(1, 1, "raft", {nid: Peer(str(nid), "") for nid in (1, 2, 3)}, 1)
-    return MemberState(1, epoch, Boot(), now=0, settings=LAN, draw=lambda: chance)
+    return MemberState(1, epoch, Boot(), now=0, settings=LAN, random=lambda: roll)
 
 
 def test_an_answer_from_before_a_restart_confirms_no_read() -> None:

@@ -108,7 +108,7 @@ class Node:
             applied=snap.index,
             now=self.cluster.now,
             make_core=self._make_core,
-            draw=self.cluster.rng.random,
+            random=self.cluster.rng.random,
             settings=LAN,
         )
 

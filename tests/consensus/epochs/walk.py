@@ -53,7 +53,7 @@ def make_core(cluster: Cluster, nid: Nid, epoch: Epoch, boot: Boot, may_lead_fir
         now=cluster.now,
         may_lead_first=may_lead_first,
         settings=LAN,
-        draw=cluster.rng.random,
+        random=cluster.rng.random,
     )
 
 

@@ -154,7 +154,7 @@ def opened(
         snap=snap,
         snap_epoch=snap_epoch,
         segment_bytes=segment_bytes,
-        draw_id=ids(seed),
+        generate_id=ids(seed),
         has_peers=has_peers,
         accept_data_loss=accept_data_loss,
     )

@@ -109,15 +109,15 @@ def test_large_instances_are_forgotten_sooner() -> None:
 
 def test_a_change_takes_a_fifth_of_what_it_takes_as_objects() -> None:
     """As objects, a change in an entry of its own took 430 bytes."""
-    history, draw, at_ms = History(), random.Random(1), 1_800_000_000_000
+    history, rng, at_ms = History(), random.Random(1), 1_800_000_000_000
     tracemalloc.start()
     for revision in range(1, 5_001):
-        at_ms += draw.randrange(1_000)
-        service, host = f"service-{draw.randrange(100)}", f"10.0.{draw.randrange(256)}.7"
+        at_ms += rng.randrange(1_000)
+        service, host = f"service-{rng.randrange(100)}", f"10.0.{rng.randrange(256)}.7"
         given = Instance(
             service, f"{service}-{host}", host, 8080, tags=("http",), incarnation=revision
         )
-        record = Record(given, "passing", at_ms, "", False, draw.randbytes(16).hex(), revision)
+        record = Record(given, "passing", at_ms, "", False, rng.randbytes(16).hex(), revision)
         add(history, Change(revision, "up", record, at_ms))
     size, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()

@@ -26,9 +26,9 @@ def test_keys_are_listed_in_the_order_of_their_bytes() -> None:
 
 
 def test_thousands_of_keys_in_pieces_are_found_listed_and_removed() -> None:
-    keys, draw, naive = KeyTable(), random.Random(3), dict[str, Pair]()
+    keys, rng, naive = KeyTable(), random.Random(3), dict[str, Pair]()
     for revision in range(1, 9_000):
-        key = f"{draw.randrange(40):02}/{draw.randrange(400)}"
+        key = f"{rng.randrange(40):02}/{rng.randrange(400)}"
         naive[key] = pair(key, revision)
         keys.put(naive[key])
     assert len(keys._chunks) > 4

@@ -10,7 +10,7 @@ from tests.server.cluster.nodes import World, scenario
 import waypost
 from waypost._protocol import wire
 from waypost._protocol.frames import FrameReader, encode_frame
-from waypost._server.pki.cluster_secret import draw_cluster_secret, read_cluster_secret
+from waypost._server.pki.cluster_secret import generate_cluster_secret, read_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -28,7 +28,7 @@ def secret(world: World) -> dict[str, object]:
     """How each node is started: the same for all of them."""
     file = world.directory / "secret"
     if not file.exists():
-        file.write_text(draw_cluster_secret())
+        file.write_text(generate_cluster_secret())
     members = {name: world.line[name] for name in "abc"}
     return {"initial_cluster": members, "secret_file": str(file)}
 

@@ -10,7 +10,7 @@ from waypost._client.admin import request_access
 from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
 from waypost._server.cluster.restore import restore
-from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.transport.operator_socket import operator_line
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
@@ -38,7 +38,7 @@ async def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
 ) -> None:
     async with scenario(tmp_path) as world:
         file = tmp_path / "secret"
-        file.write_text(draw_cluster_secret())
+        file.write_text(generate_cluster_secret())
         unauthenticated_clients = [
             asyncio.create_task(try_unauthenticated(world.line[n])) for n in names
         ]

@@ -62,8 +62,8 @@ class World:
 
 
 def chunks_of(count: int, size: int) -> list[bytes]:
-    chance = random.Random(count)
-    return [chance.randbytes(size) for _ in range(count)]
+    rng = random.Random(count)
+    return [rng.randbytes(size) for _ in range(count)]
 
 
 async def test_a_snapshot_arrives_whole_with_what_it_stands_for() -> None:

@@ -65,19 +65,19 @@ async def test_what_was_acknowledged_is_there_after_a_stop_and_a_start() -> None
 @pytest.mark.parametrize("seed", range(20))
 async def test_what_was_acknowledged_is_there_after_the_power_went(seed: int) -> None:
     world = World(SimDisk())
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     await world.open()
     acknowledged: dict[str, int] = {}
-    for version in range(chance.randrange(1, 40)):
-        n = chance.randrange(4)
+    for version in range(rng.randrange(1, 40)):
+        n = rng.randrange(4)
         await world.register(n, str(version))
         acknowledged[f"o-{n}"] = version
-        if chance.random() < 0.1:
+        if rng.random() < 0.1:
             await world.engine.snapshot()
     unfinished = asyncio.ensure_future(world.register(9, "9"))
     await asyncio.sleep(0)
     await world.node.stop()
-    world.disk.crash(chance.randrange)
+    world.disk.crash(rng.randrange)
     await asyncio.gather(unfinished, return_exceptions=True)
 
     await world.open()

@@ -9,7 +9,7 @@ import pytest
 
 from waypost._server.cluster.first_secret import open_keys
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials
 from waypost.errors import Invalid
 
@@ -53,7 +53,7 @@ async def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
 async def test_nodes_that_share_nothing_but_a_secret_prove_their_keys_to_each_other(
     tmp_path: Path,
 ) -> None:
-    secret = draw_cluster_secret()
+    secret = generate_cluster_secret()
     a, b = [await keys_of(tmp_path, name, secret) for name in "ab"]
 
     assert a.fingerprint == b.fingerprint
@@ -62,7 +62,7 @@ async def test_nodes_that_share_nothing_but_a_secret_prove_their_keys_to_each_ot
 
 
 async def test_a_node_with_another_secret_is_refused_and_refuses(tmp_path: Path) -> None:
-    a, other_cluster = [await keys_of(tmp_path, name, draw_cluster_secret()) for name in "ab"]
+    a, other_cluster = [await keys_of(tmp_path, name, generate_cluster_secret()) for name in "ab"]
 
     with pytest.raises(ssl.SSLCertVerificationError):
         await met(a, other_cluster.dials["ssl"])
@@ -74,7 +74,7 @@ async def test_a_node_with_another_secret_is_refused_and_refuses(tmp_path: Path)
 async def test_a_client_without_a_certificate_is_served_and_has_proved_nothing(
     tmp_path: Path,
 ) -> None:
-    a = await keys_of(tmp_path, "a", draw_cluster_secret())
+    a = await keys_of(tmp_path, "a", generate_cluster_secret())
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
 
@@ -82,7 +82,7 @@ async def test_a_client_without_a_certificate_is_served_and_has_proved_nothing(
 
 
 async def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Path) -> None:
-    before = await keys_of(tmp_path, "a", draw_cluster_secret())
+    before = await keys_of(tmp_path, "a", generate_cluster_secret())
 
     again = NodeKeys(str(tmp_path / "a"), "a")
 
@@ -93,10 +93,10 @@ async def test_a_node_keeps_its_key_and_the_secret_for_itself_alone(tmp_path: Pa
 
 
 async def test_a_directory_has_one_secret(tmp_path: Path) -> None:
-    await keys_of(tmp_path, "a", draw_cluster_secret())
+    await keys_of(tmp_path, "a", generate_cluster_secret())
 
     with pytest.raises(Invalid, match="another secret"):
-        await keys_of(tmp_path, "a", draw_cluster_secret())
+        await keys_of(tmp_path, "a", generate_cluster_secret())
     assert NodeKeys(str(tmp_path / "b"), "b").present is None
 
 
@@ -123,7 +123,7 @@ async def test_a_secret_that_could_be_guessed_is_refused_and_not_repeated(
 
 
 async def test_a_secret_that_was_not_copied_whole_is_told_from_a_wrong_one(tmp_path: Path) -> None:
-    text = draw_cluster_secret()
+    text = generate_cluster_secret()
 
     for cut in (text[:-1], text[:-8], text[:20] + "a" + text[20:], text[:-1] + "_"):
         with pytest.raises(Invalid, match="not complete"):

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.server.pki.own_certificate import AUTHORITY_PEM, in_days, write_own
 
-from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret
+from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.pki.server_certificate import (
     LIFETIME_S,
@@ -19,7 +19,7 @@ from waypost._server.pki.server_certificate import (
 from waypost.errors import Invalid
 
 DAY_S = 86_400.0
-SECRET = ClusterSecret(draw_cluster_secret())
+SECRET = ClusterSecret(generate_cluster_secret())
 REGISTRY = NodeKeys("", "a")
 REGISTRY.use(SECRET)
 REGISTRY_PEM = SECRET.certificate.decode()
@@ -127,7 +127,7 @@ def test_what_is_no_certificate_or_not_its_key_is_refused_at_the_start(
 def test_clients_may_trust_the_old_certificate_or_the_new_one_until_a_rotation_is_finished() -> (
     None
 ):
-    keys, new = NodeKeys("", "a"), ClusterSecret(draw_cluster_secret())
+    keys, new = NodeKeys("", "a"), ClusterSecret(generate_cluster_secret())
     keys.use(SECRET)
     certificate = ServerCertificate(SignedByRegistry(keys, lambda: ["a"]))
     keys.on_change.append(certificate.renew)

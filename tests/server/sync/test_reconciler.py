@@ -90,16 +90,16 @@ def churn(syncs: Syncs, seed: int, prefix: str = "") -> None:
     for port, model in enumerate(models, 1):
         model.register(port, f"{prefix}s0")
     for _ in range(1_000):
-        model, port, chance = random.choice(models), random.randrange(10, 40), random.random()
+        model, port, roll = random.choice(models), random.randrange(10, 40), random.random()
         service = f"{prefix}s{port % 5}"
         for each in models:
             each.truth.pop((service, f"p{port}"), None)
-        if chance < 0.7:
+        if roll < 0.7:
             health = random.choice((*HEALTHS, "passing"))
             model.register(port, service, health, weight=random.choice((None, 0.0, 0.5, 7.0)))
-        elif chance < 0.71:
+        elif roll < 0.71:
             model.truth = {k: e for k, e in model.truth.items() if e.instance.port < 10}
-        elif chance < 0.73:
+        elif roll < 0.73:
             syncs.restart()
         for step in syncs.turn(random.random(), random.choice((None, *models))):
             is_detour = len(step.entry.path) > 1

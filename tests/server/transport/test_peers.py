@@ -43,8 +43,8 @@ class Side:
         self.server = await loop.create_server(lambda: Listener(self), "127.0.0.1", port)
         address = f"127.0.0.1:{self.server.sockets[0].getsockname()[1]}"
         self._hello = msgspec.structs.replace(self._hello, address=address)
-        draw = random.Random(self.nid).random
-        self.peers = Peers(self._hello, self, clock=time.monotonic_ns, draw=draw)
+        random_fraction = random.Random(self.nid).random
+        self.peers = Peers(self._hello, self, clock=time.monotonic_ns, random=random_fraction)
         return self
 
     @property

@@ -28,30 +28,30 @@ def random_history(
     seed: int, *, count: int, clients: int, instances: int = 3, keys: int = 1, reads: float = 0.5
 ) -> list[Operation]:
     """A registry with a point in time for each operation, somewhere between call and return."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     names = [f"c{n}" for n in range(clients)]
     free_at = dict.fromkeys(names, 0)
     state: dict[str, dict[str, tuple[str, str]]] = {f"s{n}": {} for n in range(keys)}
     history: list[Operation] = []
     now = index = 0
     for number in range(count):
-        now += draw.randint(1, 10)
-        client = draw.choice(names)
+        now += rng.randint(1, 10)
+        client = rng.choice(names)
         now = max(now, free_at[client] + 1)
-        call = draw.randint(max(free_at[client], now - 30), now)
-        back = now + draw.randint(1, 30)
+        call = rng.randint(max(free_at[client], now - 30), now)
+        back = now + rng.randint(1, 30)
         free_at[client] = back + 1
-        key = f"s{draw.randrange(keys)}"
+        key = f"s{rng.randrange(keys)}"
         held = state[key]
-        name = f"i{draw.randrange(instances)}"
-        if draw.random() < reads:
+        name = f"i{rng.randrange(instances)}"
+        if rng.random() < reads:
             rows = tuple((n, *held[n]) for n in sorted(held))
             history.append(
                 op(client, "resolve", result=rows, at=(call, back), index=index, key=key)
             )
             continue
         index += 1
-        kind = draw.choice(("register", "register", "deregister", "health"))
+        kind = rng.choice(("register", "register", "deregister", "health"))
         args: tuple[str, ...] = (name,)
         result = "ok"
         if kind == "register":
@@ -64,7 +64,7 @@ def random_history(
         elif kind == "deregister":
             del held[name]
         else:
-            args = (name, draw.choice(HEALTHS))
+            args = (name, rng.choice(HEALTHS))
             held[name] = (held[name][0], args[1])
         history.append(
             op(client, kind, *args, result=result, at=(call, back), index=index, key=key, place=0)

@@ -118,9 +118,9 @@ def test_a_history_made_from_an_order_has_one(seed: int) -> None:
 @given(st.integers(0, 10**9))
 @settings(max_examples=30, deadline=None)
 def test_it_still_has_one_when_some_never_came_back(seed: int) -> None:
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     history = [
-        msgspec.structs.replace(each, back=None, result=None) if draw.random() < 0.05 else each
+        msgspec.structs.replace(each, back=None, result=None) if rng.random() < 0.05 else each
         for each in random_history(seed, count=60, clients=4)
     ]
 

@@ -128,10 +128,10 @@ class SteadyLoad:
         await asyncio.gather(*under_way)
 
     async def _any(self, client: "_Client", number: int) -> None:
-        chance = self._random
-        dice = chance.random()
+        rng = self._random
+        dice = rng.random()
         service = f"svc-{number % SERVICES}"
-        name = f"i{chance.randrange(IDS)}"
+        name = f"i{rng.randrange(IDS)}"
         if dice < 0.4:
             args = (name, str(PORT_MIN + number % PORTS))
             await self._one(client, "register", service, args)

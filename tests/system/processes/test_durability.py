@@ -128,7 +128,7 @@ async def test_kills_under_load_lose_no_acknowledged_write_and_keep_no_refused_o
 ) -> None:
     registry = RegistryProcess(tmp_path / "data")
     ledgers: dict[str, Ledger] = {}
-    chance = random.Random(20)
+    rng = random.Random(20)
 
     async def one_round(number: int) -> tuple[int, int]:
         state = await _state(registry.address)
@@ -137,7 +137,7 @@ async def test_kills_under_load_lose_no_acknowledged_write_and_keep_no_refused_o
             assert ledger.acknowledged <= version <= ledger.sent, (number, name, version, ledger)
         assert state.keys() <= ledgers.keys(), "something is there that was never acknowledged"
         writers = await _load(registry.address, ledgers, number)
-        await asyncio.sleep(chance.uniform(0.02, 0.25))
+        await asyncio.sleep(rng.uniform(0.02, 0.25))
         registry.kill()
         for writer in writers:
             await writer.gone

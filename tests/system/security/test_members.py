@@ -26,7 +26,11 @@ from waypost._protocol.identities import sha256_of
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.cluster.peer_calls import STAGE
 from waypost._server.cluster.restore import restore
-from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret, draw_invite
+from waypost._server.pki.cluster_secret import (
+    ClusterSecret,
+    generate_cluster_secret,
+    generate_invite,
+)
 from waypost._server.pki.node_keys import NodeKeys, secret_path
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -42,9 +46,9 @@ from waypost.model import Instance
 
 async def invite(world: World, name: str = "") -> dict[str, object]:
     """How a node is started with a new invite."""
-    drawn = draw_invite()
-    await administer(world.up["a"], "invite", name, sha256=sha256_of(drawn))
-    line = parse_connection_string(line_of(world.up["a"], drawn))
+    invite = generate_invite()
+    await administer(world.up["a"], "invite", name, sha256=sha256_of(invite))
+    line = parse_connection_string(line_of(world.up["a"], invite))
     return {"invite": line, "seeds": (world.line["a"],), "must_be_secured": True}
 
 
@@ -121,7 +125,7 @@ async def test_an_invite_admits_one_machine_by_one_name(tmp_path: Path) -> None:
             await world.start("c", **for_d)
         with pytest.raises(Rejected, match="unknown here"):
             await world.start(
-                "c", **for_d | {"invite": replace(for_d["invite"], token=draw_invite())}
+                "c", **for_d | {"invite": replace(for_d["invite"], token=generate_invite())}
             )
         assert not secret_path(tmp_path / "c").exists()
 
@@ -186,7 +190,7 @@ async def test_a_learner_gets_the_next_secret_only_if_it_is_named_and_can_offer_
         a, file = world.up["a"], str(secret_path(tmp_path / "a"))
         await world.start("b", "c", seeds=(world.line["a"],), secret_file=file, follows_only=True)
         named, thief = world.up["b"].node, world.up["c"].node
-        his = ClusterSecret(draw_cluster_secret())
+        his = ClusterSecret(generate_cluster_secret())
         with pytest.raises(Rejected, match="only a member"):
             await thief.peers.call("a", STAGE, wire.encode([his.fingerprint, his.text]))
 
@@ -247,7 +251,7 @@ async def test_a_member_that_missed_the_entry_of_a_rotation_still_gets_in(tmp_pa
     async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world), **PATIENT)
         await world.register("c", "before")
-        new, a = ClusterSecret(draw_cluster_secret()), world.up["a"].node
+        new, a = ClusterSecret(generate_cluster_secret()), world.up["a"].node
         for each in world.up.values():
             each.node.keys.stage(new)
         keys = tuple(each.node.keys.key_hash for each in world.up.values())

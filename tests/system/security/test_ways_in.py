@@ -13,7 +13,7 @@ from tests.system.security.secured import administer, allow, bearer, connected, 
 from waypost._cli.ui import KEY_HEADER, PageServer, RegistryHttp
 from waypost._client.admin import read_audit, read_certificate
 from waypost._protocol import wire
-from waypost._protocol.certificates import draw_key, signing_request
+from waypost._protocol.certificates import generate_key, signing_request
 from waypost._protocol.identities import Grants, sha256_of
 from waypost._server.app import Server
 from waypost._server.pki.operator_token import operator_token
@@ -184,7 +184,7 @@ async def test_a_certificate_is_signed_only_for_the_token_that_asks(
     node: Server, server: Mounted
 ) -> None:
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
-    request = signing_request(draw_key(), sha256_of(orders))
+    request = signing_request(generate_key(), sha256_of(orders))
 
     assert b"BEGIN CERTIFICATE" in await read_certificate(line_of(node, orders), request)
     with pytest.raises(Invalid):

@@ -29,7 +29,7 @@ from waypost._cli.bench.load import (
 )
 from waypost._cli.options import json_option, server_option, with_options
 from waypost._cli.terminal import warn
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._protocol import wire
 from waypost._protocol.commands import Deregister, Register
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
@@ -165,7 +165,7 @@ def pick(instances: int, policies: tuple[PolicyName, ...], seconds: float) -> No
         Record(_instance("bench-pick", n), "passing", 0, "", False, "", 1) for n in range(instances)
     ]
     for policy in policies or sorted(POLICIES):
-        pool = Pool(policy, random=draw, clock=time.perf_counter_ns)
+        pool = Pool(policy, random=random, clock=time.perf_counter_ns)
         pool.replace(records)
         took: list[float] = []  # seconds for a thousand picks, so milliseconds for one
         end = time.perf_counter() + seconds

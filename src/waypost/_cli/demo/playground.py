@@ -18,7 +18,7 @@ from waypost._cli.demo.ports import free_ports
 from waypost._cli.demo.processes import DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import DemoScreen
 from waypost._cli.ui import PageServer, RegistryHttp
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._protocol.host_port import split_host_port
 from waypost.errors import WaypostError
 
@@ -77,7 +77,7 @@ async def _instance(server: str, service: str, number: int, ms: int) -> None:
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with suppress(EOFError, OSError, asyncio.CancelledError):
             while await reader.readuntil(b"\r\n\r\n"):
-                await asyncio.sleep(ms * (0.8 + 0.4 * draw()) / 1000)
+                await asyncio.sleep(ms * (0.8 + 0.4 * random()) / 1000)
                 writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
         writer.close()
 

@@ -21,7 +21,7 @@ from waypost._protocol.ip import is_loopback
 from waypost._server.app import Server
 from waypost._server.cluster.directory_identity import has_cluster
 from waypost._server.config import NATIVE_PORT
-from waypost._server.pki.cluster_secret import draw_invite
+from waypost._server.pki.cluster_secret import generate_invite
 from waypost._server.pki.node_keys import secret_path
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.node import Node
@@ -105,10 +105,10 @@ async def _invites(node: Node) -> list[str]:
     is_alone = node.engine.status.members == (node.name,)
     if not (is_alone and node.peers is not None and node.fingerprint and node.settings.address):
         return []
-    drawn = [draw_invite(), draw_invite()]
-    commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in drawn]
+    invites = [generate_invite(), generate_invite()]
+    commands: list[Command] = [PutInvite(sha256_of(each), "", INVITE_MS) for each in invites]
     try:
         await write_for(node, OperatorPrincipal(node, protocol="terminal"), commands)
     except WaypostError:  # its disk may be full, which is no reason to serve nobody
         return []
-    return [connection_text(each, [node.settings.address], node.fingerprint) for each in drawn]
+    return [connection_text(each, [node.settings.address], node.fingerprint) for each in invites]

@@ -49,7 +49,7 @@ class Follower:
         """
         # A leader has every committed entry, so the logs match up to the commit index.
         self.verified: Index = state.commit
-        self.pending_reads = FollowerReads(int(state.draw() * (1 << 52)))
+        self.pending_reads = FollowerReads(int(state.random() * (1 << 52)))
         self._round = 0
         self._acked: Index = 0
         self._is_ack_due = False

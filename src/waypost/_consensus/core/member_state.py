@@ -25,7 +25,6 @@ class MemberState:
         "_started",
         "applied",
         "commit",
-        "draw",
         "election_timeout",
         "epoch",
         "freshness",
@@ -38,6 +37,7 @@ class MemberState:
         "peers",
         "proposals",
         "quorum",
+        "random",
         "reads",
         "reads_failed",
         "repaired_from",
@@ -56,7 +56,7 @@ class MemberState:
         *,
         now: Ns,
         settings: Settings,
-        draw: Callable[[], float],
+        random: Callable[[], float],
     ) -> None:
         assert me in epoch.members, f"Node {me} is not a member of epoch {epoch.number}."
         self.me = me
@@ -65,10 +65,10 @@ class MemberState:
         self.quorum = majority(len(epoch.members))
         self.settings = settings
         self.election_timeout = ElectionTimeout(settings.election)
-        self.draw = draw
+        self.random = random
         self.now = now
         self._started = now
-        self._echo_shift = int(draw() * (1 << 60))
+        self._echo_shift = int(random() * (1 << 60))
         self.log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))
         self.repaired_from: Index = 0

@@ -30,7 +30,7 @@ class DiskRepair:
 
     def __init__(self, state: MemberState) -> None:
         self._state = state
-        self._nonce = int(state.draw() * (1 << 52))
+        self._nonce = int(state.random() * (1 << 52))
         self._responses: dict[Nid, Ballot] = {}
         self._target: tuple[Ballot, Index] | None = None  # The leader's ballot and last index.
         self.at: Ns = state.now if self._is_needed else FOREVER

@@ -51,9 +51,11 @@ class Roles(ABC):
         now: Ns,
         may_lead_first: bool,
         settings: Settings,
-        draw: Callable[[], float],
+        random: Callable[[], float],
     ) -> None:
-        self._state = state = MemberState(me, epoch, boot, now=now, settings=settings, draw=draw)
+        self._state = state = MemberState(
+            me, epoch, boot, now=now, settings=settings, random=random
+        )
         self._leader: Leader | None = None
         self._campaign: Campaign | None = None
         self._follower = Follower(state, state.journal.promised, 0)
@@ -62,7 +64,7 @@ class Roles(ABC):
         self._status_is_due = True
         election = settings.election
         is_new = state.journal.promised.round == 0
-        wait = int(draw() * election)
+        wait = int(random() * election)
         self._election_at: Ns = now + (wait if is_new else election + wait)
         is_first = state.journal.promised == Ballot(epoch.number, 1, me)
         # If the log or the snapshot has entries from this epoch, the epoch has already had a
@@ -137,7 +139,7 @@ class Roles(ABC):
             if self._leader is not None:
                 self._leader.resume()
             else:
-                wait = half + int(state.draw() * half)
+                wait = half + int(state.random() * half)
                 self._election_at = max(self._election_at, now + wait)
         assert now >= state.now, f"Time went backward from {state.now} to {now}."
         state.now = now
@@ -146,7 +148,7 @@ class Roles(ABC):
         """Restart the election timer with a randomized timeout."""
         state = self._state
         limit = state.election_timeout.limit
-        self._election_at = state.now + limit + int(state.draw() * limit)
+        self._election_at = state.now + limit + int(state.random() * limit)
 
     def peer_ended(self, now: Ns, nid: Nid) -> None:
         """Schedule an early election if the exited node ``nid`` was the leader.
@@ -159,7 +161,7 @@ class Roles(ABC):
             return
         follower.leader_is_connected = False
         rank = sum(other < state.me for other in state.peers if other != nid)
-        soon = state.now + int((rank + state.draw() / 2) * state.settings.heartbeat)
+        soon = state.now + int((rank + state.random() / 2) * state.settings.heartbeat)
         self._election_at = min(self._election_at, soon)
 
     # Campaigning
@@ -352,7 +354,7 @@ class Roles(ABC):
         follower.on_append(message)
         state = self._state
         if not follower.leader_is_connected:
-            soon = state.now + int(state.draw() * state.settings.heartbeat)
+            soon = state.now + int(state.random() * state.settings.heartbeat)
             self._election_at = min(self._election_at, soon)
 
     def _step_down(self, *, soon: bool) -> None:
@@ -366,7 +368,7 @@ class Roles(ABC):
         self._follower = Follower(state, leader.ballot, 0)
         self._reset_election_timer()
         if soon:
-            self._election_at = state.now + int(state.draw() * state.settings.heartbeat)
+            self._election_at = state.now + int(state.random() * state.settings.heartbeat)
 
     def _defer_to(self, ballot: Ballot) -> None:
         """Stop leading, campaigning or following, because another candidate has a higher ballot."""

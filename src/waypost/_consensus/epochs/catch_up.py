@@ -24,12 +24,12 @@ class CatchUp:
     """Fetches entries from one peer, and switches peers if that peer times out or lags."""
 
     def __init__(
-        self, log: Handover, outbox: Outbox, election: Ns, draw: Callable[[], float]
+        self, log: Handover, outbox: Outbox, election: Ns, random: Callable[[], float]
     ) -> None:
         self._log = log
         self._outbox = outbox
         self._election = election
-        self._draw = draw
+        self._random = random
         self._targets: tuple[Nid, ...] = ()
         self._position = 0
         self._sent: Ns = -1
@@ -62,7 +62,7 @@ class CatchUp:
         if current in targets:
             self._position = targets.index(current)
         else:
-            self._position = int(self._draw() * len(targets))
+            self._position = int(self._random() * len(targets))
 
     def stop(self) -> None:
         """Stop fetching, because this node now runs a core."""

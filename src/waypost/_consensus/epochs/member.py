@@ -75,7 +75,7 @@ class Member:
         applied: Index,
         now: Ns,
         make_core: MakeCore,
-        draw: Callable[[], float],
+        random: Callable[[], float],
         settings: Settings,
     ) -> None:
         """Create a member. ``applied`` is the state machine's index: ``boot.snap.index`` or 0."""
@@ -95,11 +95,11 @@ class Member:
             requests=self._requests,
         )
         self._known = self._log.known
-        self._catch_up = CatchUp(self._log, self._outbox, settings.election, draw)
+        self._catch_up = CatchUp(self._log, self._outbox, settings.election, random)
         self._source = CatchUpSource(self._log, self._outbox, settings.heartbeat, settings.election)
         self._announcement = Announcement()
         self._read_index = ReadIndexRequests(
-            lineage, settings.election, draw, self._outbox, self._requests
+            lineage, settings.election, random, self._outbox, self._requests
         )
         self._acted_on = (0, False)
         """The newest epoch number at the last ``_follow_up``, and whether a core was running."""

@@ -26,7 +26,7 @@ class ReadIndexRequests:
         self,
         lineage: int,
         election: Ns,
-        draw: Callable[[], float],
+        random: Callable[[], float],
         outbox: Outbox,
         requests: PendingRequests,
     ) -> None:
@@ -34,7 +34,7 @@ class ReadIndexRequests:
         self._timeout = TIMEOUT_ELECTIONS * election
         self._outbox = outbox
         self._requests = requests
-        self._number = int(draw() * (1 << 52))
+        self._number = int(random() * (1 << 52))
         self._pending: dict[int, tuple[RequestId, Ns]] = {}  # oldest first
         self.deadline: Ns = FOREVER
 

@@ -63,14 +63,14 @@ class Segments:
         cluster: int,
         node: Nid,
         segment_bytes: int,
-        draw_id: Callable[[], int],
+        generate_id: Callable[[], int],
     ) -> None:
         assert segment_bytes > BODY_START
         self._disk = disk
         self._cluster = cluster
         self._node = node
         self._segment_bytes = padded(segment_bytes)
-        self._draw_id = draw_id
+        self._generate_id = generate_id
         self._failure: str | None = None
         self._spare: _Spare | None = None
         self._preparing = threading.Lock()
@@ -200,7 +200,7 @@ class Segments:
             cluster=self._cluster,
             node=self._node,
             number=number,
-            segment=self._draw_id(),
+            segment=self._generate_id(),
             first=basis.first,
             chain=basis.chain,
             hard=basis.hard,
@@ -222,7 +222,7 @@ class Segments:
             self._disk.close(old)
 
     def _reserve(self, size: int, *, is_filled: bool = False) -> _Spare:
-        name = f"wal-{self._draw_id():016x}.tmp"
+        name = f"wal-{self._generate_id():016x}.tmp"
         size = padded(size)
         file: File = -1
         try:

@@ -75,7 +75,7 @@ class Wal:
         segment_bytes: int = SEGMENT_BYTES,
         has_peers: bool = False,
         accept_data_loss: bool = False,
-        draw_id: Callable[[], int] = random_id,
+        generate_id: Callable[[], int] = random_id,
     ) -> "tuple[Wal, Boot]":
         """Recover the log and start a new segment. Serve no requests until this returns.
 
@@ -85,7 +85,7 @@ class Wal:
         damaged entry.
         """
         segments = Segments(
-            disk, cluster=cluster, node=node, segment_bytes=segment_bytes, draw_id=draw_id
+            disk, cluster=cluster, node=node, segment_bytes=segment_bytes, generate_id=generate_id
         )
         try:
             found = recover_directory(

@@ -39,7 +39,7 @@ class Bucket(msgspec.Struct, frozen=True, array_like=True, gc=False):
     at_ms: int
 
 
-def draw(
+def take_budget(
     bucket: Bucket | None, instances: int, wanted: int, now_ms: int
 ) -> tuple[int, Bucket | None]:
     """Tell how many of the ``wanted`` evictions may happen now, and what is left in the bucket.

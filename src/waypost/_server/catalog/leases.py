@@ -85,7 +85,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
         # Those that wait already go first, at the next Sweep.
         granted = 0
         if not service.orphans:
-            granted = catalog.services.draw(service, len(records), catalog.now_ms)
+            granted = catalog.services.take_evictions(service, len(records), catalog.now_ms)
         for record in records[:granted]:
             remove(catalog, service, record, reason)
         for record in records[granted:]:
@@ -102,7 +102,7 @@ def sweep(catalog: Catalog, _: Sweep) -> Outcome:
     evicted = 0
     for name in sorted(services.orphaned):
         service = services.orphaned[name]
-        granted = services.draw(service, len(service.orphans), catalog.now_ms)
+        granted = services.take_evictions(service, len(service.orphans), catalog.now_ms)
         for instance_id in list(islice(service.orphans, granted)):
             remove(catalog, service, service[instance_id], WHY_SWEPT)
         evicted += granted

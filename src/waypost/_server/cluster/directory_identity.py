@@ -36,7 +36,7 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     """Whether this node has founded a registry that is secured by the first entry of its log."""
 
 
-def draw_nid() -> int:
+def generate_nid() -> int:
     """Draw the node id of a new directory: a random number of 32 bits, but not 0."""
     return secrets.randbelow((1 << 32) - 1) + 1
 

@@ -11,7 +11,7 @@ from waypost._server.cluster.directory_identity import has_cluster
 from waypost._server.cluster.startup import NodeConfig
 from waypost._server.pki.cluster_secret import (
     ClusterSecret,
-    draw_cluster_secret,
+    generate_cluster_secret,
     read_cluster_secret,
 )
 from waypost._server.pki.node_keys import NodeKeys, secret_path
@@ -39,7 +39,7 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
     elif config.invite is not None:
         await _spend(config.invite, config.name, keys)
     elif config.must_be_secured and is_new:
-        keys.use(ClusterSecret(draw_cluster_secret()))
+        keys.use(ClusterSecret(generate_cluster_secret()))
     return keys
 
 

@@ -60,14 +60,14 @@ class Cluster:
         addresses: dict[int, str],
         *,
         clock: Callable[[], int],
-        draw: Callable[[], float],
+        random: Callable[[], float],
     ) -> None:
         self._me = me
         self._node = node
         self._engine = engine
         self._clock = clock
         self._addresses = addresses
-        self.peers = Peers(me, self, clock=clock, draw=draw, keys=node.keys)
+        self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
         self.calls = PeerCalls(self.peers.send)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
         self.membership = Membership(me, engine, self.peers, self.calls, self.security, clock=clock)

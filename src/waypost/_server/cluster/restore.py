@@ -25,11 +25,11 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.trust import Trust
 from waypost._server.cluster.directory_identity import (
     DirectoryIdentity,
-    draw_nid,
+    generate_nid,
     write_identity,
 )
 from waypost._server.cluster.inspection import Contents, contents_of
-from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret
+from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
 from waypost._server.pki.node_keys import NodeKeys
 from waypost.errors import Invalid
 
@@ -78,7 +78,7 @@ def restore(
     cluster = secrets.token_hex(8)
     _fill(making, catalog, Snap(source_info.snap.index, NO_BALLOT, KIND_BATCH, 0), cluster, name)
     if catalog.mode != "open":
-        secret = secret or draw_cluster_secret()
+        secret = secret or generate_cluster_secret()
     if secret:
         NodeKeys(str(making), name).use(ClusterSecret(secret))
     making.rename(data_dir)
@@ -100,7 +100,7 @@ def _adopt_sessions(catalog: Catalog, name: str) -> None:
 
 
 def _fill(path: Path, catalog: Catalog, snap: Snap, cluster: str, name: str) -> None:
-    number, nid = int(cluster, 16), draw_nid()
+    number, nid = int(cluster, 16), generate_nid()
     epoch = Epoch(number, 1, "local", {nid: Peer(name, "")}, snap.index + 1, nid)
     disk = RealDisk(path)
     try:

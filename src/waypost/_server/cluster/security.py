@@ -17,7 +17,7 @@ from waypost._protocol.identities import sha256_of
 from waypost._protocol.member_names import validate_member_name
 from waypost._server.cluster.peer_calls import STAGE, UNSECURED, PeerCalls
 from waypost._server.engine.member_engine import MemberEngine
-from waypost._server.pki.cluster_secret import ClusterSecret, draw_cluster_secret
+from waypost._server.pki.cluster_secret import ClusterSecret, generate_cluster_secret
 from waypost._server.registry.auth.principals import PRINCIPAL, OperatorPrincipal, Principal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.services import write_for
@@ -66,7 +66,7 @@ class ClusterSecurity:
     async def secure(self, *, may_send: bool) -> list[str]:
         """Let all nodes prove who they are; returns those that got the secret in clear."""
         known = self._keys.present or self._keys.given
-        secret = known or ClusterSecret(draw_cluster_secret())
+        secret = known or ClusterSecret(generate_cluster_secret())
         lacking = {
             nid: name
             for nid, name in (self._other_members() | self._learners()).items()
@@ -85,7 +85,7 @@ class ClusterSecurity:
         self, text: str, without: tuple[str, ...], learners: tuple[str, ...]
     ) -> list[str]:
         """Replace the secret; returns the other nodes that got the new one."""
-        secret, previous = ClusterSecret(text or draw_cluster_secret()), self._keys.fingerprint
+        secret, previous = ClusterSecret(text or generate_cluster_secret()), self._keys.fingerprint
         if secret.fingerprint == previous:
             return []
         if self._keys.was_used(secret.fingerprint):

@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._consensus.core.contract import Boot, Core
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.paxos import PaxosCore
@@ -34,7 +34,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.cluster.bootstrap import BootstrapResult, NewNode, find_cluster
 from waypost._server.cluster.directory_identity import (
     DirectoryIdentity,
-    draw_nid,
+    generate_nid,
     read_identity,
     write_identity,
 )
@@ -212,7 +212,7 @@ def make_core(
         now=now,
         may_lead_first=may_lead_first,
         settings=settings,
-        draw=draw,
+        random=random,
     )
 
 
@@ -282,7 +282,7 @@ def _open(
         config.address,
     )
     addresses = identity.addresses
-    cluster = Cluster(hello, node, engine, snapshots, addresses, clock=clock, draw=draw)
+    cluster = Cluster(hello, node, engine, snapshots, addresses, clock=clock, random=random)
     cluster.membership.external_logs = external_logs
     if epoch is None and identity.epoch is not None:
         engine.begin_epoch(identity.epoch)
@@ -326,7 +326,7 @@ def _engine(
         applied=applied,
         now=moment.now,
         make_core=make,
-        draw=draw,
+        random=random,
         settings=settings,
     )
     return MemberEngine(
@@ -349,7 +349,7 @@ async def _identity(config: NodeConfig, disk: Disk, port: NativePort | None) -> 
     """Return whose data this directory holds; an empty directory gets an identity first."""
     identity = read_identity(disk, config.data_dir)
     if identity is None:
-        nid = draw_nid()
+        nid = generate_nid()
         if config.initial_cluster or config.seeds:
             identity = DirectoryIdentity(cluster="", node=config.name, nid=nid, has_peers=True)
         else:

@@ -44,12 +44,12 @@ class ClusterSecret:
         return certificates.registry_certificate(self.registry_key).public_bytes(Encoding.PEM)
 
 
-def draw_cluster_secret() -> str:
+def generate_cluster_secret() -> str:
     """Draw a secret for a new cluster."""
     return secret_text(_PREFIX, secrets.token_bytes(SECRET_BYTES))
 
 
-def draw_invite() -> str:
+def generate_invite() -> str:
     """Draw what one machine can exchange for the secret."""
     return secret_text(INVITE_PREFIX, secrets.token_bytes(SECRET_BYTES))
 

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from waypost._protocol.certificates import (
-    draw_key,
+    generate_key,
     key_hash,
     key_pem,
     node_certificate,
@@ -91,7 +91,7 @@ class NodeKeys:
     def own_key(self) -> ec.EllipticCurvePrivateKey:
         """This node's key, which is drawn when it is first needed."""
         if self._own is None:
-            pem = key_pem(draw_key())
+            pem = key_pem(generate_key())
             if self._folder is not None:
                 create_private(self._folder / _NODE, pem)
                 pem = (self._folder / _NODE).read_bytes()

@@ -18,7 +18,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from waypost._protocol.certificates import (
-    draw_key,
+    generate_key,
     key_pem,
     registry_certificate,
     server_certificate,
@@ -76,7 +76,7 @@ class SignedByRegistry:
         names = frozenset(self._names())
         if shown and shown.names == names and 0 <= now_s - shown.begins_s < LIFETIME_S / 2:
             return shown
-        key, present, previous = draw_key(), self._keys.present, self._keys.previous
+        key, present, previous = generate_key(), self._keys.present, self._keys.previous
         assert present is not None, "no door speaks TLS before there is a secret"
         begins = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
         certificate = server_certificate(

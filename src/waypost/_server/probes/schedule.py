@@ -29,13 +29,13 @@ def second_s(check: Check) -> float:
     return min(SECOND_S_MAX, check.interval_ms / 1000 / SECOND_SHARE)
 
 
-def next_s(check: Check, drawn: float) -> float:
+def next_s(check: Check, fraction: float) -> float:
     """How long after the start of one probe the next one starts; ``drawn`` spreads checks apart.
 
     Together with ``second_s`` this is less than the interval.
     """
     room_s = check.interval_ms / 1000 - second_s(check)
-    return room_s * (EARLIEST + (LATEST - EARLIEST) * drawn)
+    return room_s * (EARLIEST + (LATEST - EARLIEST) * fraction)
 
 
 def appears_in_s(check: Check, left_s: float) -> float:

@@ -103,7 +103,7 @@ class Peers:
         listener: PeerListener,
         *,
         clock: Callable[[], int],
-        draw: Callable[[], float],
+        random: Callable[[], float],
         keys: NodeKeys | None = None,
     ) -> None:
         self.me = me
@@ -116,7 +116,7 @@ class Peers:
         self._replaced: set[_Inbound] = set()
         self._listener = listener
         self._clock = clock
-        self._draw = draw
+        self._random = random
         self._links: dict[int, PeerLink] = {}
         self._inbound: dict[int, _Inbound] = {}
         self._last_contact_ns: dict[int, int] = {}
@@ -364,9 +364,9 @@ class Peers:
         if not self._is_closing and self._links.get(link.nid) is link:
             self._listener.peer_gone(link.nid)
 
-    def draw(self) -> float:
+    def random(self) -> float:
         """Return a random number for the jitter."""
-        return self._draw()
+        return self._random()
 
     def _on_timer(self) -> None:
         now = self._clock()
@@ -441,7 +441,7 @@ class PeerLink(asyncio.Protocol):
             self._drop()
             with contextlib.suppress(TimeoutError):
                 # Not wait_for: in Python 3.11 it may lose the cancellation that ends this task.
-                async with asyncio.timeout(backoff * (0.5 + self._peers.draw())):
+                async with asyncio.timeout(backoff * (0.5 + self._peers.random())):
                     await self._connect_now.wait()
             backoff = min(2 * backoff, BACKOFF_MAX_S)
 

@@ -95,11 +95,11 @@ def test_anything_like_a_query_is_answered_or_dropped(data: bytes) -> None:
 
 @given(WHOLE, st.integers(0, 2**32))
 def test_a_query_that_is_damaged_on_its_way_is_answered_or_dropped(data: bytes, seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     damaged = bytearray(data)
-    for _ in range(chance.randrange(1, 4)):
-        damaged[chance.randrange(len(damaged))] = chance.randrange(256)
-    check(bytes(damaged[: chance.randrange(len(damaged) + 1)]))
+    for _ in range(rng.randrange(1, 4)):
+        damaged[rng.randrange(len(damaged))] = rng.randrange(256)
+    check(bytes(damaged[: rng.randrange(len(damaged) + 1)]))
 
 
 @given(st.lists(st.binary(min_size=1, max_size=63), max_size=6))

@@ -121,10 +121,10 @@ def test_everybody_comes_first_as_often_as_his_weight_says() -> None:
 
 
 @given(st.lists(st.floats(0.001, 65_535), max_size=20), st.randoms(use_true_random=False))
-def test_an_order_has_everybody_once(weights: list[float], chance: object) -> None:
+def test_an_order_has_everybody_once(weights: list[float], rng: object) -> None:
     items = [DnsRecord(bytes([at]), weight=weight) for at, weight in enumerate(weights)]
 
-    ordered = put_in_order(items, chance.random)  # type: ignore[attr-defined]
+    ordered = put_in_order(items, rng.random)  # type: ignore[attr-defined]
 
     assert sorted(item.record for item in ordered) == [item.record for item in items]
 

@@ -26,9 +26,9 @@ class Flood:
         self.reply = reply
         self.now_s = 100.0
         self._turn = 0
-        self.rate = ReplyRate(lambda: self.now_s, self._draw)
+        self.rate = ReplyRate(lambda: self.now_s, self._random)
 
-    def _draw(self) -> float:
+    def _random(self) -> float:
         self._turn += 1
         return self._turn % 2 / 2
 

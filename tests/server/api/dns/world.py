@@ -72,10 +72,10 @@ class DnsApi:
     def __init__(self, settings: DnsSettings | None = None, seed: int = 1) -> None:
         self.known = Written()
         self.now_s = 0.0
-        draw = random.Random(seed).random
-        self.zone = Zone(self.known, settings or DnsSettings(), draw)
+        random_fraction = random.Random(seed).random
+        self.zone = Zone(self.known, settings or DnsSettings(), random_fraction)
         self.zone.own_address = b"\x7f\x00\x00\x01"
-        self.replies = Replies(self.known, self.zone, draw, lambda: self.now_s)
+        self.replies = Replies(self.known, self.zone, random_fraction, lambda: self.now_s)
 
     def query(
         self, name: str, kind: str = "A", *, over_tcp: bool = False, edns: int = 0

@@ -656,22 +656,22 @@ async def test_others_have_their_turn_while_a_long_list_is_made(server: Mounted)
 
 
 async def test_no_body_however_broken_is_our_own_mistake(server: Mounted) -> None:
-    chance = random.Random(4)
+    rng = random.Random(4)
     await register(server)
     as_xml = (await server.request(ONE)).content
     for _ in range(400):
-        body = bytearray(chance.choice((posted(), as_xml)))
-        for _ in range(chance.randrange(1, 6)):
-            at = chance.randrange(len(body))
-            match chance.randrange(4):
+        body = bytearray(rng.choice((posted(), as_xml)))
+        for _ in range(rng.randrange(1, 6)):
+            at = rng.randrange(len(body))
+            match rng.randrange(4):
                 case 0:
-                    body[at] = chance.randrange(256)
+                    body[at] = rng.randrange(256)
                 case 1:
-                    del body[at : at + chance.randrange(1, 20)]
+                    del body[at : at + rng.randrange(1, 20)]
                 case 2:
                     body[at:at] = bytes(body[at : at + 30])
                 case _:
-                    body[at:at] = chance.choice((b"null", b"{}", b"[", b"<a>", b"&x;", b"-1", b'"'))
+                    body[at:at] = rng.choice((b"null", b"{}", b"[", b"<a>", b"&x;", b"-1", b'"'))
         response = await server.client.post("/eureka/apps/ORDERS", content=bytes(body))
         assert response.status_code in (204, 400), (bytes(body), response.text)
         assert response.status_code == 204 or response.text.strip()

@@ -16,13 +16,13 @@ from waypost.model import HEALTHS, Instance
 FORMS: tuple[Form, ...] = ("json", "xml")
 
 
-async def change(server: Mounted, chance: random.Random) -> None:
+async def change(server: Mounted, rng: random.Random) -> None:
     """Anything that may happen to one of a few instances."""
-    service, instance_id = f"s{chance.randrange(3)}", f"i{chance.randrange(4)}"
-    match chance.randrange(5):
+    service, instance_id = f"s{rng.randrange(3)}", f"i{rng.randrange(4)}"
+    match rng.randrange(5):
         case 0 | 1:
-            meta = {"n": str(chance.randrange(3))}
-            weight = chance.choice((None, 0.0, 2.0))
+            meta = {"n": str(rng.randrange(3))}
+            weight = rng.choice((None, 0.0, 2.0))
             await server.register(service, instance_id, meta=meta, weight=weight)
         case 2:
             known = server.registry.unfiltered.catalog.service(service) or {}
@@ -31,7 +31,7 @@ async def change(server: Mounted, chance: random.Random) -> None:
         case 3:
             known = server.registry.unfiltered.catalog.service(service) or {}
             if instance_id in known:
-                health = chance.choice(HEALTHS)
+                health = rng.choice(HEALTHS)
                 await server.registry.set_health(service, instance_id, health, "override: DOWN")
         case _:
             await suspect(server, service, instance_id)
@@ -51,12 +51,12 @@ async def suspect(server: Mounted, service: str, instance_id: str) -> None:
 async def test_a_list_that_was_kept_up_to_date_is_the_same_as_a_new_one(
     server: Mounted, seed: int
 ) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     cached = CatalogView(server.registry.unfiltered)
     for _ in range(60):
-        for _ in range(chance.randrange(1, 4)):
-            await change(server, chance)
-        form = chance.choice(FORMS)
+        for _ in range(rng.randrange(1, 4)):
+            await change(server, rng)
+        form = rng.choice(FORMS)
         for what in ("all", "delta"):
             new = CatalogView(server.registry.unfiltered)
             assert await cached.encoded(what, form, gzip=False) == await new.encoded(
@@ -89,16 +89,16 @@ async def test_an_answer_made_while_things_change_agrees_with_its_own_hash_code(
 async def test_a_client_that_applies_deltas_has_what_a_full_answer_has(
     server: Mounted, seed: int
 ) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     view = CatalogView(server.registry.unfiltered)
     for _ in range(20):
-        await change(server, chance)
+        await change(server, rng)
     mine = by_id(json.loads(b"".join(await view.encoded("all", "json", gzip=False))))
     catalog = server.registry.unfiltered.catalog
     for _ in range(60):
         # What came before is older than the deltas' window.
         catalog.now_ms += WINDOW_MS + 1
-        await change(server, chance)
+        await change(server, rng)
         delta = json.loads(b"".join(await view.encoded("delta", "json", gzip=False)))
         for app in delta["applications"]["application"]:
             for one in app["instance"]:

@@ -30,13 +30,13 @@ async def test_grpcio_is_answered_and_told_what_is_missing(world: World):
 
 
 async def test_every_damaged_request_gets_an_answer(world: World):
-    peer, chance = await world.connect(), Random(1)
+    peer, rng = await world.connect(), Random(1)
     host = {"ip": "::1", "port": 80, "weight": 1e3, "metadata": {"k": "v"}, "clusterName": "c"}
     body = {"type": "registerInstance", "serviceName": "G@@web", "instance": host}
     codes = set()
     for _ in range(1_000):
         damaged = bytearray(payload("InstanceRequest", body, "token"))
-        damaged[chance.randrange(len(damaged))] = chance.randrange(256)
+        damaged[rng.randrange(len(damaged))] = rng.randrange(256)
         codes.add((await peer.call(bytes(damaged)))["errorCode"])
     assert codes == {0, 302, 400, 500}
 

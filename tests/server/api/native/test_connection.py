@@ -51,9 +51,9 @@ async def test_frames_arrive_whole_however_the_network_cuts_them(world: World) -
     data += encode_frame(wire.PING, 3)
 
     at = 0
-    draw = random.Random(7)
+    rng = random.Random(7)
     while at < len(data):
-        step = draw.randint(1, 40)
+        step = rng.randint(1, 40)
         peer.raw(data[at : at + step])
         at += step
         await asyncio.sleep(0)

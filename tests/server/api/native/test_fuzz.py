@@ -37,106 +37,106 @@ REQUESTS = [kind for kind in KINDS if kind < wire.WELCOME]
 # What hostile clients say
 
 
-def random_frames(draw: random.Random) -> list[bytes]:
+def random_frames(rng: random.Random) -> list[bytes]:
     """A valid conversation that touches every request."""
-    service = draw.choice(["orders", "fuzz", "team-a/fuzz"])
-    session = f"fuzz-{draw.randrange(4)}"
-    instance = Instance(service, f"f-{draw.randrange(8)}", "127.0.0.1", draw.randrange(1, 65_536))
+    service = rng.choice(["orders", "fuzz", "team-a/fuzz"])
+    session = f"fuzz-{rng.randrange(4)}"
+    instance = Instance(service, f"f-{rng.randrange(8)}", "127.0.0.1", rng.randrange(1, 65_536))
     bodies: list[tuple[int, Any]] = [
-        (wire.ATTACH, wire.AttachSession(session, draw.choice([500, 9_000]), 0)),
+        (wire.ATTACH, wire.AttachSession(session, rng.choice([500, 9_000]), 0)),
         (wire.WRITE, [Register(instance, session), Register(instance)]),
-        (wire.WATCH, wire.Watch(draw.choice(["", service]), draw.randrange(-1, 50))),
-        (wire.SEEN, draw.randrange(100)),
+        (wire.WATCH, wire.Watch(rng.choice(["", service]), rng.randrange(-1, 50))),
+        (wire.SEEN, rng.randrange(100)),
         (wire.RESOLVE, wire.Resolve(service, Query(tags=("x",)))),
         (wire.RESOLVE, wire.Resolve(service, consistency="linearizable", max_stale_ms=0)),
         (wire.WRITE, [SetHealth(service, instance.id, "critical", "because")]),
         (wire.LIST, None),
         (wire.LOAD, (service, instance.id, 1, 0, 0.1)),
-        (wire.INSPECT, wire.Inspect(draw.choice(["history", "at", "overview"]), service)),
+        (wire.INSPECT, wire.Inspect(rng.choice(["history", "at", "overview"]), service)),
         (wire.STATUS, None),
         (wire.CERTIFICATE, None),
         (wire.CLUSTER, wire.ClusterRequest("status")),
         (wire.ACCESS, wire.AccessRequest("list")),
         (wire.VERIFY, wire.Verify(service, instance.id)),
-        (wire.DRAIN, wire.Drain(service, instance.id, draw.randrange(20))),
+        (wire.DRAIN, wire.Drain(service, instance.id, rng.randrange(20))),
         (wire.WRITE, [Deregister(service, instance.id)]),
         (wire.PING, None),
         (wire.PONG, None),
         (wire.UNWATCH, None),
         (wire.DETACH, session),
     ]
-    if draw.random() < 0.5:
-        draw.shuffle(bodies)
+    if rng.random() < 0.5:
+        rng.shuffle(bodies)
     frames = [encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1, "fuzz")))]
     for kind, body in bodies:
-        frame_id = draw.choice([0, 3, 7, draw.randrange(1 << 32)])
+        frame_id = rng.choice([0, 3, 7, rng.randrange(1 << 32)])
         frames.append(encode_frame(kind, frame_id, b"" if body is None else wire.encode(body)))
     return frames
 
 
-def random_bytes(draw: random.Random) -> bytes:
+def random_bytes(rng: random.Random) -> bytes:
     hello = encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))
-    return (hello if draw.random() < 0.7 else b"") + draw.randbytes(draw.randrange(2_000))
+    return (hello if rng.random() < 0.7 else b"") + rng.randbytes(rng.randrange(2_000))
 
 
-def mutated(draw: random.Random) -> bytes:
+def mutated(rng: random.Random) -> bytes:
     """A valid conversation in which something is changed, lost, doubled or cut."""
-    frames = random_frames(draw)
-    for _ in range(draw.randrange(1, 4)):
-        at = draw.randrange(len(frames))
+    frames = random_frames(rng)
+    for _ in range(rng.randrange(1, 4)):
+        at = rng.randrange(len(frames))
         frame = bytearray(frames[at])
-        match draw.randrange(7):
+        match rng.randrange(7):
             case 0:
-                frame[draw.randrange(len(frame))] = draw.randrange(256)
+                frame[rng.randrange(len(frame))] = rng.randrange(256)
             case 1:
-                del frame[draw.randrange(9, len(frame) + 1) :]
+                del frame[rng.randrange(9, len(frame) + 1) :]
             case 2:
-                frame[4] = draw.choice(KINDS)
+                frame[4] = rng.choice(KINDS)
             case 3:
-                struct.pack_into(">I", frame, 0, max(0, len(frame) - 4 + draw.randrange(-9, 9)))
+                struct.pack_into(">I", frame, 0, max(0, len(frame) - 4 + rng.randrange(-9, 9)))
             case 4:
                 frames.insert(at, bytes(frame))
             case 5:
-                frame[9:] = draw.randbytes(draw.randrange(64))
+                frame[9:] = rng.randbytes(rng.randrange(64))
                 struct.pack_into(">I", frame, 0, len(frame) - 4)
             case _:
-                frames.insert(draw.randrange(len(frames)), frames.pop(at))
+                frames.insert(rng.randrange(len(frames)), frames.pop(at))
                 continue
         frames[at] = bytes(frame)
     return b"".join(frames)
 
 
-def value(draw: random.Random, depth: int = 0) -> Any:
+def value(rng: random.Random, depth: int = 0) -> Any:
     """Any value of MessagePack, those at the limits above all."""
     scalars: list[Callable[[], Any]] = [
         lambda: None,
-        lambda: draw.random() < 0.5,
-        lambda: draw.choice([0, 1, -1, 127, 2**31, 2**63 - 1, -(2**63), 2**64 - 1]),
-        lambda: draw.choice([0.0, -0.0, 1e308, float("inf"), float("nan")]),
-        lambda: draw.choice(["", "orders", "fuzz", "x" * 1_000, "\0", "ä/ö", "resolvable", "any"]),
-        lambda: draw.randbytes(draw.randrange(20)),
+        lambda: rng.random() < 0.5,
+        lambda: rng.choice([0, 1, -1, 127, 2**31, 2**63 - 1, -(2**63), 2**64 - 1]),
+        lambda: rng.choice([0.0, -0.0, 1e308, float("inf"), float("nan")]),
+        lambda: rng.choice(["", "orders", "fuzz", "x" * 1_000, "\0", "ä/ö", "resolvable", "any"]),
+        lambda: rng.randbytes(rng.randrange(20)),
     ]
-    if depth < 4 and draw.random() < 0.4:
-        if draw.random() < 0.8:
-            return [value(draw, depth + 1) for _ in range(draw.randrange(14))]
-        return {draw.choice(["a", "b", ""]): value(draw, depth + 1) for _ in range(3)}
-    return draw.choice(scalars)()
+    if depth < 4 and rng.random() < 0.4:
+        if rng.random() < 0.8:
+            return [value(rng, depth + 1) for _ in range(rng.randrange(14))]
+        return {rng.choice(["a", "b", ""]): value(rng, depth + 1) for _ in range(3)}
+    return rng.choice(scalars)()
 
 
-def near(draw: random.Random, body: Any) -> Any:
+def near(rng: random.Random, body: Any) -> Any:
     """A valid body in which one field is something else."""
     plain = msgspec.to_builtins(body)
     at = plain
     while isinstance(at, list) and at:
-        index = draw.randrange(len(at))
-        if not isinstance(at[index], list) or not at[index] or draw.random() < 0.3:
-            at[index] = value(draw)
+        index = rng.randrange(len(at))
+        if not isinstance(at[index], list) or not at[index] or rng.random() < 0.3:
+            at[index] = value(rng)
             return plain
         at = at[index]
-    return value(draw)
+    return value(rng)
 
 
-def odd_bodies(draw: random.Random) -> bytes:
+def odd_bodies(rng: random.Random) -> bytes:
     """Well-formed frames for every kind, with bodies of any shape."""
     instance = Instance("fuzz", "f-1", "127.0.0.1", 80, 1.0, "z", "v", ("t",), {"k": "v"})
     templates: dict[int, Any] = {
@@ -152,11 +152,11 @@ def odd_bodies(draw: random.Random) -> bytes:
     }
     frames = [encode_frame(wire.HELLO, 1, wire.encode(wire.Hello(1)))]
     for _ in range(20):
-        kind = draw.choice(REQUESTS) if draw.random() < 0.9 else draw.randrange(256)
-        body = value(draw)
-        if kind in templates and draw.random() < 0.7:
-            body = near(draw, templates[kind])
-        frames.append(encode_frame(kind, draw.choice([0, 7, 2**32 - 1]), wire.encode(body)))
+        kind = rng.choice(REQUESTS) if rng.random() < 0.9 else rng.randrange(256)
+        body = value(rng)
+        if kind in templates and rng.random() < 0.7:
+            body = near(rng, templates[kind])
+        frames.append(encode_frame(kind, rng.choice([0, 7, 2**32 - 1]), wire.encode(body)))
     return b"".join(frames)
 
 
@@ -165,19 +165,19 @@ def odd_bodies(draw: random.Random) -> bytes:
 
 async def play(world: World, seed: float, make_input: Callable[[random.Random], bytes]) -> None:
     """Say something in pieces, read or do not read, and leave in one way or another."""
-    draw = random.Random(seed)
-    data = make_input(draw)
-    peer = await world.connect(hello=False, receive_bytes=draw.choice([0, 4_096]))
+    rng = random.Random(seed)
+    data = make_input(rng)
+    peer = await world.connect(hello=False, receive_bytes=rng.choice([0, 4_096]))
     at = 0
     while at < len(data):
-        step = draw.choice([1, 2, 9, 100, len(data)])
+        step = rng.choice([1, 2, 9, 100, len(data)])
         peer.raw(data[at : at + step])
         at += step
-        if draw.random() < 0.2:
+        if rng.random() < 0.2:
             await asyncio.sleep(0)
-    if draw.random() < 0.5:
+    if rng.random() < 0.5:
         await listen(peer)
-    if draw.random() < 0.5:
+    if rng.random() < 0.5:
         peer.close()
     else:
         peer.abort()
@@ -234,13 +234,13 @@ INPUTS: dict[str, Callable[[random.Random], bytes]] = {
 async def test_whatever_a_client_says_the_others_are_served(
     seed: int, make_input: Callable[[random.Random], bytes]
 ) -> None:
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     async with opened() as world, asyncio.timeout(100):
         good = await world.connect()
         for n in range(40):
-            hostile = [play(world, draw.random(), make_input) for _ in range(3)]
+            hostile = [play(world, rng.random(), make_input) for _ in range(3)]
             await asyncio.gather(serve_on(world, good, n), *hostile)
-            await world.advance(draw.choice([0.1, 1, 4]), look=True)
+            await world.advance(rng.choice([0.1, 1, 4]), look=True)
             await good.fence()
         await leave_nothing(world, good)
 
@@ -305,9 +305,9 @@ async def test_hostile_clients_leave_no_memory_behind() -> None:
         sizes: list[int] = []
         objects: list[int] = []
         for _ in range(3):
-            draw = random.Random(3)  # the same each time
+            rng = random.Random(3)  # the same each time
             for n in range(30):
-                hostile = [play(world, draw.random(), make_input) for make_input in INPUTS.values()]
+                hostile = [play(world, rng.random(), make_input) for make_input in INPUTS.values()]
                 await asyncio.gather(serve_on(world, good, n), *hostile)
                 await world.advance(1, look=True)
                 await good.fence()

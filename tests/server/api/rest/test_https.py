@@ -17,7 +17,7 @@ from waypost._protocol.identities import sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
 from waypost._server.api.http_server.hosts import addresses_of_this_machine
 from waypost._server.cluster.startup import NodeConfig
-from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import Invalid
 
 BEARER = {"Authorization": f"Bearer {TOKEN}"}
@@ -27,7 +27,7 @@ BEARER = {"Authorization": f"Bearer {TOKEN}"}
 async def secured(directory: Path, **options: Any) -> AsyncIterator[Mounted]:
     """A registry that has a secret."""
     secret = directory / "secret"
-    secret.write_text(draw_cluster_secret())
+    secret.write_text(generate_cluster_secret())
     config = NodeConfig(data_dir=str(directory / "data"), secret_file=str(secret))
     async with mounted(config, https_port=0, **options) as server:
         yield server

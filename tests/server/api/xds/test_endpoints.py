@@ -102,7 +102,7 @@ records_of = st.lists(
 
 @given(records_of, st.randoms(use_true_random=False))
 def test_what_is_told_can_be_taken_by_every_client(
-    records: list[Record], chance: random.Random
+    records: list[Record], rng: random.Random
 ) -> None:
     localities = localities_of(records)
 
@@ -118,7 +118,7 @@ def test_what_is_told_can_be_taken_by_every_client(
     healthy = {(e.host, e.port) for e in received if e.health == HEALTHY}
     assert healthy == {(host, port) for host, port in usable if host}
 
-    shuffled = chance.sample(records, len(records))
+    shuffled = rng.sample(records, len(records))
     assert localities_of(shuffled) == localities
 
 

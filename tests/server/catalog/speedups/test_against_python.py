@@ -69,21 +69,21 @@ def compiled_catalog() -> Catalog:
 
 def close_calls(seed: int, count: int) -> Iterator[LogBatch]:
     """Commands on a few instances, each of which differs in little from the one before."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     ann = PutIdentity("ann", Grants(register=("*",)), b"1" * 32)
     yield LogBatch(1, [[Attach("s-1", "n-1", 1, 1), ann]])
     for number in range(count):
-        fields = ["id", *draw.sample(list(VARIANTS), draw.choice((0, 1, 1, 2)))]
-        given = replace(PLAIN, **{name: draw.choice(VARIANTS[name]) for name in fields})
-        health, why = draw.choice(HEALTHS), draw.choice(TEXTS)
+        fields = ["id", *rng.sample(list(VARIANTS), rng.choice((0, 1, 1, 2)))]
+        given = replace(PLAIN, **{name: rng.choice(VARIANTS[name]) for name in fields})
+        health, why = rng.choice(HEALTHS), rng.choice(TEXTS)
         choices: list[Command] = [
             Register(given),
-            Register(given, draw.choice(("", "s-1", "gone")), health, why),
+            Register(given, rng.choice(("", "s-1", "gone")), health, why),
             SetHealth(given.service, given.id, health, why, given.incarnation),
             Deregister(given.service, given.id, given.incarnation),
         ]
-        part = draw.choices(choices, (6, 2, 1, 1), k=draw.randint(1, 3))
-        if seed % 2 and draw.random() < 0.3:
+        part = rng.choices(choices, (6, 2, 1, 1), k=rng.randint(1, 3))
+        if seed % 2 and rng.random() < 0.3:
             part.insert(0, ActFor("ann", 1, "native", "::1", Quota(3, 3, 1 << 20)))
         yield LogBatch(int(1.1**number), [part], protocols=["native"])
 
@@ -234,12 +234,12 @@ def test_it_takes_nothing_that_python_refuses_or_rewrites_whichever_byte_differs
 
 
 def damaged(seed: int, count: int) -> Iterator[bytes]:
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     for _ in range(count):
         body = bytearray(BODY)
-        for _ in range(draw.randint(1, 3)):
-            at, size = draw.randrange(len(body)), draw.randrange(3)
-            body[at : at + size] = draw.randbytes(draw.choice((size, size, 1, 2)))
+        for _ in range(rng.randint(1, 3)):
+            at, size = rng.randrange(len(body)), rng.randrange(3)
+            body[at : at + size] = rng.randbytes(rng.choice((size, size, 1, 2)))
         yield bytes(body)
 
 

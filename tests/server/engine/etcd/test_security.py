@@ -20,7 +20,7 @@ from waypost._server.engine.etcd.preflight import preflight
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import EtcdClient
 from waypost._server.interop.etcd.settings import EtcdSettings
-from waypost._server.pki.cluster_secret import draw_cluster_secret
+from waypost._server.pki.cluster_secret import generate_cluster_secret
 from waypost.errors import Invalid, TimedOut, Unauthenticated
 
 
@@ -136,7 +136,7 @@ async def test_nodes_without_a_disk_are_secured_by_the_secret_file(
 ) -> None:
     ca, cert, key = map(certificates.path, ("ca.crt", "client.crt", "client.key"))
     etcd = EtcdSettings(endpoints=(secure,), prefix="/secured", ca=ca, cert=cert, key=key)
-    (tmp_path / "secret").write_text(draw_cluster_secret())
+    (tmp_path / "secret").write_text(generate_cluster_secret())
 
     async with scenario(tmp_path) as world:
         for name in "ab":

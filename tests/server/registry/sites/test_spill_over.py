@@ -28,20 +28,20 @@ async def test_a_triangle_follows_the_rule_through_random_changes_and_cuts(world
         links[name].lead_to(site)
         client = await world.client(site)
         views |= {(name, at): client.service(f"orders.{at}".rstrip(".")) for at in ("", *links)}
-    chance, model = random.Random(1), dict[tuple[str, int], str]()
+    rng, model = random.Random(1), dict[tuple[str, int], str]()
 
     def expected(here: str, at: str) -> list[tuple[str, int]]:
         healthy = sorted(key for key, health in model.items() if health == "passing")
         return [key for key in healthy if key[0] == (at or here)] or ([] if at else healthy)
 
     for step in range(300):
-        name, port = chance.choice("abc"), chance.choice((1, 2))
+        name, port = rng.choice("abc"), rng.choice((1, 2))
         if step % 100 == 50:
             links[name].lead_to(sites[name])
-        if chance.random() < 0.5 and model.pop((name, port), None):
+        if rng.random() < 0.5 and model.pop((name, port), None):
             await sites[name].registry.deregister("orders", f"i{port}")
         else:
-            health = model[name, port] = chance.choice(("passing", "critical"))
+            health = model[name, port] = rng.choice(("passing", "critical"))
             await sites[name].register("orders", f"i{port}", host=name, port=port, health=health)
         await until(
             lambda: {k: sorted((i.host, i.port) for i in v.instances) for k, v in views.items()},

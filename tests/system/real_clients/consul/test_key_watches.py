@@ -49,7 +49,7 @@ class Writer:
 
     def __init__(self, nodes: list[NodeProcess]) -> None:
         self._nodes = nodes
-        self._draw = random.Random(5)
+        self._rng = random.Random(5)
         self.changes = 0
 
     async def run(self) -> None:
@@ -66,15 +66,15 @@ class Writer:
         return {pair["Key"]: pair["Value"] for pair in response.raise_for_status().json()}
 
     async def _change(self, client: httpx2.AsyncClient) -> None:
-        draw = self._draw
-        url = f"http://{draw.choice(self._nodes).http}/v1/kv/"
-        key = draw.choice(KEYS)
+        rng = self._rng
+        url = f"http://{rng.choice(self._nodes).http}/v1/kv/"
+        key = rng.choice(KEYS)
         with contextlib.suppress(httpx2.HTTPError):
-            match draw.randrange(10):
+            match rng.randrange(10):
                 case 0:
                     response = await client.delete(f"{url}{key}")
                 case 1:
-                    response = await client.delete(f"{url}{draw.choice(PREFIXES)}?recurse")
+                    response = await client.delete(f"{url}{rng.choice(PREFIXES)}?recurse")
                 case _:
                     response = await client.put(f"{url}{key}", content=b"%d" % self.changes)
             self.changes += response.status_code == 200

@@ -26,7 +26,7 @@ from typing import Final, Protocol
 
 from starlette.types import Receive
 
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._server.api.consul.names import listed_name, node_of
 from waypost._server.api.http_server.disconnects import ClientGone, disconnected
 from waypost._server.catalog.rows import Records
@@ -106,7 +106,7 @@ class Waits:
         if len(self._wakes) >= WAITING_MAX:
             wait_s = min(wait_s, CROWDED_WAIT_S)
         else:
-            wait_s += draw() * wait_s / JITTER
+            wait_s += random() * wait_s / JITTER
         over: asyncio.Future[bool] = loop.create_future()
 
         def wake() -> None:

@@ -48,8 +48,8 @@ CACHE_ENTRIES_MAX: Final = 8_192
 CACHE_BYTES_MAX: Final = 64 << 20
 ORDERS: Final = 16
 """In how many orders a reply is kept."""
-_DRAWN_EVERY: Final = 8
-_DRAWN_EVERY_IF_DEAR: Final = 64
+_RESHUFFLE_EVERY: Final = 8
+_RESHUFFLE_EVERY_IF_COSTLY: Final = 64
 """A new order is drawn once in so many replies; powers of two."""
 MANY: Final = 256
 """An answer of more instances than this takes long to make."""
@@ -93,7 +93,7 @@ class _CachedReply:
             self.cumulative = list(itertools.accumulate(item.weight for item in items))
         self.is_cheap = len(items) <= MANY or bool(self.cumulative)
         """Whether drawing one more order is fast."""
-        self.mask = (_DRAWN_EVERY if self.is_cheap else _DRAWN_EVERY_IF_DEAR) - 1
+        self.mask = (_RESHUFFLE_EVERY if self.is_cheap else _RESHUFFLE_EVERY_IF_COSTLY) - 1
         self.size = 512 if len(items) < 2 else ORDERS * min(limit, len(items) * 80)
 
     @property
@@ -123,7 +123,7 @@ class Replies:
         self,
         known: ZoneData,
         zone: Zone,
-        draw: Callable[[], float],
+        random: Callable[[], float],
         now_s: Callable[[], float],
         *,
         forwards: bool = False,
@@ -134,7 +134,7 @@ class Replies:
         self._zone = zone
         self._ours = zone.names.ends
         self._service_revision = known.service_revision
-        self._draw = draw
+        self._random = random
         self._recursion = RA if forwards else 0
         self._forwards = forwards
         self._cache: tuple[dict[bytes, _CachedReply], dict[bytes, _CachedReply]] = ({}, {})
@@ -168,7 +168,7 @@ class Replies:
         """Send what is kept, in its next order."""
         cached.turn += 1
         if cached.wants_order:
-            self._draw_order(cached)
+            self._reshuffle(cached)
         orders = cached.orders
         head, tail = orders[cached.turn % len(orders)]
         return data[:2] + head + data[QUESTION_AT : cached.end] + tail
@@ -209,7 +209,7 @@ class Replies:
         if not answer.is_ours:
             return self._render(data, question, answer)
         if answer.takes_one and self._forwards and question.kind in (A, AAAA):
-            alias = Alias(question, put_in_order(answer.items, self._draw)[0].record)
+            alias = Alias(question, put_in_order(answer.items, self._random)[0].record)
             if question.wants_recursion and not alias.target.endswith(self._ours):
                 return alias
         limit = TCP_BYTES_MAX if over_tcp else question.payload
@@ -218,7 +218,7 @@ class Replies:
         cached.revisions = tuple(map(self._service_revision, answer.services))
         if answer.considered > MANY:
             cached.good_until_s = self._now_s() + answer.considered * PATIENCE_S
-        self._draw_order(cached)
+        self._reshuffle(cached)
         self._keep(data[2:].lower(), cached, over_tcp)
         return self._next(data, cached)
 
@@ -234,15 +234,15 @@ class Replies:
         self._cache[over_tcp][key] = cached
         self._cache_bytes += cached.size
 
-    def _draw_order(self, cached: _CachedReply) -> None:
+    def _reshuffle(self, cached: _CachedReply) -> None:
         """Put the reply in one more order, or in another one than the oldest."""
-        items = drawn = cached.answer.items
+        items = sampled = cached.answer.items
         if cached.cumulative:
             count = cached.limit // len(items[0].record) + 1
-            drawn = draw_first(items, cached.cumulative, count, self._draw)
+            sampled = sample_first(items, cached.cumulative, count, self._random)
         elif len(items) > 1:
-            drawn = put_in_order(items, self._draw)
-        made = self._fit(cached.question, cached.answer, drawn, cached.limit)
+            sampled = put_in_order(items, self._random)
+        made = self._fit(cached.question, cached.answer, sampled, cached.limit)
         if len(cached.orders) < ORDERS:
             cached.orders.append(made)
         else:
@@ -288,31 +288,31 @@ class Replies:
         return head, b"".join([*records, authority, *extras, opt])
 
 
-def put_in_order(items: Sequence[DnsRecord], draw: Callable[[], float]) -> tuple[DnsRecord, ...]:
+def put_in_order(items: Sequence[DnsRecord], random: Callable[[], float]) -> tuple[DnsRecord, ...]:
     """Shuffle by weight: who comes first is drawn by the shares, then who comes second, and so on.
 
     Each draws a waiting time, shorter for the heavier: the order of those is that order (Efraimidis
     and Spirakis, "Weighted random sampling with a reservoir", 2006).
     """
-    waiting = [(-math.log(1.0 - draw()) / item.weight, at) for at, item in enumerate(items)]
+    waiting = [(-math.log(1.0 - random()) / item.weight, at) for at, item in enumerate(items)]
     waiting.sort()
     return tuple(items[at] for _, at in waiting)
 
 
-def draw_first(
+def sample_first(
     items: Sequence[DnsRecord],
     cumulative: Sequence[float],
     count: int,
-    draw: Callable[[], float],
+    random: Callable[[], float],
 ) -> tuple[DnsRecord, ...]:
     """Draw those that come first of very many: as many as ``count``, or a few less.
 
     An item that is drawn again is skipped, which makes it the same order as ``put_in_order``.
     """
-    drawn: dict[int, None] = {}
+    sampled: dict[int, None] = {}
     last = len(items) - 1
     for _ in range(2 * count):
-        drawn[min(bisect.bisect(cumulative, draw() * cumulative[-1]), last)] = None
-        if len(drawn) == count:
+        sampled[min(bisect.bisect(cumulative, random() * cumulative[-1]), last)] = None
+        if len(sampled) == count:
             break
-    return tuple(items[at] for at in drawn)
+    return tuple(items[at] for at in sampled)

@@ -25,10 +25,10 @@ _IPV6_NETWORK_BYTES: Final = 7
 class ReplyRate:
     """The token buckets of all networks: an IPv4 /24 or an IPv6 /56 each."""
 
-    def __init__(self, now_s: Callable[[], float], draw: Callable[[], float]) -> None:
+    def __init__(self, now_s: Callable[[], float], random: Callable[[], float]) -> None:
         """``draw`` gives numbers from 0 up to but not including 1."""
         self._now_s = now_s
-        self._draw = draw
+        self._random = random
         self._full_at_s: dict[str | bytes, float] = {}
         """When the bucket of a network is full again."""
 
@@ -40,7 +40,7 @@ class ReplyRate:
         now_s = self._now_s()
         full_at_s = max(now_s, self._full_at_s.get(network, 0.0)) + len(reply) / BYTES_PER_S
         if full_at_s - now_s > BURST_S:
-            return write_truncated(reply) if self._draw() < 0.5 else b""
+            return write_truncated(reply) if self._random() < 0.5 else b""
         if len(self._full_at_s) >= NETWORKS_MAX:
             self._full_at_s.clear()
         self._full_at_s[network] = full_at_s

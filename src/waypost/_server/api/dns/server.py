@@ -7,7 +7,7 @@ import time
 from functools import partial
 from typing import Final
 
-from waypost._client.rng import draw
+from waypost._client.rng import random
 from waypost._protocol.identities import DNS, Mode
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.api.dns.connection import DnsConnection
@@ -59,16 +59,16 @@ class DnsServer:
         self._registry = registry
         self._counts = DnsMetrics()
         self._known = CatalogView(registry.unfiltered, address)
-        self._zone = Zone(self._known, settings, draw, registry.unfiltered.site_names[1:])
+        self._zone = Zone(self._known, settings, random, registry.unfiltered.site_names[1:])
         self._forwarder = Forwarder(settings.forward) if settings.forward else None
         self._replies = Replies(
             self._known,
             self._zone,
-            draw,
+            random,
             time.monotonic,
             forwards=self._forwarder is not None,
         )
-        self._reply_rate = ReplyRate(time.monotonic, draw)
+        self._reply_rate = ReplyRate(time.monotonic, random)
         self._datagrams: list[Datagrams] = []
         self._server: asyncio.Server | None = None
         self._tls_listener: TlsListener | None = None

@@ -157,12 +157,12 @@ class Zone:
         self,
         known: ZoneData,
         settings: DnsSettings,
-        draw: Callable[[], float],
+        random: Callable[[], float],
         other_sites: Sequence[str] = (),
     ) -> None:
         """``draw`` gives numbers from 0 up to but not including 1."""
         self._known = known
-        self._draw = draw
+        self._random = random
         self._settings = settings
         self.names = Names(settings.domains, settings.datacenter, other_sites)
         self._has_sites = bool(other_sites)
@@ -237,7 +237,7 @@ class Zone:
         """At most as many as an answer can hold, starting at a random one."""
         if len(records) <= RECORDS_MAX:
             return records
-        start = int(self._draw() * len(records))
+        start = int(self._random() * len(records))
         return [*records[start:], *records[:start]][:RECORDS_MAX]
 
     def _found(self, question: Question, records: list[Record], ttl_s: int) -> ZoneAnswer:

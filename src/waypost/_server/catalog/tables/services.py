@@ -5,7 +5,7 @@ from typing import Any
 
 from waypost._protocol.commands import Refused
 from waypost._server.catalog.capture import Capture
-from waypost._server.catalog.eviction import Bucket, draw
+from waypost._server.catalog.eviction import Bucket, take_budget
 from waypost._server.catalog.history import Author, EntryChanges
 from waypost._server.catalog.overlay import overlay
 from waypost._server.catalog.rows import Row, pack, unpack
@@ -138,10 +138,10 @@ class ServiceTable:
             del self.by_name[service.name]
         self.changes.append((service.name, "down", self.author, pack(last)))
 
-    def draw(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
+    def take_evictions(self, service: ServiceEntry, wanted: int, now_ms: int) -> int:
         """Tell how many of the ``wanted`` evictions may happen now, and take them into account."""
         self.keep(service)
-        granted, service.bucket = draw(service.bucket, len(service.rows), wanted, now_ms)
+        granted, service.bucket = take_budget(service.bucket, len(service.rows), wanted, now_ms)
         return granted
 
     def _begin_change(self, service: ServiceEntry, revision: Revision) -> None:
