@@ -405,8 +405,8 @@ class Machine:
         if 0 < fresh < FOREVER:
             # The age was measured on drifting clocks, so allow for the drift.
             age = self.clock.read(self._environment.now) - fresh
-            moment = self._environment.now - age - age // _DRIFT_SHARE
-            self._oracle.is_fresh(self.nid, process.applied, moment)
+            timestamp = self._environment.now - age - age // _DRIFT_SHARE
+            self._oracle.is_fresh(self.nid, process.applied, timestamp)
 
     # The environment of the process
 

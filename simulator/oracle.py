@@ -75,9 +75,9 @@ class Oracle:
         """The highest index that is committed anywhere."""
         return len(self.shadow)
 
-    def commit_at(self, moment: Ns) -> Index:
+    def commit_at(self, timestamp: Ns) -> Index:
         """Return the highest index that was committed anywhere at a given time."""
-        return bisect_right(self._times, moment)
+        return bisect_right(self._times, timestamp)
 
     # Disks
 
@@ -339,13 +339,13 @@ class Oracle:
 
     # Answers about the past
 
-    def is_fresh(self, nid: Nid, applied: Index, moment: Ns) -> None:
+    def is_fresh(self, nid: Nid, applied: Index, timestamp: Ns) -> None:
         """Check a node's claim that its state includes everything committed at ``moment``."""
-        committed = self.commit_at(moment)
+        committed = self.commit_at(timestamp)
         if applied < committed:
             raise Violation(
                 "fresh",
-                f"node {nid} says that its state is from {moment / 1e6:.3f} ms, when {committed} "
+                f"node {nid} says that its state is from {timestamp / 1e6:.3f} ms, when {committed} "
                 f"was committed, but it has only applied {applied}",
             )
 

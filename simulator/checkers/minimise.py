@@ -59,28 +59,28 @@ def minimise(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
     return _without(retained, reads, few)
 
 
-def until(operations: Sequence[Operation], moment: int) -> list[Operation]:
+def until(operations: Sequence[Operation], timestamp: int) -> list[Operation]:
     """Return the operations called by ``moment``, without any later responses."""
     return [
         op
-        if op.back is not None and op.back <= moment
+        if op.back is not None and op.back <= timestamp
         else msgspec.structs.replace(op, back=None, result=None)
         for op in operations
-        if op.call <= moment
+        if op.call <= timestamp
     ]
 
 
 def _cut(operations: Sequence[Operation], fails: Fails) -> list[Operation]:
     """Truncate the history after the earliest response that makes it fail."""
-    moments = sorted({op.back for op in operations if op.back is not None})
-    low, high = 0, len(moments) - 1
+    timestamps = sorted({op.back for op in operations if op.back is not None})
+    low, high = 0, len(timestamps) - 1
     while low < high:
         middle = (low + high) // 2
-        if fails(until(operations, moments[middle])):
+        if fails(until(operations, timestamps[middle])):
             high = middle
         else:
             low = middle + 1
-    cut = until(operations, moments[low]) if moments else list(operations)
+    cut = until(operations, timestamps[low]) if timestamps else list(operations)
     return cut if fails(cut) else list(operations)
 
 

@@ -83,9 +83,9 @@ class _Returns:
         self._times = [_back(op) for op in known]
         self._highest = list(accumulate(known, _higher))
 
-    def highest_by(self, moment: Ns) -> _Highest | None:
+    def highest_by(self, timestamp: Ns) -> _Highest | None:
         """Return the operation with the highest index that returned by ``moment``, if any."""
-        count = bisect_right(self._times, moment)
+        count = bisect_right(self._times, timestamp)
         return _Highest(self._highest[count - 1]) if count else None
 
 

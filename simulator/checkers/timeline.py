@@ -88,16 +88,16 @@ def id_of(operation: Operation) -> tuple[str, int, str, tuple[str, ...]]:
 
 def _columns(operations: Sequence[Operation], marks: Sequence[Mark]) -> dict[Ns, int]:
     """Map each timestamp to an x position, leaving room for each bar's label."""
-    moments = {op.call for op in operations} | {mark.at for mark in marks}
+    timestamps = {op.call for op in operations} | {mark.at for mark in marks}
     ending: dict[Ns, list[Operation]] = {}
     for op in operations:
         if op.back is not None:
             ending.setdefault(op.back, []).append(op)
     at: dict[Ns, int] = {}
     x = _LEFT
-    for moment in sorted(moments | set(ending)):
-        x = max([x, *(at.get(op.call, x) + _label_width(op) for op in ending.get(moment, ()))])
-        at[moment] = x
+    for timestamp in sorted(timestamps | set(ending)):
+        x = max([x, *(at.get(op.call, x) + _label_width(op) for op in ending.get(timestamp, ()))])
+        at[timestamp] = x
         x += _STEP
     return at
 

@@ -400,8 +400,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "38",
         "an-echo-of-another-life-tells-the-time",
         _C + "member_state",
-        "return moment if self._started <= moment <= self.now else 0",
-        "return moment",
+        "return timestamp if self._started <= timestamp <= self.now else 0",
+        "return timestamp",
         ("walk",),
     ),
     Mutant(

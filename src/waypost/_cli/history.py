@@ -8,7 +8,7 @@ import msgspec
 import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
-from waypost._cli.options import moment
+from waypost._cli.options import parse_local_time
 from waypost._cli.terminal import warn
 from waypost._client.registry import core_of
 from waypost._protocol.diagnostics import (
@@ -35,7 +35,10 @@ _COMPARED: Final = ("host", "port", "weight", "zone", "version", "tags", "meta",
 @click.argument("name", default="")
 @click.option("--id", "only_id", default="", help="Only of this instance.")
 @click.option(
-    "--since", "since_ms", type=moment, help="From then on: 2h, 02:50, or a date with its time."
+    "--since",
+    "since_ms",
+    type=parse_local_time,
+    help="From then on: 2h, 02:50, or a date with its time.",
 )
 @click.option(
     "--limit",

@@ -10,7 +10,7 @@ import click
 
 from waypost._cli.output import choose_json
 from waypost._protocol.durations import parse_duration
-from waypost._protocol.timestamps import read_moment
+from waypost._protocol.timestamps import parse_time
 from waypost.errors import Invalid, Unavailable, none_of
 
 SERVER_DEFAULT: Final = "127.0.0.1:8300"
@@ -46,10 +46,10 @@ def duration(value: str | float) -> float:
         raise click.BadParameter(str(error)) from None
 
 
-def moment(text: str) -> int:
+def parse_local_time(text: str) -> int:
     """Read a moment of local time, as Unix time in milliseconds."""
     try:
-        return read_moment("", text, datetime.now())  # noqa: DTZ005
+        return parse_time("", text, datetime.now())  # noqa: DTZ005
     except Invalid as error:
         raise click.BadParameter(error.message.removeprefix(": ")) from None
 

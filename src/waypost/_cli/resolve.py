@@ -8,7 +8,7 @@ import click
 import waypost
 from waypost._cli import output
 from waypost._cli.client_calls import client_command
-from waypost._cli.options import Word, duration, moment, pair
+from waypost._cli.options import Word, duration, pair, parse_local_time
 from waypost._cli.terminal import warn
 from waypost._client.rng import random
 from waypost._protocol.json_views import instance_view
@@ -51,7 +51,10 @@ from waypost.model import AS_OF_KEY, HEALTHS, Query, resolvable
 )
 @click.option("--max-stale", type=duration, help="Fail rather than answer from older data.")
 @click.option(
-    "--at", "at_ms", type=moment, help="As it was then: 02:50, 2h, or a date with its time."
+    "--at",
+    "at_ms",
+    type=parse_local_time,
+    help="As it was then: 02:50, 2h, or a date with its time.",
 )
 @client_command("resolve {name!r}")
 async def resolve(

@@ -41,8 +41,8 @@ def test_what_was_not_seen_again_is_forgotten() -> None:
     timeout = ElectionTimeout(T)
     timeout.note_pause(100, 1_000)
 
-    for moment in range(1_000, 1_000 + 3 * SAMPLES_MAX * T, 30):
-        timeout.note_pause(30, moment)
+    for timestamp in range(1_000, 1_000 + 3 * SAMPLES_MAX * T, 30):
+        timeout.note_pause(30, timestamp)
 
     assert timeout.limit == T
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from waypost._protocol.commands import Deregister, LogBatch, Register
-from waypost._protocol.timestamps import read_moment
+from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import Inspect
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
@@ -80,8 +80,8 @@ def test_a_moment_is_read_as_at_three_in_the_morning(text: str, meant: str) -> N
     now = datetime(2026, 12, 24, 3, tzinfo=UTC)
 
     assert (
-        read_moment("at", text, now)
+        parse_time("at", text, now)
         == datetime.fromisoformat(f"2026-12-{meant}Z").timestamp() * 1000
     )
     with pytest.raises(Invalid, match="write 2h"):
-        read_moment("at", f"{text}?", now)
+        parse_time("at", f"{text}?", now)

@@ -68,7 +68,7 @@ def test_nothing_that_shrinking_does_makes_a_good_history_fail(seed: int) -> Non
     history = random_history(seed, count=80, clients=4, instances=4)
     with pytest.raises(AssertionError, match="does not fail"):
         minimise(history, fails)
-    assert not any(fails(until(history, moment)) for moment in range(0, 500, 50))
+    assert not any(fails(until(history, timestamp)) for timestamp in range(0, 500, 50))
     # The steps of minimise, told now and then that it still fails: each leaves it good.
     tried: list[list[Operation]] = []
     minimise(history, lambda some: bool(tried.append(list(some))) or len(tried) % 3 == 1)

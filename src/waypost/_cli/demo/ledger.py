@@ -42,9 +42,9 @@ class LedgerWriter:
         since = time.monotonic() - span_s
         return sum(1 for at in self._times[-int(4 * RATE * span_s) :] if at >= since) / span_s
 
-    def has_response_since(self, moment: float) -> bool:
+    def has_response_since(self, timestamp: float) -> bool:
         """Whether anything was acknowledged after that."""
-        return bool(self._times) and self._times[-1] > moment
+        return bool(self._times) and self._times[-1] > timestamp
 
     def longest_gap_s(self, since: float) -> float:
         """The longest time without an acknowledgement, from just before that moment on."""

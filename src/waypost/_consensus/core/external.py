@@ -170,9 +170,9 @@ class ExternalCore:
         self._see(now)
         self._settle(number, "committed", self._log.last)
 
-    def fresh_at(self, moment: Ns) -> None:
+    def fresh_at(self, timestamp: Ns) -> None:
         """Record that the local log contains every entry that was committed at ``moment``."""
-        self._fresh = max(self._fresh, moment)
+        self._fresh = max(self._fresh, timestamp)
 
     def _settle(
         self, number: int, what: Outcome, index: Index = 0, why: WaypostError | None = None

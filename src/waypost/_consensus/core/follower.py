@@ -69,8 +69,8 @@ class Follower:
             self.leader_is_connected = message.connected
         if message.frames:
             self._is_ack_due = True
-        if message.echo and (moment := state.own_moment(message.echo) - message.age) > 0:
-            state.freshness.offer(moment, message.commit)
+        if message.echo and (timestamp := state.time_of_echo(message.echo) - message.age) > 0:
+            state.freshness.offer(timestamp, message.commit)
 
     def accept(self, end: Index) -> None:
         """Record that the log matches the leader's log up to ``end``."""

@@ -115,14 +115,14 @@ class MemberState:
         durable = min(self.journal.durable, self.log.first_fault - 1)
         return min(durable, self.repaired_from - 1) if self.repaired_from else durable
 
-    def echo_of(self, moment: Ns) -> int:
+    def echo_of(self, timestamp: Ns) -> int:
         """Encode a timestamp for a peer to echo back. The value is invalid after a restart."""
-        return moment + self._echo_shift
+        return timestamp + self._echo_shift
 
-    def own_moment(self, echo: int) -> Ns:
+    def time_of_echo(self, echo: int) -> Ns:
         """Decode an echoed timestamp. Return 0 if it was created before a restart."""
-        moment = echo - self._echo_shift
-        return moment if self._started <= moment <= self.now else 0
+        timestamp = echo - self._echo_shift
+        return timestamp if self._started <= timestamp <= self.now else 0
 
     def send(self, dst: Nid, message: Message) -> None:
         """Queue a message that does not need to wait for any pending write."""

@@ -152,12 +152,12 @@ class Freshness:
         self._offered: Ns = 0
         self._commit: Index = 0
 
-    def offer(self, moment: Ns, commit: Index) -> None:
+    def offer(self, timestamp: Ns, commit: Index) -> None:
         """Record that the commit index was at most ``commit`` at time ``moment``."""
         if commit <= self._applied:
-            self.at = max(self.at, moment)
+            self.at = max(self.at, timestamp)
         elif not self._offered:
-            self._offered, self._commit = moment, commit
+            self._offered, self._commit = timestamp, commit
 
     def applied(self, index: Index) -> None:
         """Record that the state machine has applied all entries up to ``index``."""

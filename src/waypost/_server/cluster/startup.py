@@ -152,9 +152,9 @@ async def _open_over_etcd(
     node = new_node(cluster, Catalog())
     me = Participant(min(epoch.members), node, cluster, config.address, has_disk=False)
     external_logs = EtcdLogs(me, etcd, config.settings)
-    boot, moment = Boot(epoch=epoch), MemberTime(clock)
+    boot, member_time = Boot(epoch=epoch), MemberTime(clock)
     engine = _engine(
-        config, boot, me.nid, epoch.lineage, 0, None, node, moment, external_logs, on_fatal
+        config, boot, me.nid, epoch.lineage, 0, None, node, member_time, external_logs, on_fatal
     )
     try:
         assert external_logs.present is not None
@@ -221,8 +221,10 @@ def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> M
     lineage = int(node.cluster, 16)
     boot = Boot(epoch=_alone(lineage, _NID_IN_MEMORY, node.name))
     config = NodeConfig(name=node.name)
-    moment = MemberTime(node.clock)
-    engine = _engine(config, boot, _NID_IN_MEMORY, lineage, 0, None, node, moment, None, on_fatal)
+    member_time = MemberTime(node.clock)
+    engine = _engine(
+        config, boot, _NID_IN_MEMORY, lineage, 0, None, node, member_time, None, on_fatal
+    )
     engine.start()
     return engine
 
@@ -263,11 +265,11 @@ def _open(
         known_as = f"{lineage:016x}"
         node = new_node(known_as, catalog)
         applied = boot.snap.index
-        moment = MemberTime(clock)
+        member_time = MemberTime(clock)
         taking_part = Participant(me, node, identity.cluster, config.address, has_disk=True)
         external_logs = EtcdLogs(taking_part, config.etcd, config.settings)
         engine = _engine(
-            config, boot, me, lineage, applied, storage, node, moment, external_logs, on_fatal
+            config, boot, me, lineage, applied, storage, node, member_time, external_logs, on_fatal
         )
     except BaseException:
         storage.close()
@@ -306,7 +308,7 @@ def _engine(
     applied: int,
     storage: Storage | None,
     node: Node,
-    moment: MemberTime,
+    member_time: MemberTime,
     external_logs: EtcdLogs | None,
     on_fatal: Callable[[BaseException], None],
 ) -> MemberEngine:
@@ -314,9 +316,9 @@ def _engine(
 
     def make(epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
         if epoch.engine == ETCD and external_logs is not None:
-            return external_logs.make(epoch, boot, moment.now)
+            return external_logs.make(epoch, boot, member_time.now)
         return make_core(
-            me, epoch, boot, may_lead_first=may_lead_first, now=moment.now, settings=settings
+            me, epoch, boot, may_lead_first=may_lead_first, now=member_time.now, settings=settings
         )
 
     member = Member(
@@ -324,7 +326,7 @@ def _engine(
         boot,
         lineage=lineage,
         applied=applied,
-        now=moment.now,
+        now=member_time.now,
         make_core=make,
         random=random,
         settings=settings,
@@ -337,7 +339,7 @@ def _engine(
         storage=storage,
         sink=node,
         on_fatal=on_fatal,
-        time_of_member=moment,
+        time_of_member=member_time,
         external_logs=external_logs,
     )
 

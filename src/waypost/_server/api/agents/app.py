@@ -115,9 +115,9 @@ def position_of(field: str, cursor: str, kind: type[_T]) -> _T:
 def read_time_ms(field: str, text: str) -> int:
     """Read a moment of RFC 3339 as Unix time.  A '+' that was not escaped has become a space."""
     try:
-        moment = datetime.fromisoformat(re.sub(r" (?=\d\d:\d\d$)", "+", text.upper()))
+        timestamp = datetime.fromisoformat(re.sub(r" (?=\d\d:\d\d$)", "+", text.upper()))
     except ValueError:
         raise Invalid(
             f"{field}: {text[:80]!r} is no time: write it as 2026-01-31T12:00:00Z", field=field
         ) from None
-    return round(moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1e6) // 1000
+    return round(timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp() * 1e6) // 1000

@@ -15,7 +15,7 @@ from waypost._protocol.commands import DropKey, PutKey
 from waypost._protocol.identities import grants_text
 from waypost._protocol.json_views import InstanceView, audit_line_view, instance_view
 from waypost._protocol.queries import select
-from waypost._protocol.timestamps import read_moment
+from waypost._protocol.timestamps import parse_time
 from waypost._protocol.wire import AUDIT, AccessRequest, Inspect
 from waypost._server.api.http_server.errors import UnknownRoute
 from waypost._server.api.rest.bodies import Done
@@ -134,7 +134,7 @@ async def history(call: Call, body: None) -> Response:  # noqa: ARG001
         "history",
         service and validate_service(service),
         query.one("id"),
-        _moment(call, "since", 0),
+        _time_parameter(call, "since", 0),
         query.number("before"),
         query.number("limit", 20),
     )
@@ -142,16 +142,16 @@ async def history(call: Call, body: None) -> Response:  # noqa: ARG001
 
 
 async def service_at(call: Call, body: None) -> Response:  # noqa: ARG001
-    at_ms, query = _moment(call, "at", NOW_MS), conditions_of(call, "resolvable")
+    at_ms, query = _time_parameter(call, "at", NOW_MS), conditions_of(call, "resolvable")
     past = await call.registry.diagnostics.service_at(call.service, at_ms)
     return json_response(
         PastInstances([*map(instance_view, select(past.records, query))], past.uncertain)
     )
 
 
-def _moment(call: Call, name: str, default_ms: int) -> int:
+def _time_parameter(call: Call, name: str, default_ms: int) -> int:
     text = call.query.one(name)
-    return read_moment(name, text, datetime.now(UTC)) if text else default_ms
+    return parse_time(name, text, datetime.now(UTC)) if text else default_ms
 
 
 async def consensus(call: Call, body: None) -> Response:  # noqa: ARG001

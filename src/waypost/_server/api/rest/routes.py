@@ -59,7 +59,7 @@ _HEALTH: Final = Parameter(
 )
 _SITE: Final = Parameter("site", "Only at this site, which may be another one.")
 _LIMIT: Final = Parameter("limit", "About how many to list.", _REVISION)
-_MOMENT: Final = "2h for so long ago, or a time of ISO 8601, by default in UTC."
+_TIME_FORMAT: Final = "2h for so long ago, or a time of ISO 8601, by default in UTC."
 
 
 def _read(
@@ -95,7 +95,7 @@ _OF_THE_CONSOLE: Final = (
         PastChanges,
         Parameter("service", "Only of this service."),
         Parameter("id", "Only of this instance."),
-        Parameter("since", _MOMENT),
+        Parameter("since", _TIME_FORMAT),
         Parameter("before", "Only before this revision.", _REVISION),
         _LIMIT,
     ),
@@ -104,7 +104,7 @@ _OF_THE_CONSOLE: Final = (
         console.service_at,
         "The instances that a service had",
         console.PastInstances,
-        Parameter("at", _MOMENT),
+        Parameter("at", _TIME_FORMAT),
         _HEALTH,
         *_CONDITIONS,
     ),

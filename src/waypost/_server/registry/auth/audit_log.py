@@ -211,8 +211,8 @@ def _time(line: bytes) -> str:
 
 def time_text(unix_ms: int) -> str:
     """A moment as lines have it, so that texts compare as times do."""
-    moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    timestamp = datetime.fromtimestamp(unix_ms / 1000, UTC)
+    return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _describe(command: Command | Operation, outcome: Outcome) -> dict[str, Any]:
