@@ -16,7 +16,7 @@ from waypost._cli.output import is_for_people, print_json, print_table
 from waypost._cli.terminal import echo
 
 if TYPE_CHECKING:
-    from waypost._server.sync.backend import Side
+    from waypost._server.sync.backend import Backend
     from waypost._server.sync.loop import Sync
     from waypost._server.sync.reconciler import SyncStep
 
@@ -83,12 +83,14 @@ def sync(
     import asyncio
 
     from waypost._cli.serve.log import log_to_stderr
-    from waypost._server.sync.backend import open_side
+    from waypost._server.sync.backend import open_backend
     from waypost._server.sync.location import parse_location
     from waypost._server.sync.loop import Sync
 
     source, target = (
-        open_side(parse_location(given[f"{at}_url"], given[f"{at}_token_file"], given[f"{at}_ca"]))
+        open_backend(
+            parse_location(given[f"{at}_url"], given[f"{at}_token_file"], given[f"{at}_ca"])
+        )
         for at in ("from", "to")
     )
     work = Sync(source, target, both_ways=both_ways, hold_s=hold, services=services)
@@ -143,19 +145,19 @@ def run_as_child() -> None:
     sys.exit(main())
 
 
-def _print_steps(steps: "list[tuple[Side, SyncStep]]", if_none: str) -> None:
+def _print_steps(steps: "list[tuple[Backend, SyncStep]]", if_none: str) -> None:
     from waypost._server.sync.entries import address_of
 
     rows = [
         {
-            "in": side.name,
+            "in": backend.name,
             "action": step.action,
             "service": step.entry.instance.shown_service,
             "id": step.entry.instance.id,
             "address": address_of(step.entry.instance),
             "why": step.why,
         }
-        for side, step in steps
+        for backend, step in steps
     ]
     if not is_for_people():
         print_json({"differences": rows})

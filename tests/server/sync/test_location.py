@@ -2,7 +2,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost._server.sync.backend import open_side
+from waypost._server.sync.backend import open_backend
 from waypost._server.sync.location import parse_location
 from waypost.errors import Invalid
 
@@ -23,7 +23,7 @@ from waypost.errors import Invalid
 )
 def test_a_wrong_url_is_refused_with_a_remedy_and_without_its_secret(url: str, remedy: str) -> None:
     with pytest.raises(Invalid, match=remedy) as refusal:
-        open_side(parse_location(url))
+        open_backend(parse_location(url))
     assert "hidden" not in str(refusal.value)
 
 

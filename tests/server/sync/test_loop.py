@@ -5,7 +5,7 @@ import pytest
 from waypost._server.interop.nacos.instances import Host, instance_of
 from waypost._server.interop.nacos.names import read_name
 from waypost._server.sync.backend import SingleWrites
-from waypost._server.sync.entries import SideEntry
+from waypost._server.sync.entries import BackendEntry
 from waypost._server.sync.location import parse_location
 from waypost._server.sync.loop import Sync
 from waypost.model import Instance
@@ -16,7 +16,7 @@ class Forgetful(SingleWrites):
 
     lag_s = 0.1
 
-    def __init__(self, url: str, *entries: SideEntry) -> None:
+    def __init__(self, url: str, *entries: BackendEntry) -> None:
         super().__init__(parse_location(url))
         self.entries, self.writes, self.has_three = entries, 0, asyncio.Event()
 
@@ -24,24 +24,24 @@ class Forgetful(SingleWrites):
         self.show_all(self.entries)
         await asyncio.Event().wait()
 
-    def stored(self, copy: SideEntry) -> SideEntry:
+    def stored(self, copy: BackendEntry) -> BackendEntry:
         return copy
 
-    async def put(self, copy: SideEntry) -> None:
+    async def put(self, copy: BackendEntry) -> None:
         self.writes += 1
         if self.writes == 1:
             raise ConnectionError
         if self.writes == 3:
             self.has_three.set()
 
-    async def delete(self, entry: SideEntry) -> None:
+    async def delete(self, entry: BackendEntry) -> None:
         raise AssertionError
 
 
 async def test_a_sync_goes_on_after_a_write_has_failed() -> None:
     """With Python 3.11.2, the first timeout after a failed TaskGroup once ended it in silence."""
 
-    source = Forgetful("consul://a", SideEntry("i", Instance("s", "i", "h", 80)))
+    source = Forgetful("consul://a", BackendEntry("i", Instance("s", "i", "h", 80)))
     target = Forgetful("consul://b")
     running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
     await asyncio.wait_for(target.has_three.wait(), 20)
@@ -52,14 +52,14 @@ async def test_sync_stops_if_cancelled_while_a_write_fails() -> None:
     is_writing = asyncio.Event()
 
     class Target(Forgetful):
-        async def put(self, copy: SideEntry) -> None:
+        async def put(self, copy: BackendEntry) -> None:
             is_writing.set()
             try:
                 await asyncio.Event().wait()
             finally:
                 raise ConnectionError
 
-    source = Forgetful("consul://a", SideEntry("i", Instance("s", "i", "h", 80)))
+    source = Forgetful("consul://a", BackendEntry("i", Instance("s", "i", "h", 80)))
     target = Target("consul://b")
     running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
     await is_writing.wait()
@@ -74,11 +74,11 @@ async def test_connections_are_served_while_a_large_registry_is_compared() -> No
     turns, seen_in = 0, set[int]()
 
     class Target(Forgetful):
-        def stored(self, copy: SideEntry) -> SideEntry:
+        def stored(self, copy: BackendEntry) -> BackendEntry:
             seen_in.add(turns)
             return copy
 
-    entries = [SideEntry("i", Instance(f"s{n}", "i", "h", 80)) for n in range(5_000)]
+    entries = [BackendEntry("i", Instance(f"s{n}", "i", "h", 80)) for n in range(5_000)]
     source, target = Forgetful("consul://a", *entries), Target("consul://b")
     running = asyncio.create_task(Sync(source, target, both_ways=False, hold_s=0).run())
     while not target.writes:
@@ -96,10 +96,10 @@ async def test_a_dubbo_interface_is_chosen_by_its_own_name_and_a_pattern_without
     pattern: str, count: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     name = read_name(None, None, "providers:com.acme.Users:1.0:")
-    entry = SideEntry("i", instance_of(name, Host("h", 80), name.hashed))
-    sides = Forgetful("zookeeper://a", entry), Forgetful("consul://b")
+    entry = BackendEntry("i", instance_of(name, Host("h", 80), name.hashed))
+    backends = Forgetful("zookeeper://a", entry), Forgetful("consul://b")
 
-    steps = await Sync(*sides, both_ways=False, hold_s=0, services=[pattern]).differences()
+    steps = await Sync(*backends, both_ways=False, hold_s=0, services=[pattern]).differences()
 
     assert len(steps) == count
     assert ("matches no service" in caplog.text) == (count == 0)

@@ -8,15 +8,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from waypost._server.sync.backend import open_side
-from waypost._server.sync.entries import Services, SideEntry
+from waypost._server.sync.backend import open_backend
+from waypost._server.sync.entries import BackendEntry, Services
 from waypost._server.sync.location import parse_location
 from waypost._server.sync.reconciler import RETRY_S, Reconciler, SyncStep
 from waypost.model import HEALTHS, Health, Instance, validate_instance
 
 HOLD_S = 60
 URLS = [
-    *(f"{scheme}://h?" for scheme in ("consul", "eureka", "kubernetes", "nacos", "waypost")),
+    *(
+        f"{backend_type}://h?"
+        for backend_type in ("consul", "eureka", "kubernetes", "nacos", "waypost")
+    ),
     *(f"etcd://h?layout={each}&" for each in ("grpc", "go-zero", "dynamo")),
     *(f"zookeeper://h?layout={each}&" for each in ("curator", "spring", "dubbo")),
 ]
@@ -30,14 +33,18 @@ class Model:
     lag_s = 3.0
 
     def __init__(self, url: str = WAYPOST) -> None:
-        side = open_side(parse_location(f"{url}name=r{next(_names):06}"))
-        self.name, self.scheme, self.stored = side.name, side.scheme, side.stored
-        self.truth: dict[tuple[str, str], SideEntry] = {}
+        backend = open_backend(parse_location(f"{url}name=r{next(_names):06}"))
+        self.name, self.backend_type, self.stored = (
+            backend.name,
+            backend.backend_type,
+            backend.stored,
+        )
+        self.truth: dict[tuple[str, str], BackendEntry] = {}
         self.services: Services = {}
 
     def register(self, port: int, service: str = "s", health: Health = "passing", **fields) -> None:
         instance = Instance(service, f"p{port}", "192.0.2.1", port, **fields)
-        self.truth[service, instance.id] = SideEntry(instance.id, instance, health)
+        self.truth[service, instance.id] = BackendEntry(instance.id, instance, health)
 
     def refresh(self) -> set[str]:
         before, self.services = self.services, {}
@@ -135,7 +142,7 @@ KEYS = TEXTS | st.sampled_from(("path", "protocol", "dynamo", "weight", "eureka.
 def test_an_odd_instance_is_copied_once_or_skipped_and_never_returns(url, name, meta, host) -> None:
     source, target = Model(), Model(url)
     instance = validate_instance(Instance(f"x{name}", "i", host, 80, meta=meta))
-    source.truth[instance.service, "i"] = SideEntry("i", replace(instance, id=name))
+    source.truth[instance.service, "i"] = BackendEntry("i", replace(instance, id=name))
     syncs = Syncs((source, target), (target, source))
     assert [step.action for step in syncs.turn()] in (["add"], ["skip"])
     assert syncs.turn(HOLD_S) == []

@@ -51,10 +51,10 @@ def take_syncs(options: dict[str, Any]) -> list[list[str]]:
         for url in re.split(r",(?=\w+://)", urls)  # a list in waypost.toml comes with commas
     ]
     for *_, url in syncs:
-        from waypost._server.sync.backend import open_side
+        from waypost._server.sync.backend import open_backend
         from waypost._server.sync.location import parse_location
 
-        open_side(parse_location(url))
+        open_backend(parse_location(url))
     return syncs
 
 

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from waypost._server.sync.entries import UNREADABLE, Entries, Services, SideEntry
+from waypost._server.sync.entries import UNREADABLE, BackendEntry, Entries, Services
 from waypost._server.sync.location import Location
 from waypost._server.sync.reconciler import SyncStep
 from waypost.errors import Invalid, Rejected
@@ -21,14 +21,14 @@ _UNREADABLE_MAX: Final = 1_000
 _T = TypeVar("_T")
 
 
-class Side(ABC):
+class Backend(ABC):
     """A registry, and a live view of it."""
 
     lag_s = 3.0
 
     def __init__(self, location: Location) -> None:
         self.location = location
-        self.name, self.scheme = location.name, location.scheme
+        self.name, self.backend_type = location.name, location.backend_type
         self.is_named = True
         """False while the registry itself has yet to say what it is called."""
         self.services: Services = {}
@@ -47,21 +47,21 @@ class Side(ABC):
         """Connect, call ``show_all``, and show each change.  It ends only with an exception."""
 
     @abstractmethod
-    def stored(self, copy: SideEntry) -> SideEntry | None:
-        """See ``reconciler.SideView``."""
+    def stored(self, copy: BackendEntry) -> BackendEntry | None:
+        """See ``reconciler.BackendView``."""
 
     @abstractmethod
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
         """Return for each step why it was refused, or nothing; raise if the registry is away."""
 
-    def show_all(self, entries: Iterable[SideEntry]) -> None:
+    def show_all(self, entries: Iterable[BackendEntry]) -> None:
         found: Services = {}
         for entry in entries:
             found.setdefault(entry.instance.service, {})[entry.key] = entry
         before, self.services, self.is_current = self.services, found, True
         self._notify([name for name in before | found if before.get(name) != found.get(name)])
 
-    def show(self, old: Iterable[SideEntry], new: Iterable[SideEntry]) -> None:
+    def show(self, old: Iterable[BackendEntry], new: Iterable[BackendEntry]) -> None:
         """Replace some entries by others."""
         touched: dict[ServiceName, Entries] = {}
         for entry in old:
@@ -103,15 +103,15 @@ class _Reading(msgspec.Struct, gc=False):
         return isinstance(error, UNREADABLE)
 
 
-class SingleWrites(Side):
+class SingleWrites(Backend):
     """A registry that takes one request for each instance."""
 
     @abstractmethod
-    async def put(self, copy: SideEntry) -> None:
+    async def put(self, copy: BackendEntry) -> None:
         """Add or replace a copy; raises ``Rejected`` if the registry refuses this one."""
 
     @abstractmethod
-    async def delete(self, entry: SideEntry) -> None:
+    async def delete(self, entry: BackendEntry) -> None:
         """Remove a copy if it is there; raises like ``put``."""
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
@@ -141,14 +141,14 @@ async def for_each(items: Iterable[_T], work: Callable[[_T], Awaitable[object]])
             tasks.create_task(worker())
 
 
-def open_side(location: Location) -> Side:
+def open_backend(location: Location) -> Backend:
     """Make the side for a URL, without connecting yet."""
-    scheme = location.scheme
+    backend_type = location.backend_type
     try:
-        module = importlib.import_module(f"waypost._server.sync.backends.{scheme}")
+        module = importlib.import_module(f"waypost._server.sync.backends.{backend_type}")
     except ModuleNotFoundError as error:
         raise Invalid(
-            f"{scheme}: {error.name} is not installed here: pip install {error.name}"
+            f"{backend_type}: {error.name} is not installed here: pip install {error.name}"
         ) from None
-    side: Side = getattr(module, f"{scheme.title()}Side")(location)
-    return side
+    backend: Backend = getattr(module, f"{backend_type.title()}Backend")(location)
+    return backend

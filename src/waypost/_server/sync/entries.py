@@ -36,7 +36,7 @@ ID_KEY: Final = "waypost-id"
 _NOT_IN_ID: Final = re.compile(r"^[^A-Za-z0-9]|[^A-Za-z0-9._:@-]")
 
 
-class SideEntry(msgspec.Struct, frozen=True, gc=False):
+class BackendEntry(msgspec.Struct, frozen=True, gc=False):
     """An instance as one registry has it.  It may be beyond Waypost's limits."""
 
     key: str
@@ -67,12 +67,12 @@ class SideEntry(msgspec.Struct, frozen=True, gc=False):
         return self.health in ("passing", "warning") and self.instance.weight != 0
 
 
-Entries = dict[str, SideEntry]
+Entries = dict[str, BackendEntry]
 """Those of one service, by key."""
 Services = dict[ServiceName, Entries]
 
 
-def copy_of(entry: SideEntry, source: str, spelling: str) -> SideEntry:
+def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
     """Mark an entry of the registry ``source``, for one that spells its service so.
 
     A copy never has the id of its original.  A provider that moves takes its id along, and a late
@@ -84,7 +84,7 @@ def copy_of(entry: SideEntry, source: str, spelling: str) -> SideEntry:
         copy_id = f"{_NOT_IN_ID.sub('x', copy_id)[:100]}-{digest(copy_id)}"
     meta = {**instance.meta, MARK: ",".join([*entry.path, source])}
     meta.pop(NOTES_KEY, None)  # it has the original's id and node
-    return SideEntry(copy_id, replace(instance, id=copy_id, meta=meta), entry.health, spelling)
+    return BackendEntry(copy_id, replace(instance, id=copy_id, meta=meta), entry.health, spelling)
 
 
 def digest(text: str) -> str:

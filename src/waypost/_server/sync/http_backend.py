@@ -10,14 +10,14 @@ from typing import Any, Final
 import httpx2
 
 from waypost._server.sync.backend import TIMEOUT_S, SingleWrites, for_each
-from waypost._server.sync.entries import SideEntry
+from waypost._server.sync.entries import BackendEntry
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
 POLL_S: Final = 0.5
 _PAUSES_PER_READ: Final = 3
 
 
-class HttpSide(SingleWrites):
+class HttpBackend(SingleWrites):
     root = ""
     """The path of the API, unless the URL has one."""
     _http: httpx2.AsyncClient
@@ -49,7 +49,7 @@ class HttpSide(SingleWrites):
         raise refusal(method, path, response.status_code, response.content)
 
     async def keep_renewing(
-        self, renew: Callable[[SideEntry], Awaitable[None]], every_s: float
+        self, renew: Callable[[BackendEntry], Awaitable[None]], every_s: float
     ) -> None:
         """Renew the leases of the copies that this sync is responsible for."""
 

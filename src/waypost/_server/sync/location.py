@@ -14,7 +14,7 @@ from waypost._server.sync.entries import digest
 from waypost.errors import Invalid, none_of
 
 _ACCESS: Final = ("tls", "ca", "cert", "key", "insecure")
-SCHEMES: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
+BACKENDS: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
     "consul": (8500, (*_ACCESS, "dc")),
     "etcd": (2379, (*_ACCESS, "layout")),
     "eureka": (8761, _ACCESS),
@@ -38,7 +38,7 @@ _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
 
 
 class Location(msgspec.Struct, frozen=True):
-    scheme: str
+    backend_type: str
     addresses: tuple[str, ...]
     """``host:port`` of each server; empty if a file says where they are."""
     path: str
@@ -47,9 +47,9 @@ class Location(msgspec.Struct, frozen=True):
     @property
     def name(self) -> str:
         """What the registry is called in the marks of copies."""
-        parts = [self.scheme, min(self.addresses, default=""), self.path.strip("/")]
+        parts = [self.backend_type, min(self.addresses, default=""), self.path.strip("/")]
         scope = {key: text for key, text in self.options.items() if text != _SCOPE.get(key)}
-        if self.scheme == "zookeeper":  # a path has only one layout
+        if self.backend_type == "zookeeper":  # a path has only one layout
             scope.pop("layout", None)
         parts += [scope.get(key, "") for key in _SCOPE]
         name = "-".join(dict.fromkeys(filter(None, parts))).replace("localhost:", "127.0.0.1:")
@@ -80,7 +80,9 @@ class Location(msgspec.Struct, frozen=True):
         """The user and the password in the token file; both are empty without one."""
         user, colon, password = self.token().partition(":")
         if user and not colon:
-            raise Invalid(f"token-file: {self.scheme} needs USER:PASSWORD", field="token-file")
+            raise Invalid(
+                f"token-file: {self.backend_type} needs USER:PASSWORD", field="token-file"
+            )
         return user, password
 
     def tls_context(self) -> ssl.SSLContext:
@@ -107,23 +109,23 @@ def parse_location(url: str, token_file: str | None = None, ca: str | None = Non
         raise Invalid("url: write a registry as in consul://127.0.0.1:8500", field="url")
     if "@" in url.partition("?")[0]:
         raise Invalid("url: 'ps' would show its credentials: use a token file", field="url")
-    scheme, hosts, path, query = found.groups()
-    if scheme not in SCHEMES:
-        raise Invalid(f"scheme: {none_of(scheme, SCHEMES)}", field="scheme")
-    port, own_options = SCHEMES[scheme]
+    backend_type, hosts, path, query = found.groups()
+    if backend_type not in BACKENDS:
+        raise Invalid(f"scheme: {none_of(backend_type, BACKENDS)}", field="scheme")
+    port, own_options = BACKENDS[backend_type]
     options = dict(parse_qsl(query, keep_blank_values=True))
     options |= {key: file for key, file in (("token-file", token_file), ("ca", ca)) if file}
     for key, value in options.items():
         if key not in (known := ("name", "token-file", *own_options)):
-            raise Invalid(f"options of {scheme}: {none_of(key, known)}", field=key)
+            raise Invalid(f"options of {backend_type}: {none_of(key, known)}", field=key)
         if key in ("tls", "insecure") and value not in ("true", "false"):
             raise Invalid(f"{key}: write {key}=true or {key}=false", field=key)
         if key == "name" and not _NAME.fullmatch(value):
             raise Invalid("name: use up to 100 letters, digits, '.', '_', ':', '-'", field=key)
-    if not hosts and scheme not in ("kubernetes", "waypost"):
+    if not hosts and backend_type not in ("kubernetes", "waypost"):
         hosts = "127.0.0.1"
     addresses = tuple(_address(each, port) for each in hosts.split(",")) if hosts else ()
-    location = Location(scheme, addresses, path.rstrip("/"), options)
+    location = Location(backend_type, addresses, path.rstrip("/"), options)
     if location.has_tls:
         location.tls_context()
     is_in_clear = location.token() and "tls" in own_options and not location.has_tls

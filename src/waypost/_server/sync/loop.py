@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Final, TypeVar, cast
 
 from waypost._server.registry.chunking import cooperatively
-from waypost._server.sync.backend import Side
+from waypost._server.sync.backend import Backend
 from waypost._server.sync.disappearances import DOUBT_S
 from waypost._server.sync.reconciler import Reconciler, SyncStep
 from waypost.errors import Invalid, Unauthenticated, Unavailable, WaypostError
@@ -35,8 +35,8 @@ _T = TypeVar("_T")
 class Sync:
     def __init__(
         self,
-        source: Side,
-        target: Side,
+        source: Backend,
+        target: Backend,
         *,
         both_ways: bool,
         hold_s: float,
@@ -44,17 +44,17 @@ class Sync:
     ) -> None:
         """``services`` are patterns with ``*``; with any, other services are left as they are."""
         _require_two(source, target)
-        self._sides = (source, target)
+        self._backends = (source, target)
         self._directions = [(source, target), (target, source)][: 1 + both_ways]
         self._hold_s = hold_s
         self._patterns = [pattern.lower() for pattern in services]
         self._matches: dict[ServiceName, list[str]] = {}
         """The patterns that have chosen each service, which stays chosen without instances."""
-        self._warnings: dict[tuple[str, Side], str] = {}
-        self._writes: dict[Side, asyncio.Timeout] = {}
+        self._warnings: dict[tuple[str, Backend], str] = {}
+        self._writes: dict[Backend, asyncio.Timeout] = {}
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
         """Is told all that is wrong, whenever that changes."""
-        self.on_ready: Callable[[Side, Side], None] = lambda _source, _target: None
+        self.on_ready: Callable[[Backend, Backend], None] = lambda _source, _target: None
         """Is told when a direction has copied what it found at the start."""
 
     async def run(self) -> None:
@@ -63,15 +63,15 @@ class Sync:
             async with asyncio.TaskGroup() as tasks:
                 for source, target in self._directions:
                     tasks.create_task(self._copy(source, target))
-                for side in self._sides:
-                    tasks.create_task(self._follow(side))
+                for backend in self._backends:
+                    tasks.create_task(self._follow(backend))
         except* Invalid as errors:
             raise errors.exceptions[0] from None
 
-    async def differences(self) -> list[tuple[Side, SyncStep]]:
+    async def differences(self) -> list[tuple[Backend, SyncStep]]:
         """What ``run`` would do now, and to which side."""
-        found: list[tuple[Side, SyncStep]] = []
-        async with connected(self._sides[0]), connected(self._sides[1]):
+        found: list[tuple[Backend, SyncStep]] = []
+        async with connected(self._backends[0]), connected(self._backends[1]):
             for source, target in self._directions:
                 reconciler = Reconciler(source, target, self._hold_s)
                 steps = reconciler.steps(self._chosen(source.services | target.services), 0.0)
@@ -82,9 +82,9 @@ class Sync:
             self._warn_of_unused_patterns()
         return found
 
-    async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Side, SyncStep]]:
+    async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Backend, SyncStep]]:
         """Remove what ``run`` has written.  The side that it came from need not exist any more."""
-        done: list[tuple[Side, SyncStep]] = []
+        done: list[tuple[Backend, SyncStep]] = []
         for source, target in self._directions:
             if not source.is_named:
                 async with connected(source):
@@ -111,7 +111,9 @@ class Sync:
     def _is_chosen(self, name: ServiceName) -> bool:
         """By its name here, or by the one in Nacos and Dubbo, which has become a hash here."""
         if name not in self._matches:
-            entries = (e for side in self._sides for e in side.services.get(name, {}).values())
+            entries = (
+                e for backend in self._backends for e in backend.services.get(name, {}).values()
+            )
             in_nacos = {each.instance.meta.get(NACOS_NAME_KEY, name).lower() for each in entries}
             known_as = {name, dotted_name(name), *in_nacos}
             if found := [p for p in self._patterns if any(fnmatchcase(n, p) for n in known_as)]:
@@ -119,32 +121,34 @@ class Sync:
         return name in self._matches
 
     def _warn_of_unused_patterns(self) -> None:
-        self._chosen(name for side in self._sides for name in side.services)
+        self._chosen(name for backend in self._backends for name in backend.services)
         for pattern in sorted(set(self._patterns).difference(*self._matches.values())):
             log.warning("--service %s matches no service on either side", pattern)
 
-    async def _follow(self, side: Side) -> None:
+    async def _follow(self, backend: Backend) -> None:
         def note_return(_: object) -> None:
-            if side.is_current and ("away", side) in self._warnings:
-                log.info("%s is back", side.name)
-                self._warn("away", side, "")
+            if backend.is_current and ("away", backend) in self._warnings:
+                log.info("%s is back", backend.name)
+                self._warn("away", backend, "")
 
-        side.listeners.append(note_return)
+        backend.listeners.append(note_return)
         pause_s = RECONNECT_S
         while True:
             try:
-                await _in_own_task(side.follow())
+                await _in_own_task(backend.follow())
             except Exception as error:  # each library has errors of its own
-                log.debug("%s failed", side.name, exc_info=True)
-                self._warn("away", side, f"{_failure(side, error)}; all copies stay as they are")
-            pause_s = RECONNECT_S if side.is_current else min(1.3 * pause_s, RECONNECT_S_MAX)
-            side.is_current = False
-            side.attempts += 1
-            if write := self._writes.pop(side, None):  # it would wait on the dead connection
+                log.debug("%s failed", backend.name, exc_info=True)
+                self._warn(
+                    "away", backend, f"{_failure(backend, error)}; all copies stay as they are"
+                )
+            pause_s = RECONNECT_S if backend.is_current else min(1.3 * pause_s, RECONNECT_S_MAX)
+            backend.is_current = False
+            backend.attempts += 1
+            if write := self._writes.pop(backend, None):  # it would wait on the dead connection
                 write.reschedule(0)
             await asyncio.sleep(pause_s)
 
-    async def _copy(self, source: Side, target: Side) -> None:
+    async def _copy(self, source: Backend, target: Backend) -> None:
         reconciler, changed, wake = (
             Reconciler(source, target, self._hold_s),
             set[str](),
@@ -199,14 +203,14 @@ class Sync:
                 self._warn_of_undone(target, [s for name in sorted(undone) for s in undone[name]])
             if not is_ready:
                 is_ready = True
-                if source is self._sides[0]:
+                if source is self._backends[0]:
                     self._warn_of_unused_patterns()
                 _warn_of_other_names(source, target)
                 log.info("%s now follows %s", target.name, source.name)
                 self.on_ready(source, target)
 
     async def _write(
-        self, reconciler: Reconciler, steps: list[SyncStep], target: Side
+        self, reconciler: Reconciler, steps: list[SyncStep], target: Backend
     ) -> list[SyncStep]:
         try:
             async with asyncio.timeout(None) as self._writes[target]:
@@ -214,7 +218,7 @@ class Sync:
         finally:
             self._writes.pop(target, None)
 
-    def _warn_of_undone(self, target: Side, steps: list[SyncStep]) -> None:
+    def _warn_of_undone(self, target: Backend, steps: list[SyncStep]) -> None:
         held = [step for step in steps if step.action == "hold"]
         skipped = [step for step in steps if step.action == "skip"]
         of_held = of_skipped = ""
@@ -232,23 +236,25 @@ class Sync:
         self._warn("hold", target, of_held)
         self._warn("skip", target, of_skipped)
 
-    def _warn_of_unreadable(self, side: Side) -> None:
-        what, why = next(iter(side.unreadable.items()), ("", ""))
-        text = f"{side.name} has entries that are left out, such as {what}: {why}"
-        self._warn("unreadable", side, why and text)
+    def _warn_of_unreadable(self, backend: Backend) -> None:
+        what, why = next(iter(backend.unreadable.items()), ("", ""))
+        text = f"{backend.name} has entries that are left out, such as {what}: {why}"
+        self._warn("unreadable", backend, why and text)
 
-    def _warn(self, topic: str, side: Side, text: str) -> None:
+    def _warn(self, topic: str, backend: Backend, text: str) -> None:
         """Say what is wrong, once; an empty text says that it is over."""
-        before, text = self._warnings.pop((topic, side), ""), text[:WARNING_CHARS_MAX]
+        before, text = self._warnings.pop((topic, backend), ""), text[:WARNING_CHARS_MAX]
         if text:
-            self._warnings[topic, side] = text
+            self._warnings[topic, backend] = text
         if text != before:
             if text:
                 log.warning("%s", text)
             self.on_warnings(sorted(self._warnings.values()))
 
 
-async def _carry_out(reconciler: Reconciler, steps: list[SyncStep], target: Side) -> list[SyncStep]:
+async def _carry_out(
+    reconciler: Reconciler, steps: list[SyncStep], target: Backend
+) -> list[SyncStep]:
     """Write, and return what was refused."""
     puts = [step for step in steps if step.copy]
     removals = [step for step in steps if step.action == "remove"]
@@ -276,21 +282,21 @@ async def _carry_out(reconciler: Reconciler, steps: list[SyncStep], target: Side
 
 
 @asynccontextmanager
-async def connected(side: Side) -> AsyncGenerator[None]:
+async def connected(backend: Backend) -> AsyncGenerator[None]:
     """Follow a side within the block, which begins once it is read.  Each server gets one try."""
     settled = asyncio.Event()
 
     async def follow() -> WaypostError:
         while True:
             try:
-                await _in_own_task(side.follow())
+                await _in_own_task(backend.follow())
             except Exception as error:  # noqa: BLE001 - each library has errors of its own
-                side.attempts += 1
-                if side.attempts >= len(side.location.addresses):
+                backend.attempts += 1
+                if backend.attempts >= len(backend.location.addresses):
                     settled.set()
-                    return _failure(side, error)
+                    return _failure(backend, error)
 
-    side.listeners.append(lambda _: settled.set() if side.is_current else None)
+    backend.listeners.append(lambda _: settled.set() if backend.is_current else None)
     following = asyncio.create_task(follow())
     try:
         await settled.wait()
@@ -318,23 +324,23 @@ async def _in_own_task(work: Coroutine[None, None, _T]) -> _T:
         raise
 
 
-def _warn_of_other_names(source: Side, target: Side) -> None:
+def _warn_of_other_names(source: Backend, target: Backend) -> None:
     """After an edit of its URL, a registry may have another name, and nobody owns its copies."""
     names = {entry.source for each in target.services.values() for entry in each.values()}
     for name in sorted(names - {source.name}):
-        if name.startswith(f"{source.scheme}-"):
+        if name.startswith(f"{source.backend_type}-"):
             text = "%s has copies from %s, too: if that is %s, add ?name=%s to its URL"
             log.warning(text, target.name, name, source.name, name)
 
 
-def _require_two(source: Side, target: Side) -> None:
+def _require_two(source: Backend, target: Backend) -> None:
     if source.name == target.name:
         raise Invalid(f"to: both sides are {source.name}: name two different registries")
 
 
-def _failure(side: Side, error: BaseException) -> WaypostError:
+def _failure(backend: Backend, error: BaseException) -> WaypostError:
     while isinstance(error, BaseExceptionGroup):
         error = cast("BaseException", error.exceptions[0])  # pyright: ignore[reportUnknownMemberType]
     if isinstance(error, Unauthenticated):
-        return Unauthenticated(f"{side.name} refuses this sync: {error}")
-    return Unavailable(f"{side.name} is unavailable: {str(error) or type(error).__name__}")
+        return Unauthenticated(f"{backend.name} refuses this sync: {error}")
+    return Unavailable(f"{backend.name} is unavailable: {str(error) or type(error).__name__}")

@@ -13,9 +13,9 @@ import msgspec
 from waypost._server.sync.disappearances import DOUBT_S, Disappearances
 from waypost._server.sync.entries import (
     UNREADABLE,
+    BackendEntry,
     Entries,
     Services,
-    SideEntry,
     address_of,
     copy_of,
 )
@@ -27,16 +27,16 @@ RETRY_S: Final = 10.0
 _FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
 
 
-class SideView(Protocol):
+class BackendView(Protocol):
     """A registry as it was last seen."""
 
     name: str
-    scheme: str
+    backend_type: str
     services: Services
     lag_s: float
     """How long a write may take to show in ``services``."""
 
-    def stored(self, copy: SideEntry) -> SideEntry | None:
+    def stored(self, copy: BackendEntry) -> BackendEntry | None:
         """What would be read back if this were written.
 
         None if the registry shows this health by absence.  Raises ``Invalid`` if it cannot hold it.
@@ -48,10 +48,10 @@ class SyncStep(msgspec.Struct, frozen=True, gc=False):
     """One difference between the two registries."""
 
     action: Literal["add", "update", "remove", "hold", "skip"]
-    entry: SideEntry
+    entry: BackendEntry
     """As the target has it, or will have it."""
     why: str
-    copy: SideEntry | None = None
+    copy: BackendEntry | None = None
     """What to write, for ``add`` and ``update``."""
 
     def __str__(self) -> str:
@@ -62,16 +62,16 @@ class SyncStep(msgspec.Struct, frozen=True, gc=False):
 class _Prepared(msgspec.Struct, frozen=True, gc=False):
     """What follows from an entry of the source alone; it is kept until that changes."""
 
-    original: SideEntry
-    copy: SideEntry
-    stored: SideEntry | None
+    original: BackendEntry
+    copy: BackendEntry
+    stored: BackendEntry | None
     refusal: str = ""
 
 
 class _Written(msgspec.Struct, frozen=True, gc=False):
     """A write that the target does not show yet, or has refused."""
 
-    entry: SideEntry | None
+    entry: BackendEntry | None
     until_s: float
     refusal: str
 
@@ -106,7 +106,7 @@ class _ServiceState(msgspec.Struct):
 class Reconciler:
     """One direction of a sync."""
 
-    def __init__(self, source: SideView, target: SideView, hold_s: float) -> None:
+    def __init__(self, source: BackendView, target: BackendView, hold_s: float) -> None:
         self._source, self._target, self._hold_s = source, target, hold_s
         self._services: dict[ServiceName, _ServiceState] = {}
         self._spellings: dict[ServiceName, str] = {}
@@ -224,20 +224,22 @@ class Reconciler:
             self._spellings[name] = known
         return known
 
-    def _prepare(self, entry: SideEntry, spelling: str) -> _Prepared:
-        copy, scheme = copy_of(entry, self._source.name, spelling), self._target.scheme
+    def _prepare(self, entry: BackendEntry, spelling: str) -> _Prepared:
+        copy, backend_type = copy_of(entry, self._source.name, spelling), self._target.backend_type
         try:
             for name in entry.path:
-                if scheme != self._source.scheme and name.startswith(f"{scheme}-"):
+                if backend_type != self._source.backend_type and name.startswith(
+                    f"{backend_type}-"
+                ):
                     raise Invalid(
                         f"it came from {name}, which may be this registry at another address: "
                         f"if it is, add ?name={name} to its URL"
                     )
             stored = self._target.stored(copy)
             if stored is not None and stored.instance.service != copy.instance.service:
-                raise Invalid(f"{scheme} cannot hold the name of its service")
+                raise Invalid(f"{backend_type} cannot hold the name of its service")
             if stored is not None and stored.path != copy.path:  # it would pass for an original
-                raise Invalid(f"{scheme} cannot hold its meta")
+                raise Invalid(f"{backend_type} cannot hold its meta")
         except UNREADABLE as error:
             return _Prepared(entry, copy, None, str(error))
         return _Prepared(entry, copy, stored)
@@ -282,14 +284,14 @@ class Reconciler:
                     yield SyncStep("hold", entry, f"most instances of {source} disappeared at once")
 
 
-def _wanted(service: _ServiceState) -> dict[str, tuple[SideEntry, SideEntry]]:
+def _wanted(service: _ServiceState) -> dict[str, tuple[BackendEntry, BackendEntry]]:
     """The copies that the target should have, by key: as read back, and as written."""
     # Where syncs form a ring, an instance arrives by two paths.  The shorter one wins.
     rivals: dict[tuple[str, str], list[tuple[int, list[str]]]] = {}
     for entry in service.others.values() if service.prepared else ():
         if path := entry.path:
             rivals.setdefault((path[0], address_of(entry.instance)), []).append((len(path), path))
-    wanted: dict[str, tuple[SideEntry, SideEntry]] = {}
+    wanted: dict[str, tuple[BackendEntry, BackendEntry]] = {}
     for each in service.prepared.values():
         stored, copy = each.stored, each.copy
         if stored is None or stored.key in service.others:
@@ -305,7 +307,7 @@ def _wanted(service: _ServiceState) -> dict[str, tuple[SideEntry, SideEntry]]:
     return wanted
 
 
-def _rank(copy: SideEntry) -> tuple[bool, str]:
+def _rank(copy: BackendEntry) -> tuple[bool, str]:
     return copy.is_pickable, copy.key
 
 
@@ -319,11 +321,11 @@ def _unless_refused(step: SyncStep, service: _ServiceState) -> SyncStep:
     return step
 
 
-def _called_at(entry: SideEntry) -> str:
+def _called_at(entry: BackendEntry) -> str:
     return address_of(entry.instance) if entry.is_pickable else ""
 
 
-def _what_differs(present: SideEntry, wanted: SideEntry) -> str:
+def _what_differs(present: BackendEntry, wanted: BackendEntry) -> str:
     old, new = present.instance, wanted.instance
     pairs: list[tuple[str, object, object]] = [("health", present.health, wanted.health)]
     pairs += [(name, getattr(old, name), getattr(new, name)) for name in _FIELDS]

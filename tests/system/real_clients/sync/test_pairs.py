@@ -20,53 +20,53 @@ class World:
     """What the providers on both sides have registered."""
 
     def __init__(self, one: Server, other: Server) -> None:
-        self.sides, self.random = (one, other), Random(1)
+        self.backends, self.random = (one, other), Random(1)
         prefix = "shop.backend." if isinstance(one, real.Dynamo) else ""
         self.services = [f"{prefix}s{number}" for number in range(8)]
         self.providers: dict[int, tuple[Server, Provider]] = {}
         # These never change, so their copies must never be touched.
         self.steady = range(7001, 7025)
         for port in self.steady:
-            self.register(self.sides[port % 2], Provider(self.services[port // 2 % 8], port))
+            self.register(self.backends[port % 2], Provider(self.services[port // 2 % 8], port))
 
-    def register(self, side: Server, provider: Provider) -> None:
-        side.register(provider)
-        self.providers[provider.port] = side, provider
+    def register(self, backend: Server, provider: Provider) -> None:
+        backend.register(provider)
+        self.providers[provider.port] = backend, provider
 
     def change(self, away: Server | None) -> None:
         """Let a provider come, change or leave.  One that comes again may choose the other side."""
-        random, side = self.random, away
-        while side is away:
+        random, backend = self.random, away
+        while backend is away:
             port = random.randrange(8000, 8060)
-            side, known = self.providers.get(port, (random.choice(self.sides), None))
+            backend, known = self.providers.get(port, (random.choice(self.backends), None))
         if known and random.random() < 0.5:
-            side.deregister(self.providers.pop(port)[1])
+            backend.deregister(self.providers.pop(port)[1])
         else:
             is_healthy, version = random.random() < 0.7, str(random.randrange(3))
-            self.register(side, Provider(self.services[port % 8], port, is_healthy, version))
+            self.register(backend, Provider(self.services[port % 8], port, is_healthy, version))
 
-    def restart(self, side: Server) -> None:
-        side.start()
+    def restart(self, backend: Server) -> None:
+        backend.start()
         for where, provider in self.providers.values():
-            if where is side and not side.keeps_data:
-                side.register(provider)
+            if where is backend and not backend.keeps_data:
+                backend.register(provider)
 
-    def seen(self, side: Server) -> list[int]:
+    def seen(self, backend: Server) -> list[int]:
         names = self.services
-        if isinstance(side, Waypost):  # Dubbo's interfaces have other names here
+        if isinstance(backend, Waypost):  # Dubbo's interfaces have other names here
             names = [
-                each["service"] for each in side.request("GET", "/api/v1/services")["services"]
+                each["service"] for each in backend.request("GET", "/api/v1/services")["services"]
             ]
-        return sorted(port for name in names for port in side.resolve(name))
+        return sorted(port for name in names for port in backend.resolve(name))
 
     def wait_until_equal(self) -> None:
-        for side, provider in self.providers.values():
-            if isinstance(side, real.Nacos):  # its heartbeat, which also registers it again
-                side.register(provider)
+        for backend, provider in self.providers.values():
+            if isinstance(backend, real.Nacos):  # its heartbeat, which also registers it again
+                backend.register(provider)
         wanted = sorted(port for port, (_, each) in self.providers.items() if each.is_healthy)
         eventually(
-            lambda: all(self.seen(side) == wanted for side in self.sides),
-            lambda: [set(self.seen(side)) ^ set(wanted) for side in self.sides],
+            lambda: all(self.seen(backend) == wanted for backend in self.backends),
+            lambda: [set(self.seen(backend)) ^ set(wanted) for backend in self.backends],
         )
 
 
@@ -97,8 +97,8 @@ def test_both_ends_are_equal_after_random_changes_and_crashes(pair: str, tmp_pat
             elif number == 450:
                 sync.__enter__()
             if number % 25 == 0:
-                for side in {one, other} - {away}:
-                    assert set(world.seen(side)) >= set(world.steady), sync.log()
+                for backend in {one, other} - {away}:
+                    assert set(world.seen(backend)) >= set(world.steady), sync.log()
         world.wait_until_equal()
         eventually(
             lambda: run_sync(one, other, "diff", "--both-ways").returncode == 0,

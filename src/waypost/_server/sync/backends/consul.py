@@ -16,8 +16,8 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
-from waypost._server.sync.entries import MARK, SideEntry, digest, flat_meta, read_instance
-from waypost._server.sync.http_backend import HttpSide, paced, refusal
+from waypost._server.sync.entries import MARK, BackendEntry, digest, flat_meta, read_instance
+from waypost._server.sync.http_backend import HttpBackend, paced, refusal
 from waypost._server.sync.location import Location
 from waypost._server.sync.pipelining import PipelinedResponse, get_each
 from waypost.errors import Invalid, Unauthenticated, Unavailable
@@ -88,11 +88,11 @@ class _Known(msgspec.Struct, frozen=True):
     """A service as it was last read."""
 
     index: str = ""
-    entries: dict[int, SideEntry] = {}
+    entries: dict[int, BackendEntry] = {}
     """By the hash of their JSON: after one change, the other rows need not be decoded again."""
 
 
-class ConsulSide(HttpSide):
+class ConsulBackend(HttpBackend):
     def __init__(self, location: Location) -> None:
         super().__init__(location)
         self._scope = {"dc": location.options["dc"]} if "dc" in location.options else {}
@@ -134,7 +134,7 @@ class ConsulSide(HttpSide):
             await asyncio.sleep(PAUSE_S)
 
     async def _read_changes(self) -> None:
-        names, old, new = self._names(), list[SideEntry](), list[SideEntry]()
+        names, old, new = self._names(), list[BackendEntry](), list[BackendEntry]()
         for name in self._known.keys() - names:
             old += self._known.pop(name).entries.values()
 
@@ -182,9 +182,9 @@ class ConsulSide(HttpSide):
         await get_each(self._http.base_url, self._tls, self.headers, paths, take_response)
 
     def _entries_of(
-        self, name: str, body: bytearray, before: dict[int, SideEntry]
-    ) -> dict[int, SideEntry]:
-        entries: dict[int, SideEntry] = {}
+        self, name: str, body: bytearray, before: dict[int, BackendEntry]
+    ) -> dict[int, BackendEntry]:
+        entries: dict[int, BackendEntry] = {}
         for text in _decode_rows(body):
             key = hash(bytes(text))
             if key in before:
@@ -206,14 +206,14 @@ class ConsulSide(HttpSide):
             raise Unauthenticated("it shows nothing without an ACL token: name a token file")
         return response.headers[_INDEX], response.content
 
-    def stored(self, copy: SideEntry) -> SideEntry:
+    def stored(self, copy: BackendEntry) -> BackendEntry:
         if copy.instance.service == "consul":
             raise Invalid("Consul keeps the name 'consul' for its own servers")
         if _NOT_IN_PATH.search(copy.instance.service):
             raise Invalid(_ODD_NAME)
         return _entry_of(_Row(_Node(NODE), _service_of(copy), (_check_of(copy),)))
 
-    async def put(self, copy: SideEntry) -> None:
+    async def put(self, copy: BackendEntry) -> None:
         service, check = _service_of(copy), msgspec.to_builtins(_check_of(copy))
         body: dict[str, object] = {
             "Node": NODE,
@@ -223,7 +223,7 @@ class ConsulSide(HttpSide):
         }
         await self._change("register", body)
 
-    async def delete(self, entry: SideEntry) -> None:
+    async def delete(self, entry: BackendEntry) -> None:
         node, service_id = entry.key.split("\n", 1)
         await self._change("deregister", {"Node": node, "ServiceID": service_id})
 
@@ -232,7 +232,7 @@ class ConsulSide(HttpSide):
         await self.request("PUT", f"/v1/catalog/{operation}", json=body | datacenter)
 
 
-def _entry_of(row: _Row) -> SideEntry:
+def _entry_of(row: _Row) -> BackendEntry:
     service, node, meta = row.service, row.node, row.service.meta or {}
     is_copy = node.node == NODE and MARK in meta
     instance = read_instance(
@@ -255,7 +255,7 @@ def _entry_of(row: _Row) -> SideEntry:
     zone = (locality.zone if locality else "") or instance.zone
     instance = replace(instance, weight=weight, zone=zone, tags=service.tags or ())
     key = f"{node.node}\n{service.id}"
-    return SideEntry(key, instance, _health_of(row.checks or ()), service.service)
+    return BackendEntry(key, instance, _health_of(row.checks or ()), service.service)
 
 
 def _health_of(checks: tuple[_Check, ...]) -> Health:
@@ -271,13 +271,13 @@ def _whole(weight: float | None) -> int:
     return max(1, round(weight or 1))
 
 
-def _id_of(copy: SideEntry) -> str:
+def _id_of(copy: BackendEntry) -> str:
     """Unique on the node, even though Consul compares ids without regard to case."""
     name = copy.instance.service
     return f"{name if copy.key.islower() else digest(name + copy.key)}~{copy.key}"
 
 
-def _service_of(copy: SideEntry) -> _Service:
+def _service_of(copy: BackendEntry) -> _Service:
     instance = copy.instance
     weight = _whole(instance.weight)
     rest = replace(instance, tags=(), weight=None if weight == instance.weight else instance.weight)
@@ -292,5 +292,5 @@ def _service_of(copy: SideEntry) -> _Service:
     )
 
 
-def _check_of(copy: SideEntry) -> _Check:
+def _check_of(copy: BackendEntry) -> _Check:
     return _Check(_id_of(copy), copy.health if copy.is_pickable else "critical", copy.health)

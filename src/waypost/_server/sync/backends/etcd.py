@@ -22,7 +22,7 @@ from waypost._server.sync.backend import SingleWrites
 from waypost._server.sync.entries import (
     ID_KEY,
     MARK,
-    SideEntry,
+    BackendEntry,
     address_of,
     digest,
     flat_meta,
@@ -55,7 +55,7 @@ class _Worker(msgspec.Struct, frozen=True):
     waypost: dict[str, str] = {}
 
 
-class EtcdSide(SingleWrites):
+class EtcdBackend(SingleWrites):
     def __init__(self, location: Location) -> None:
         super().__init__(location)
         load_grpc()
@@ -83,7 +83,7 @@ class EtcdSide(SingleWrites):
     async def _watch(self) -> None:
         prefix = self._prefix.encode()
         start, end = (prefix, prefix[:-1] + b"0") if prefix else (b"\0", b"\0")  # "0" follows "/"
-        known: dict[bytes, list[SideEntry]] = {}
+        known: dict[bytes, list[BackendEntry]] = {}
         self._known = known
         after, revision = start, 0
         while True:
@@ -105,26 +105,26 @@ class EtcdSide(SingleWrites):
                     known[key] = self._read(event.kv)
                 self.show(old, known.get(key, []))
 
-    def _read(self, pair: rpc.KeyValue) -> list[SideEntry]:
-        entries: list[SideEntry] = []
+    def _read(self, pair: rpc.KeyValue) -> list[BackendEntry]:
+        entries: list[BackendEntry] = []
         with self.reading(pair.key.decode(errors="replace")):
             entries.append(self._entry_of(pair.key.decode().removeprefix(self._prefix), pair.value))
         return entries
 
-    def _entry_of(self, key: str, value: bytes) -> SideEntry:
+    def _entry_of(self, key: str, value: bytes) -> BackendEntry:
         name, _, last = key.rpartition("/")
-        return SideEntry(key, self._decode(name, last, value), spelling=name)
+        return BackendEntry(key, self._decode(name, last, value), spelling=name)
 
-    def stored(self, copy: SideEntry) -> SideEntry | None:
+    def stored(self, copy: BackendEntry) -> BackendEntry | None:
         return self._entry_of(*self._encode(copy)) if copy.is_pickable else None
 
-    async def put(self, copy: SideEntry) -> None:
+    async def put(self, copy: BackendEntry) -> None:
         key, value = self._encode(copy)
         if self._known.get((self._prefix + key).encode()) == []:
             raise Rejected("its key holds something else")
         await self._change(rpc.put((self._prefix + key).encode(), value))
 
-    async def delete(self, entry: SideEntry) -> None:
+    async def delete(self, entry: BackendEntry) -> None:
         await self._change(rpc.delete((self._prefix + entry.key).encode()))
 
     async def _change(self, operation: bytes) -> None:
@@ -147,7 +147,7 @@ def _from_grpc(name: str, last: str, value: bytes) -> Instance:
     return read_instance(name, last, *split_address(endpoint.addr), meta)
 
 
-def _to_grpc(copy: SideEntry) -> tuple[str, bytes]:
+def _to_grpc(copy: BackendEntry) -> tuple[str, bytes]:
     instance = copy.instance
     # Metadata is written as a text, because grpc-go needs a value that Go can compare.
     endpoint = _Endpoint(address_of(instance), msgspec.json.encode(flat_meta(instance)).decode())
@@ -160,7 +160,7 @@ def _from_go_zero(name: str, last: str, value: bytes) -> Instance:
     return read_instance(name, instance_id, host, port, {MARK: path} if path else {})
 
 
-def _to_go_zero(copy: SideEntry) -> tuple[str, bytes]:
+def _to_go_zero(copy: BackendEntry) -> tuple[str, bytes]:
     instance = copy.instance
     key = f"{copy.written_service}/{instance.id};{MARK}={instance.meta[MARK]}"
     return key, address_of(instance).encode()
@@ -174,7 +174,7 @@ def _from_dynamo(name: str, last: str, value: bytes) -> Instance:
     return read_instance(name.replace("/", "."), last, host, port, meta)
 
 
-def _to_dynamo(copy: SideEntry) -> tuple[str, bytes]:
+def _to_dynamo(copy: BackendEntry) -> tuple[str, bytes]:
     instance = copy.instance
     parts = copy.spelling.split("/") if copy.spelling else instance.shown_service.split(".")
     if len(parts) != 3:

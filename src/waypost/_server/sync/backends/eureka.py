@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from waypost._server.interop.eureka import bodies
 from waypost._server.interop.eureka.names import app_of
-from waypost._server.sync.entries import SideEntry, flat_meta, read_tags, read_weight
-from waypost._server.sync.http_backend import HttpSide, paced
+from waypost._server.sync.entries import BackendEntry, flat_meta, read_tags, read_weight
+from waypost._server.sync.http_backend import HttpBackend, paced
 from waypost.errors import Invalid
 from waypost.model import Record
 
@@ -41,7 +41,7 @@ class _Response(msgspec.Struct, frozen=True):
     applications: _Applications
 
 
-class EurekaSide(HttpSide):
+class EurekaBackend(HttpBackend):
     root = "/eureka"
     lag_s = 35.0  # it answers from a cache that it refreshes every 30 s
 
@@ -61,7 +61,7 @@ class EurekaSide(HttpSide):
             return
         self._last_read = content
         apps = msgspec.json.decode(content, type=_Response).applications.application
-        entries: list[SideEntry] = []
+        entries: list[BackendEntry] = []
         self.unreadable.clear()
         for app in apps if isinstance(apps, list) else [apps]:
             for fields in app.instance if isinstance(app.instance, list) else [app.instance]:
@@ -69,35 +69,35 @@ class EurekaSide(HttpSide):
                     entries.append(_entry_of(fields))
         self.show_all(entries)
 
-    async def _renew(self, entry: SideEntry) -> None:
+    async def _renew(self, entry: BackendEntry) -> None:
         await self.request("PUT", _path_of(entry))
 
-    def stored(self, copy: SideEntry) -> SideEntry:
+    def stored(self, copy: BackendEntry) -> BackendEntry:
         if "/" in app_of(copy.instance.service):
             raise Invalid("the name of an application cannot have a slash")
         return _entry_of(_fields_of(copy))
 
-    async def put(self, copy: SideEntry) -> None:
+    async def put(self, copy: BackendEntry) -> None:
         # Eureka keeps whichever registration has the later time.
         fields = _fields_of(copy) | {"lastDirtyTimestamp": str(time.time_ns() // 1_000_000)}
         await self.request("POST", _path_of(copy).rpartition("/")[0], json={"instance": fields})
 
-    async def delete(self, entry: SideEntry) -> None:
+    async def delete(self, entry: BackendEntry) -> None:
         await self.request("DELETE", _path_of(entry), accept=(404,))
 
 
-def _path_of(entry: SideEntry) -> str:
+def _path_of(entry: BackendEntry) -> str:
     return f"/apps/{quote(app_of(entry.instance.service), safe='')}/{quote(entry.key, safe='')}"
 
 
-def _entry_of(fields: bodies.Fields) -> SideEntry:
+def _entry_of(fields: bodies.Fields) -> BackendEntry:
     info = replace(bodies.read_info(fields), dirty_ms=0, duration_s=bodies.DURATION_S)
     instance = bodies.instance_of(info)
     instance = replace(instance, weight=read_weight(instance.meta), tags=read_tags(instance.meta))
-    return SideEntry(info.instance_id, instance, bodies.health_of(info.status)[0])
+    return BackendEntry(info.instance_id, instance, bodies.health_of(info.status)[0])
 
 
-def _fields_of(copy: SideEntry) -> bodies.Fields:
+def _fields_of(copy: BackendEntry) -> bodies.Fields:
     instance = replace(copy.instance, meta=flat_meta(copy.instance))
     record = Record(instance, copy.health, 0, "", False, "", 0)
     status = bodies.status_of(record, is_resolvable=copy.is_pickable)

@@ -27,7 +27,14 @@ from lightkube.resources.discovery_v1 import EndpointSlice
 from msgspec.structs import replace
 
 from waypost._server.sync.backend import SingleWrites
-from waypost._server.sync.entries import ID_KEY, MARK, SideEntry, digest, flat_meta, read_instance
+from waypost._server.sync.entries import (
+    ID_KEY,
+    MARK,
+    BackendEntry,
+    digest,
+    flat_meta,
+    read_instance,
+)
 from waypost._server.sync.location import Location
 from waypost.errors import Invalid, Rejected
 from waypost.model import NO_PORT, Health
@@ -40,7 +47,7 @@ _API_SERVER: Final = "kubernetes"
 _LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
-class KubernetesSide(SingleWrites):
+class KubernetesBackend(SingleWrites):
     def __init__(self, location: Location) -> None:
         super().__init__(replace(location, path=location.path or "/default"))
         self._namespace = self.location.path[1:]
@@ -80,7 +87,7 @@ class KubernetesSide(SingleWrites):
         finally:
             await self._client.close()
 
-    async def _watch(self, slices: dict[str, list[SideEntry]], version: str | None) -> None:
+    async def _watch(self, slices: dict[str, list[BackendEntry]], version: str | None) -> None:
         async for kind, changed in self._client.watch(EndpointSlice, resource_version=version):
             old = slices.pop(_name_of(changed), [])
             new = [] if kind == "DELETED" else self._read(changed)
@@ -92,13 +99,13 @@ class KubernetesSide(SingleWrites):
             )
             self.show(old, _merged(related))
 
-    def _read(self, found: EndpointSlice) -> list[SideEntry]:
-        entries: list[SideEntry] = []
+    def _read(self, found: EndpointSlice) -> list[BackendEntry]:
+        entries: list[BackendEntry] = []
         with self.reading(_name_of(found)):
             entries += self._entries_of(found)
         return entries
 
-    def _entries_of(self, found: EndpointSlice) -> list[SideEntry]:
+    def _entries_of(self, found: EndpointSlice) -> list[BackendEntry]:
         metadata = found.metadata or ObjectMeta()
         service = (metadata.labels or {}).get(_SERVICE, _API_SERVER)
         if service == _API_SERVER:
@@ -109,16 +116,16 @@ class KubernetesSide(SingleWrites):
         meta = msgspec.json.decode(
             (metadata.annotations or {}).get(MARK, "{}"), type=dict[str, str]
         )
-        entries: list[SideEntry] = []
+        entries: list[BackendEntry] = []
         for endpoint in found.endpoints or ():
             host = endpoint.addresses[0]
             instance = read_instance(service, f"{host}:{port}", host, port, meta)
             instance = replace(instance, zone=endpoint.zone or "", ports=ports)
             key = _name_of(found) if MARK in meta else instance.id
-            entries.append(SideEntry(key, instance, _health_of(endpoint.conditions)))
+            entries.append(BackendEntry(key, instance, _health_of(endpoint.conditions)))
         return entries
 
-    def _slice_of(self, copy: SideEntry) -> EndpointSlice:
+    def _slice_of(self, copy: BackendEntry) -> EndpointSlice:
         instance = copy.instance
         if instance.service == _API_SERVER or not _LABEL.fullmatch(instance.service):
             raise Invalid("the name of a Service must be a DNS label other than 'kubernetes'")
@@ -147,14 +154,14 @@ class KubernetesSide(SingleWrites):
             ports=[EndpointPort(name=name, port=port) for name, port in ports.items()],
         )
 
-    def stored(self, copy: SideEntry) -> SideEntry:
+    def stored(self, copy: BackendEntry) -> BackendEntry:
         return self._entries_of(self._slice_of(copy))[0]
 
-    async def put(self, copy: SideEntry) -> None:
+    async def put(self, copy: BackendEntry) -> None:
         with _refusals():
             await self._client.apply(self._slice_of(copy), force=True)
 
-    async def delete(self, entry: SideEntry) -> None:
+    async def delete(self, entry: BackendEntry) -> None:
         with _refusals(accept=404):
             await self._client.delete(EndpointSlice, entry.key)
 
@@ -170,7 +177,7 @@ def _refusals(accept: int = 0) -> Generator[None]:
             raise Rejected(str(error)) from None
 
 
-def _merged(slices: Iterable[list[SideEntry]]) -> list[SideEntry]:
+def _merged(slices: Iterable[list[BackendEntry]]) -> list[BackendEntry]:
     """An endpoint may be in two slices at once.  The ready one comes last, and so it counts."""
     return sorted((entry for each in slices for entry in each), key=lambda entry: entry.is_pickable)
 

@@ -20,8 +20,15 @@ from waypost._protocol.host_port import join_host_port
 from waypost._server.interop.nacos.instances import Host, health_of, host_of, instance_of
 from waypost._server.interop.nacos.names import DEFAULT_GROUP, PUBLIC, NacosName, name_of, read_name
 from waypost._server.sync.backend import for_each
-from waypost._server.sync.entries import ID_KEY, MARK, SideEntry, address_of, flat_meta, read_tags
-from waypost._server.sync.http_backend import HttpSide, paced
+from waypost._server.sync.entries import (
+    ID_KEY,
+    MARK,
+    BackendEntry,
+    address_of,
+    flat_meta,
+    read_tags,
+)
+from waypost._server.sync.http_backend import HttpBackend, paced
 from waypost._server.sync.location import Location
 from waypost._server.sync.reconciler import SyncStep
 from waypost.errors import Invalid, Rejected, Unauthenticated
@@ -65,7 +72,7 @@ class _ResponseV3(msgspec.Struct, Generic[_T], frozen=True):
     data: _T
 
 
-class NacosSide(HttpSide):
+class NacosBackend(HttpBackend):
     root = "/nacos"
     lag_s = 10.0
 
@@ -107,7 +114,7 @@ class NacosSide(HttpSide):
         raise Unauthenticated("the login has failed: check USER:PASSWORD in the token file")
 
     async def _read(self) -> None:
-        entries: list[SideEntry] = []
+        entries: list[BackendEntry] = []
 
         async def read_service(name: NacosName) -> None:
             try:
@@ -122,7 +129,7 @@ class NacosSide(HttpSide):
                     entries.append(_entry_of(name, host, is_plain=owners[name.plain] == name))
 
         # Known services are always asked for: one can slip between two pages of a changing list.
-        known: dict[NacosName, list[SideEntry]] = {}
+        known: dict[NacosName, list[BackendEntry]] = {}
         owners: dict[str, NacosName] = {}
         for service, each in self.services.items():
             for entry in each.values():
@@ -169,7 +176,7 @@ class NacosSide(HttpSide):
         response = await self.request("GET", "/v3/client/ns/instance/list", params=_query(name))
         return msgspec.json.decode(response.content, type=_ResponseV3[list[Host]]).data
 
-    def _translate(self, copy: SideEntry) -> tuple[NacosName, Host]:
+    def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         name = name_of(copy.instance)
         if NACOS_NAME_KEY not in copy.instance.meta:
             if self._namespace == PUBLIC:  # "user.rpc" is a name here, and has no namespace
@@ -186,7 +193,7 @@ class NacosSide(HttpSide):
         )
         return name, host_of(name, Record(instance, copy.health, 0, "", False, "", 0))
 
-    def stored(self, copy: SideEntry) -> SideEntry | None:
+    def stored(self, copy: BackendEntry) -> BackendEntry | None:
         # Nacos would hide a disabled copy from the sync, too, and may offer an unhealthy one to
         # consumers if there is no other.  Dubbo calls unhealthy instances in any case.
         is_dubbo = not copy.instance.meta.keys().isdisjoint(("dubbo", "dubbo.endpoints"))
@@ -201,12 +208,12 @@ class NacosSide(HttpSide):
                 self._written_s[step.entry.instance.service, step.entry.key] = time.monotonic()
             return await super().write(steps)
 
-    async def _renew(self, entry: SideEntry) -> None:
+    async def _renew(self, entry: BackendEntry) -> None:
         async with self._writing:  # what was read may be older than a recent write
             if (entry.instance.service, entry.key) not in self._written_s:
                 await self.put(entry)
 
-    async def put(self, copy: SideEntry) -> None:
+    async def put(self, copy: BackendEntry) -> None:
         name, host = self._translate(copy)
         present = await self._hosts_at(name, host)
         if not all(map(_is_copy, present)):
@@ -218,7 +225,7 @@ class NacosSide(HttpSide):
         form = {"weight": host.weight, "healthy": host.healthy, "metadata": metadata}
         await self.request("POST", f"{self._api}/instance", data=_place(name, host) | form)
 
-    async def delete(self, entry: SideEntry) -> None:
+    async def delete(self, entry: BackendEntry) -> None:
         name, host = self._translate(entry)
         present = await self._hosts_at(name, host)
         if not present or any(map(_is_copy, present)):
@@ -244,7 +251,7 @@ def _place(name: NacosName, host: Host) -> dict[str, object]:
     return {**_query(name), **where, "ephemeral": True}
 
 
-def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> SideEntry:
+def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> BackendEntry:
     instance = instance_of(name, host, name.plain if name.plain and is_plain else name.hashed)
     meta = dict(instance.meta)
     if MARK in meta:
@@ -252,4 +259,4 @@ def _entry_of(name: NacosName, host: Host, *, is_plain: bool) -> SideEntry:
         meta = {key: value for key, value in meta.items() if key not in _TIMEOUTS}
     zone, version = instance.zone or meta.get("zone", ""), meta.get("version", "")
     instance = replace(instance, meta=meta, zone=zone, version=version, tags=read_tags(meta))
-    return SideEntry(address_of(instance), instance, health_of(host)[0])
+    return BackendEntry(address_of(instance), instance, health_of(host)[0])

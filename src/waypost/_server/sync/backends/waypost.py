@@ -25,8 +25,8 @@ from waypost._protocol.commands import (
     SetHealth,
 )
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
-from waypost._server.sync.backend import TIMEOUT_S, Side
-from waypost._server.sync.entries import MARK, SideEntry
+from waypost._server.sync.backend import TIMEOUT_S, Backend
+from waypost._server.sync.entries import MARK, BackendEntry
 from waypost._server.sync.location import Location
 from waypost._server.sync.reconciler import SyncStep
 from waypost.errors import Denied, Invalid, Rejected, UnknownInstance, UnknownService
@@ -37,7 +37,7 @@ CONFIRM_S: Final = 2.0
 _ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
 
 
-class WaypostSide(Side):
+class WaypostBackend(Backend):
     def __init__(self, location: Location) -> None:
         addresses = tuple(map(str, _connection_string(location).addresses))
         super().__init__(replace(location, addresses=addresses))
@@ -120,7 +120,7 @@ class WaypostSide(Side):
             if not self._records[name]:
                 del self._records[name]
 
-    def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[SideEntry]:
+    def _entries(self, name: ServiceName, ids: Iterable[InstanceId]) -> list[BackendEntry]:
         """Those with these ids, and the suspects, whose health depends on the others.
 
         No other registry knows suspects.  As in ``model.resolvable``, they count as critical
@@ -135,7 +135,7 @@ class WaypostSide(Side):
             records += suspects
             has_better = any(map(is_pickable, everyone.values()))
         return [
-            SideEntry(
+            BackendEntry(
                 record.instance.id,
                 replace(record.instance, incarnation=0, node=""),
                 "critical" if record.suspect and has_better else record.health,
@@ -143,7 +143,7 @@ class WaypostSide(Side):
             for record in records
         ]
 
-    def stored(self, copy: SideEntry) -> SideEntry:
+    def stored(self, copy: BackendEntry) -> BackendEntry:
         validate_instance(copy.instance)
         return copy
 

@@ -25,7 +25,7 @@ from waypost._server.interop.nacos.names import NAME_KEYS, name_of, read_name
 from waypost._server.sync.backend import TIMEOUT_S, SingleWrites, for_each
 from waypost._server.sync.entries import (
     ID_KEY,
-    SideEntry,
+    BackendEntry,
     address_of,
     digest,
     flat_meta,
@@ -62,7 +62,7 @@ class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
     """The meta of a copy.  Curator ignores unknown fields, but not a payload of a wrong class."""
 
 
-class ZookeeperSide(SingleWrites):
+class ZookeeperBackend(SingleWrites):
     def __init__(self, location: Location) -> None:
         layouts = ("curator", "spring", "dubbo")
         self._layout = location.layout(*(layouts[::-1] if location.path == "/dubbo" else layouts))
@@ -100,7 +100,7 @@ class ZookeeperSide(SingleWrites):
         self._on_event = notify
         self._client.add_listener(notify)
         self._children: dict[str, set[str]] = {}
-        self._entries: dict[str, SideEntry] = {}
+        self._entries: dict[str, BackendEntry] = {}
         await self._read(self._root)
         self.show_all(self._entries.values())
         while path := await fired.get():
@@ -151,10 +151,10 @@ class ZookeeperSide(SingleWrites):
         if self.is_current:
             self.show(old, [self._entries[path]] if path in self._entries else [])
 
-    def _entry_of(self, path: str, data: bytes) -> SideEntry:
+    def _entry_of(self, path: str, data: bytes) -> BackendEntry:
         return _from_dubbo(path) if self._is_dubbo else _from_curator(path, data)
 
-    def _node_of(self, copy: SideEntry) -> tuple[str, bytes]:
+    def _node_of(self, copy: BackendEntry) -> tuple[str, bytes]:
         if self._is_dubbo:
             parts, data = _to_dubbo(copy.instance), b""
         else:
@@ -167,17 +167,17 @@ class ZookeeperSide(SingleWrites):
             raise Invalid(f"it has more than {NODE_BYTES_MAX} bytes")
         return path, data
 
-    def stored(self, copy: SideEntry) -> SideEntry | None:
+    def stored(self, copy: BackendEntry) -> BackendEntry | None:
         return self._entry_of(*self._node_of(copy)) if copy.is_pickable else None
 
-    async def put(self, copy: SideEntry) -> None:
+    async def put(self, copy: BackendEntry) -> None:
         path, data = self._node_of(copy)
         try:
             await _call(self._client.create_async, path, data, makepath=True)
         except errors.NodeExistsError:
             await _call(self._client.set_async, path, data)
 
-    async def delete(self, entry: SideEntry) -> None:
+    async def delete(self, entry: BackendEntry) -> None:
         with suppress(errors.NoNodeError):
             await _call(self._client.delete_async, entry.key)
 
@@ -206,7 +206,7 @@ def _shown(path: str) -> str:
     return f"{parent}{providers}{url and digest(url)}"
 
 
-def _from_curator(path: str, data: bytes) -> SideEntry:
+def _from_curator(path: str, data: bytes) -> BackendEntry:
     found = msgspec.json.decode(data, type=_ServiceInstance)
     payload = found.payload if isinstance(found.payload, dict) else {}
     meta = msgspec.convert(payload.get("metadata", payload) or {}, dict[str, Any]) | found.waypost
@@ -217,10 +217,10 @@ def _from_curator(path: str, data: bytes) -> SideEntry:
     instance = read_instance(name, instance_id, found.address, port, meta)
     if found.ssl_port:
         instance = replace(instance, ports={"secure": found.ssl_port})
-    return SideEntry(path, instance, "passing" if is_up else "draining", name)
+    return BackendEntry(path, instance, "passing" if is_up else "draining", name)
 
 
-def _to_curator(copy: SideEntry, *, is_for_spring: bool) -> bytes:
+def _to_curator(copy: BackendEntry, *, is_for_spring: bool) -> bytes:
     instance = copy.instance
     names = {"name": copy.written_service, "id": instance.id}
     meta = flat_meta(instance)
@@ -240,7 +240,7 @@ def _to_curator(copy: SideEntry, *, is_for_spring: bool) -> bytes:
     return msgspec.json.encode(fields)
 
 
-def _from_dubbo(path: str) -> SideEntry:
+def _from_dubbo(path: str) -> BackendEntry:
     _, interface, _, url = map(unquote_plus, path.rsplit("/", 3))
     found = _URL.fullmatch(url)
     if found is None:
@@ -257,7 +257,7 @@ def _from_dubbo(path: str) -> SideEntry:
         meta |= name.meta_in(service)
     instance = read_instance(service, f"{protocol}:{address}", *split_address(address), meta)
     is_off = meta.get("enabled") == "false" or meta.get("disabled") == "true"
-    return SideEntry(path, instance, "draining" if is_off else "passing")
+    return BackendEntry(path, instance, "draining" if is_off else "passing")
 
 
 def _to_dubbo(instance: Instance) -> list[str]:
