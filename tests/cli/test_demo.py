@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import Running, Terminal, World, eventually, relatives
 
-from waypost._cli.demo.apis_story import Sightings, missing_clients
+from waypost._cli.demo.apis_story import ClientObservations, missing_clients
 from waypost._cli.demo.ledger import find_violations
 from waypost._cli.demo.processes import DemoProcess
 from waypost._cli.demo.screen import DemoScreen
@@ -152,7 +152,7 @@ def test_what_a_client_saw_is_counted_from_the_change_and_only_while_it_sees_it(
         client = DemoProcess("client", process)
         client.ready = {"sees": []}
         began = time.monotonic()
-        seen = Sightings(client, {"h:1": "one", "h:2": "two"})
+        seen = ClientObservations(client, {"h:1": "one", "h:2": "two"})
         eventually(lambda: len(seen.now) == 2, "for all that it says")
 
     at = seen.first(frozenset({"one", "two"}), began)

@@ -27,12 +27,14 @@ from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, Boots
 from waypost.model import Instance, Record
 
 NASTY = "\x1b]0;owned\x07\r\x08\x9b2J\nhealth  passing\x85\u2028\u202egnissap\u2066\x7f"
-OBEYED = [chr(code) for code in (*range(32), *range(0x7F, 0xA0), 0x2028, 0x2029, 0x202E, 0x2067)]
+CONTROL_CHARACTERS = [
+    chr(code) for code in (*range(32), *range(0x7F, 0xA0), 0x2028, 0x2029, 0x202E, 0x2067)
+]
 
-texts = st.text(st.characters() | st.sampled_from(OBEYED))
+texts = st.text(st.characters() | st.sampled_from(CONTROL_CHARACTERS))
 
 
-def obeyed(shown: str) -> list[str]:
+def control_characters(shown: str) -> list[str]:
     """What a terminal would obey, but for ends of lines."""
     kinds = ("Cc", "Zl", "Zp", "Cs")
     turns = {"LRE", "RLE", "LRO", "RLO", "LRI", "RLI", "FSI", "PDF", "PDI"}
@@ -71,7 +73,7 @@ def test_no_table_and_no_message_has_anything_that_a_terminal_obeys(text: str) -
         echo(text)
         warn(text)
 
-    assert obeyed(printed(write)) == []
+    assert control_characters(printed(write)) == []
 
 
 @given(texts)
@@ -89,7 +91,7 @@ def test_a_record_of_the_log_never_begins_a_second_line(text: str, error: str) -
 
     line = OneLine().format(failed)
 
-    assert obeyed(line + "\n") == []
+    assert control_characters(line + "\n") == []
     assert len(line.splitlines()) == 1
 
 
@@ -104,7 +106,7 @@ def test_a_stranger_who_asks_for_the_cluster_writes_no_line_of_his_own_into_the_
             running.wait_for_error("asks for its cluster\n")
         log = running.stop().err
 
-    assert obeyed(log) == []
+    assert control_characters(log) == []
     assert all(re.match(r"\d{4}-\d\d-\d\dT\S+Z [A-Z]+ waypost", line) for line in log.splitlines())
 
 
@@ -113,7 +115,7 @@ def test_json_means_what_was_written_and_is_not_obeyed_either(text: str) -> None
     line = printed(lambda: output.print_json({"why": text}))
 
     assert json.loads(line) == {"why": text}
-    assert obeyed(line) == []
+    assert control_characters(line) == []
 
 
 @pytest.mark.parametrize("text", ["größer", "サービス", "👩‍🚀 v2", "שירות", "C:\\x1b", ""])
@@ -194,5 +196,5 @@ def test_every_command_shows_what_a_strange_registry_says(
     ):
         output = shown.out + shown.err
         assert "owned" in output
-        assert obeyed(output) == []
+        assert control_characters(output) == []
         assert "health  passing" not in [line.strip() for line in output.splitlines()]

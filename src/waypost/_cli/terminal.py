@@ -13,7 +13,7 @@ from typing import Final
 
 import click
 
-_OBEYED: Final = re.compile(
+_CONTROL_CHARACTERS: Final = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )
 """Control characters, ends of lines, marks and overrides of direction, and halves of characters,
@@ -22,12 +22,12 @@ which cannot be encoded."""
 
 def visible(text: str) -> str:
     """Write what a terminal would obey as an escape."""
-    return _OBEYED.sub(lambda found: ascii(found[0])[1:-1], text)
+    return _CONTROL_CHARACTERS.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 def visible_json(text: str) -> str:
     """Do the same in JSON, which means the same to its reader."""
-    return _OBEYED.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _CONTROL_CHARACTERS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
 def echo(*lines: str) -> None:

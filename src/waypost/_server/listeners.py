@@ -123,7 +123,7 @@ class HttpListener(Listener):
             Hosts(names, config.dns.domains),
             Proxies(config.proxy_from or ()),
         )
-        context.follow_auth_mode(dispatcher.obey)
+        context.follow_auth_mode(dispatcher.set_auth_mode)
         suits = None if nacos is None else nacos.suits
         self.server = HttpServer(dispatcher, registry.files, config.host, port, suits)
 
@@ -178,7 +178,7 @@ class DnsListener(Listener):
         self.server = DnsServer(
             context.registry, config.host, port, config.dns, address=context.addresses["native"]
         )
-        context.follow_auth_mode(self.server.obey)
+        context.follow_auth_mode(self.server.set_auth_mode)
 
     async def start(self) -> None:
         self._context.publish("dns", await self.server.start())
@@ -199,7 +199,7 @@ class XdsListener(Listener):
     def __init__(self, context: ListenerContext) -> None:
         self._context = context
         self.server = _import_xds()(context.node, context.registry, context.config.host)
-        context.follow_auth_mode(self.server.obey)
+        context.follow_auth_mode(self.server.set_auth_mode)
 
     async def start(self) -> None:
         if (port := self._context.config.xds_port) is not None:

@@ -139,7 +139,7 @@ def test_a_flood_of_denials_is_one_line_for_each_identity_and_minute(tmp_path: P
             now_ms[0] += 60_000
             trail.tick()
 
-        lines = b"".join(trail.sightings("")).splitlines()
+        lines = b"".join(trail.access_log("")).splitlines()
 
     assert [json.loads(line)["count"] for line in lines] == [1_000, 1_000]
     assert max(map(len, lines)) < 1_000

@@ -71,11 +71,11 @@ async def test_sync_stops_if_cancelled_while_a_write_fails() -> None:
 
 
 async def test_connections_are_served_while_a_large_registry_is_compared() -> None:
-    turns, seen_in = 0, set[int]()
+    turns, filtered_by = 0, set[int]()
 
     class Target(Forgetful):
         def stored(self, copy: BackendEntry) -> BackendEntry:
-            seen_in.add(turns)
+            filtered_by.add(turns)
             return copy
 
     entries = [BackendEntry("i", Instance(f"s{n}", "i", "h", 80)) for n in range(5_000)]
@@ -85,7 +85,7 @@ async def test_connections_are_served_while_a_large_registry_is_compared() -> No
         await asyncio.sleep(0)
         turns += 1
     running.cancel()
-    assert len(seen_in) > 2
+    assert len(filtered_by) > 2
 
 
 @pytest.mark.parametrize(

@@ -112,7 +112,7 @@ async def run_apis_story(screen: DemoScreen, processes: DemoProcesses, directory
     screen.end(time.monotonic() - began, NEXT)
 
 
-class Sightings:
+class ClientObservations:
     """What the client of one door sees, and since when."""
 
     def __init__(self, client: DemoProcess, names: dict[str, str]) -> None:
@@ -154,7 +154,7 @@ class _ApisStory:
         self._addresses: dict[str, str] = {}
         self._providers: dict[str, DemoProcess] = {}
         self._names: dict[str, str] = {}
-        self._clients: dict[DemoApi, Sightings] = {}
+        self._clients: dict[DemoApi, ClientObservations] = {}
 
     async def open_apis(self) -> None:
         """A registry, and a client at each door."""
@@ -301,7 +301,7 @@ class _ApisStory:
             self._addresses[api.program],
             SERVICE,
         )
-        self._clients[api] = Sightings(actor, self._names)
+        self._clients[api] = ClientObservations(actor, self._names)
 
     # What happens: each returns since when, on this machine's clock
 

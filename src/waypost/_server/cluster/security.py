@@ -42,11 +42,13 @@ class ClusterSecurity:
         self._itself = OperatorPrincipal(node, protocol="cluster")
         calls.serve(STAGE, self._handle_stage)
         calls.serve(UNSECURED, self._handle_unsecured)
-        node.on_new_access.insert(0, self._obey_log)  # before the doors, which look at the keys
+        node.on_new_access.insert(
+            0, self._apply_security_state
+        )  # before the doors, which look at the keys
         self._keys.on_change.append(peers.reconsider)
-        self._obey_log()
+        self._apply_security_state()
 
-    def _obey_log(self) -> None:
+    def _apply_security_state(self) -> None:
         trust = self._node.catalog.trust
         self._peers.takes_plain = trust.is_reopened and self._keys.is_optional
         self._keys.use_staged(trust.fingerprint)
@@ -59,7 +61,7 @@ class ClusterSecurity:
         if self._node.catalog.trust.is_reopened != self._keys.is_optional:
             await self._node.barrier()
             self._keys.set_optional(self._node.catalog.trust.is_reopened)
-            self._obey_log()
+            self._apply_security_state()
 
     # The secret
 

@@ -41,7 +41,7 @@ class DirectoryApi(HttpApi[Route[Handler]]):
         super().__init__(router, reads)
         self.directory = directory
 
-    def seen_by(self, reads: ReadView) -> Self:
+    def filtered_for(self, reads: ReadView) -> Self:
         """The directory is shared, and is told with each question what the caller may see."""
         seen = copy.copy(self)
         seen.reads = reads

@@ -47,11 +47,11 @@ class ConsulApi(HttpApi[Route[Handler]]):
         self._registry = registry
         self.state = ConsulState(self.reads, address, datacenter)
 
-    def seen_by(self, reads: ReadView) -> "ConsulApi":
+    def filtered_for(self, reads: ReadView) -> "ConsulApi":
         """Return a copy that reads through a filtered view."""
         seen = copy.copy(self)
         seen.reads = reads
-        seen.state = self.state.seen_by(reads)
+        seen.state = self.state.filtered_for(reads)
         return seen
 
     def at_once(self, scope: Scope) -> BufferedResponse | None:

@@ -66,7 +66,7 @@ class ConsulState:
         """The state of each other datacenter."""
         self.timed_indexes: TimedIndexes = {}
 
-    def seen_by(self, reads: ReadView) -> "ConsulState":
+    def filtered_for(self, reads: ReadView) -> "ConsulState":
         """Return a copy that reads through a filtered view.
 
         The copy shares the topics and the service cache. It has its own list cache, because
@@ -74,7 +74,9 @@ class ConsulState:
         """
         seen = copy.copy(self)
         seen.reads = reads
-        seen.sites = {name: site.seen_by(reads.at_site(name)) for name, site in self.sites.items()}
+        seen.sites = {
+            name: site.filtered_for(reads.at_site(name)) for name, site in self.sites.items()
+        }
         seen._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
         return seen
 

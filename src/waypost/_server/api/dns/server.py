@@ -137,7 +137,7 @@ class DnsServer:
             own = read_host(self._known.advertised_host)
         return own if isinstance(own, bytes) and any(own) else None
 
-    def obey(self, mode: Mode) -> None:
+    def set_auth_mode(self, mode: Mode) -> None:
         """While grants are enforced, tell what the identity ``dns`` may see.
 
         To be called after each change of an identity, too.

@@ -100,7 +100,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         self.registry = registry
         self._view = CatalogView(self.reads) if view is None else view
 
-    def seen_by(self, reads: ReadView) -> "EurekaApi":
+    def filtered_for(self, reads: ReadView) -> "EurekaApi":
         """Who sees all services is told what is kept for everybody: it tells nothing of checks."""
         view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
         return EurekaApi(self.registry, reads, view)

@@ -115,7 +115,7 @@ class HttpApi(ABC, Generic[_Route]):
         """The only source of catalog data for this API's handlers."""
 
     @abstractmethod
-    def seen_by(self, reads: ReadView) -> Self:
+    def filtered_for(self, reads: ReadView) -> Self:
         """Return this API for a principal whose handlers read through a filtered view.
 
         The result may share a cache only if each entry is checked against ``reads`` before use.

@@ -65,7 +65,7 @@ class ApiDispatcher:
             if self._api_for(scope).has_login:
                 return None
             principal = self._principal_of(self._proxies.as_sent(scope))
-            return self._seen_by(principal, self._api_for(scope)).at_once(scope)
+            return self._filtered_for(principal, self._api_for(scope)).at_once(scope)
         except WaypostError:
             return None
 
@@ -141,7 +141,9 @@ class ApiDispatcher:
             await send(message)
 
         try:
-            await self._seen_by(principal, self._api_for(scope))(scope, receive_counted, send_noted)
+            await self._filtered_for(principal, self._api_for(scope))(
+                scope, receive_counted, send_noted
+            )
         finally:
             if usage is not None:
                 usage.give_back(UNFINISHED, taken)
@@ -153,7 +155,7 @@ class ApiDispatcher:
         is_ready, _ = self._registry.is_ready()
         return PlainTextResponse("ready\n") if is_ready else PlainTextResponse("busy\n", 503)
 
-    def _seen_by(self, principal: Principal | None, api: AnyApi) -> AnyApi:
+    def _filtered_for(self, principal: Principal | None, api: AnyApi) -> AnyApi:
         """The door as a caller may see it: the same for all of his requests."""
         if principal is None or principal.identity.grants.admin:
             return api
@@ -162,10 +164,10 @@ class ApiDispatcher:
         if seen is None:
             if len(self._seen) >= SEEN_MAX:
                 self._seen.clear()
-            seen = self._seen[key] = api.seen_by(self._registry.view(principal))
+            seen = self._seen[key] = api.filtered_for(self._registry.view(principal))
         return seen
 
-    def obey(self, mode: Mode) -> None:
+    def set_auth_mode(self, mode: Mode) -> None:
         """The mode or an identity has changed: end the requests that may not go on."""
         self.mode = mode
         self._seen.clear()

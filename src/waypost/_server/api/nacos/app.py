@@ -92,7 +92,7 @@ class NacosApi(HttpApi[_Route]):
         self._view = view
         self._registrations = Registrations(node, registry)
 
-    def seen_by(self, reads: ReadView) -> Self:  # noqa: ARG002
+    def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
         """Every read goes through the view, which is told who asks."""
         return self
 

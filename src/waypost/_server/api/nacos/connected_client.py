@@ -174,7 +174,7 @@ class ConnectedClient(GrpcConnection):
         self._login = token, ends_ms, principal
         return principal
 
-    def obey(self) -> None:
+    def reauthorize(self) -> None:
         """The mode or an identity has changed: if that concerns this client, it must ask anew."""
         self._login = "", 0, None
         try:

@@ -41,7 +41,7 @@ class NacosServer:
         self._listeners: list[asyncio.Server | TlsListener] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_ticking = False
-        node.on_new_access.append(self._obey)
+        node.on_new_access.append(self._reauthorize)
         node.files.refused[NACOS] = 0
         registry.count_also(self._metrics)
 
@@ -127,9 +127,9 @@ class NacosServer:
                 client.tick(now_ns)
         self._is_ticking = False
 
-    def _obey(self) -> None:
+    def _reauthorize(self) -> None:
         for client in list(self.clients):
-            client.obey()
+            client.reauthorize()
 
     def _metrics(self) -> list[Metric]:
         count, help_ = len(self.clients), "Connections of Nacos' gRPC clients."

@@ -35,7 +35,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
     def __init__(self, reads: ReadView) -> None:
         super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), reads)
 
-    def seen_by(self, reads: ReadView) -> "PrometheusApi":
+    def filtered_for(self, reads: ReadView) -> "PrometheusApi":
         """Nothing is kept."""
         return PrometheusApi(reads)
 

@@ -73,7 +73,7 @@ class RestApi(HttpApi[Operation]):
         self.openapi = document(OPERATIONS)
         """The document of this very door."""
 
-    def seen_by(self, reads: ReadView) -> "RestApi":
+    def filtered_for(self, reads: ReadView) -> "RestApi":
         """Share all that is kept: it is kept by service, and tells nothing of checks."""
         seen = copy.copy(self)
         seen.reads = reads

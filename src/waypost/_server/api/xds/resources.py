@@ -228,9 +228,9 @@ class ResourceCache:
         """Drop everything: it changed, or there are no more streams."""
         self._cache.clear()
 
-    def seen_in(self, catalog: Callable[[], CatalogReader]) -> "VisibleResources":
+    def filtered_by(self, catalog: Callable[[], CatalogReader]) -> "FilteredResources":
         """The same resources, without the services that a catalog hides."""
-        return VisibleResources(self, catalog)
+        return FilteredResources(self, catalog)
 
     def _warn_unreachable(self, service: ServiceName, hosts: list[str]) -> None:
         """Say once that xDS leaves out instances, and what to do about it."""
@@ -244,7 +244,7 @@ class ResourceCache:
             )  # fmt: skip
 
 
-class VisibleResources:
+class FilteredResources:
     """The resources that one caller may see.
 
     A service that is hidden from him is one without endpoints, as if it had no instance: there is

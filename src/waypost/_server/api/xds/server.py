@@ -129,7 +129,7 @@ class XdsServer:
         if self._front is not None:
             await self._front.close()
 
-    def obey(self, mode: Mode) -> None:
+    def set_auth_mode(self, mode: Mode) -> None:
         """The mode or an identity has changed: end the streams that may no longer see the same."""
         self.mode = mode
         self.streams.wake_all()
@@ -164,14 +164,14 @@ class XdsServer:
             ):
                 yield None if self.mode == "open" else principal
 
-    def seen_by(self, principal: Principal | None) -> Source:
+    def filtered_for(self, principal: Principal | None) -> Source:
         """The resources that somebody may see."""
         if principal is None:
             return self.streams.cache
         seen = self._registry.view(principal).across_sites()
         if seen.catalog.shows(""):
             return self.streams.cache  # nothing is told of checks here
-        return self.streams.cache.seen_in(lambda: seen.catalog)
+        return self.streams.cache.filtered_by(lambda: seen.catalog)
 
     @property
     def version(self) -> str:
@@ -217,7 +217,7 @@ class _StreamHandler:
         streams = self._server.streams
         try:
             with self._server.admitted(self._context, is_behind_front) as self._principal:
-                self.stream = self._make(self._server.seen_by(self._principal))
+                self.stream = self._make(self._server.filtered_for(self._principal))
                 streams.begin(self)
                 async with asyncio.TaskGroup() as group:
                     writing = group.create_task(self._write())

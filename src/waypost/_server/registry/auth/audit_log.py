@@ -55,7 +55,7 @@ _WITH_FURTHER: Final = ("register", "instance", "entry")
 """The fields of commands in which there are more of these."""
 
 
-class _Sighting(msgspec.Struct, gc=False):
+class _AccessRecord(msgspec.Struct, gc=False):
     """What one identity did within a minute; the time and the place are those of the first time."""
 
     time: str
@@ -84,10 +84,10 @@ class AuditTrail:
         self._wall_ms = wall_ms
         self._disk = ThreadPoolExecutor(1, "waypost-audit")
         self._changes = _LineFiles(Path(data_dir) / FOLDER)
-        self._sightings = _LineFiles(Path(data_dir) / FOLDER / "sightings")
+        self._access_log = _LineFiles(Path(data_dir) / FOLDER / "sightings")
         self._last: Revision = json.loads(self._changes.last_at_start or "{}").get("revision", 0)
         self._unwritten: list[bytes] = []
-        self._seen: dict[tuple[str, str], _Sighting] = {}
+        self._seen: dict[tuple[str, str], _AccessRecord] = {}
         self._minute = wall_ms() // 60_000
 
     def applied(self, revision: Revision, applied: Applied) -> None:
@@ -112,7 +112,7 @@ class AuditTrail:
         seen = self._seen.get((by, what))
         if seen is None:
             time = time_text(self._wall_ms())
-            seen = self._seen[by, what] = _Sighting(time, by, protocol, address, what)
+            seen = self._seen[by, what] = _AccessRecord(time, by, protocol, address, what)
         seen.count += 1
         about = about[:_ABOUT_CHARS_MAX]
         if about and len(seen.about) < _ABOUT_MAX and about not in seen.about:
@@ -125,17 +125,17 @@ class AuditTrail:
             self._unwritten = []
         if (minute := self._wall_ms() // 60_000) != self._minute:
             self._minute = minute
-            self._write_sightings()
+            self._write_access_log()
 
-    def _write_sightings(self) -> None:
+    def _write_access_log(self) -> None:
         seen, self._seen = list(self._seen.values()), {}
         if seen:
-            self._disk.submit(self._sightings.append, [_encode_lines(seen)])
+            self._disk.submit(self._access_log.append, [_encode_lines(seen)])
 
     def close(self) -> None:
         """Write what is left."""
         self.tick()
-        self._write_sightings()
+        self._write_access_log()
         self._disk.shutdown()
 
     def lines(self, since: str) -> Iterator[bytes]:
@@ -143,10 +143,10 @@ class AuditTrail:
         self.tick()
         return self._changes.lines(since, self._disk.submit(lambda: None))
 
-    def sightings(self, since: str) -> Iterator[bytes]:
+    def access_log(self, since: str) -> Iterator[bytes]:
         """The same for sightings."""
-        self._write_sightings()
-        return self._sightings.lines(since, self._disk.submit(lambda: None))
+        self._write_access_log()
+        return self._access_log.lines(since, self._disk.submit(lambda: None))
 
 
 class _LineFiles:

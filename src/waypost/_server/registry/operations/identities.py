@@ -95,7 +95,7 @@ class IdentityOperations:
                 f"{self._node.name} has no data directory, and so no audit trail: ask another node"
             )
         since = time_text(max(0, self._node.wall_ms() - ago_ms))
-        return trail.sightings(since) if of_this_node else trail.lines(since)
+        return trail.access_log(since) if of_this_node else trail.lines(since)
 
     # From open to enforced, and back
 

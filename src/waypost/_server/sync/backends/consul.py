@@ -104,7 +104,7 @@ class ConsulBackend(HttpBackend):
         if token := self.location.token():
             self.headers["X-Consul-Token"] = token
         self.headers["Accept-Encoding"] = "identity"  # compressing takes Consul longer than sending
-        await self._require_sight()
+        await self._require_read_access()
         self._known, has_changed = {}, asyncio.Event()
         async with asyncio.TaskGroup() as tasks:
             for path, query in {_SERVICES: {}, **dict.fromkeys(_TABLES, _NO_NODE)}.items():
@@ -115,7 +115,7 @@ class ConsulBackend(HttpBackend):
                 await paced(self._read_changes)
                 await has_changed.wait()
 
-    async def _require_sight(self) -> None:
+    async def _require_read_access(self) -> None:
         """Consul refuses no list.  It leaves out what is not allowed, and then looks empty."""
         _, nodes = await self._get("catalog/nodes", {})
         if not _decode_rows(nodes):  # it always has those of its servers
