@@ -16,7 +16,7 @@ from simulator.plan import MS
 from simulator.process import Process
 from simulator.violation import Violation
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.reads.watches import ALL, Burst, Watcher
+from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher
 
 WATCHERS_EVERY: Final = 40 * MS
 """Shorter than an election, so that watchers also move while nodes are behind."""
@@ -73,14 +73,14 @@ class SimulatedWatcher:
         """Continue from the revision of a snapshot."""
         self._advance(revision)
 
-    def send_burst(self, burst: Burst) -> None:
+    def send_changes(self, batch: ChangeBatch) -> None:
         """Record a batch of changes."""
         is_live = self._watch is not None and self._watch[0].is_publishing
         self._marks.hit("watch got live changes" if is_live else "watch caught up")
-        events = tuple(map(watch_event, burst.changes))
-        since = self._advance(burst.revision)
+        events = tuple(map(watch_event, batch.changes))
+        since = self._advance(batch.revision)
         self.histories.append(
-            WatchHistory("a client", self._service, since, events, burst.revision, not is_live)
+            WatchHistory("a client", self._service, since, events, batch.revision, not is_live)
         )
 
     def send_bookmark(self, revision: int) -> None:

@@ -699,7 +699,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "W1",
         "a-watch-that-is-ahead-gets-changes-again",
         "waypost._server.registry.reads.watches",
-        "elif watcher.sent < burst.revision:",
+        "elif watcher.sent < batch.revision:",
         "else:",
         ("simulate",),
     ),

@@ -20,7 +20,7 @@ from waypost._server.cluster.startup import NodeConfig, open_node
 from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.operations.services import NodeRegistry
 from waypost._server.registry.reads import catalog_reader
-from waypost._server.registry.reads.watches import Burst, WatchOptions
+from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.sites.all_sites import Sites
 from waypost._server.registry.sites.merged_catalog import MergedCatalog
 from waypost._server.registry.sites.site import Site
@@ -48,8 +48,8 @@ class Recorder:
     def send_snapshot(self, revision: int, records: Records) -> None:
         self.received += records.rows()
 
-    def send_burst(self, burst: Burst) -> None:
-        self.received += burst.changes
+    def send_changes(self, batch: ChangeBatch) -> None:
+        self.received += batch.changes
 
     def send_bookmark(self, revision: int) -> None:
         pass

@@ -10,7 +10,7 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.history import History
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.state import Catalog
-from waypost._server.registry.reads.watches import ALL, Burst, Watcher, Watches
+from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, Watches
 from waypost.model import Instance
 
 
@@ -28,15 +28,15 @@ class Reader:
         self.view = {(r.instance.service, r.instance.id): r.instance.version for r in records}
         self.revisions.append(revision)
 
-    def send_burst(self, burst: Burst) -> None:
+    def send_changes(self, batch: ChangeBatch) -> None:
         self.notifications += 1
-        for change in burst.changes:
+        for change in batch.changes:
             instance = change.record.instance
             if change.kind == "down":
                 self.view.pop((instance.service, instance.id), None)
             else:
                 self.view[instance.service, instance.id] = instance.version
-        self.revisions.append(burst.revision)
+        self.revisions.append(batch.revision)
 
     def send_bookmark(self, revision: int) -> None:
         self.revisions.append(revision)

@@ -32,7 +32,7 @@ from waypost._server.api.http_server.disconnects import ClientGone, disconnected
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.chunking import cooperatively
 from waypost._server.registry.reads.catalog_reader import CatalogReader
-from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.reads.watches import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
@@ -250,7 +250,7 @@ class WakingReader:
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._wake()
 
-    def send_burst(self, burst: Burst) -> None:  # noqa: ARG002
+    def send_changes(self, batch: ChangeBatch) -> None:  # noqa: ARG002
         self._wake()
 
     def send_bookmark(self, revision: int) -> None:
@@ -430,7 +430,7 @@ class Table:
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._soon()
 
-    def send_burst(self, burst: Burst) -> None:  # noqa: ARG002
+    def send_changes(self, batch: ChangeBatch) -> None:  # noqa: ARG002
         self._soon()
 
     def send_bookmark(self, revision: int) -> None:

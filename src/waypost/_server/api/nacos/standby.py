@@ -15,7 +15,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import is_orphan
 from waypost._server.interop.nacos.instances import WHY_DISABLED
 from waypost._server.interop.nacos.names import NacosName, name_of
-from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.reads.watches import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import InstanceId, Record, ServiceName
 
@@ -82,8 +82,8 @@ class Standby:
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._changed()
 
-    def send_burst(self, burst: Burst) -> None:
-        if any(change.record.instance.id in self._records for change in burst.changes):
+    def send_changes(self, batch: ChangeBatch) -> None:
+        if any(change.record.instance.id in self._records for change in batch.changes):
             self._changed()
 
     def send_bookmark(self, revision: int) -> None:

@@ -19,7 +19,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.chunking import cooperatively
-from waypost._server.registry.reads.watches import Burst, WatchOptions
+from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded
 
@@ -115,7 +115,7 @@ class ServiceSubscription(PushSubscription):
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self.changed()
 
-    def send_burst(self, burst: Burst) -> None:  # noqa: ARG002
+    def send_changes(self, batch: ChangeBatch) -> None:  # noqa: ARG002
         self.changed()
 
     def send_bookmark(self, revision: int) -> None:

@@ -15,7 +15,7 @@ from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.diagnostics.consumers import Consumer
 from waypost._server.registry.node import Node
-from waypost._server.registry.reads.watches import ALL, Burst, Watcher, WatchOptions
+from waypost._server.registry.reads.watches import ALL, ChangeBatch, Watcher, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, Overloaded, Unavailable
 from waypost.model import validate_service
@@ -60,12 +60,12 @@ class NativeWatch:
         if left:
             self._connection.handler.catch_up_soon()
 
-    def send_burst(self, burst: Burst) -> None:
+    def send_changes(self, batch: ChangeBatch) -> None:
         """What changed; the body is the same for every connection."""
-        body = burst.encoded.get("native")
+        body = batch.encoded.get("native")
         if body is None:
-            body = wire.encode((burst.revision, list(map(wire.without_empty_end, burst.changes))))
-            burst.encoded["native"] = body
+            body = wire.encode((batch.revision, list(map(wire.without_empty_end, batch.changes))))
+            batch.encoded["native"] = body
         self._connection.send(wire.CHANGES, self._id, body)
 
     def send_bookmark(self, revision: int) -> None:

@@ -20,7 +20,7 @@ from waypost._server.api.xds.stream import Nack
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.freshness import AGE_UNKNOWN_MS
 from waypost._server.registry.metrics import Metric
-from waypost._server.registry.reads.watches import ALL, Burst
+from waypost._server.registry.reads.watches import ALL, ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import ServiceName
@@ -142,8 +142,8 @@ class XdsStreams:
         self._to_wake = dict.fromkeys(self._open)
         self._begin_round()
 
-    def send_burst(self, burst: Burst) -> None:
-        self._touch(change.record.instance.service for change in burst.changes)
+    def send_changes(self, batch: ChangeBatch) -> None:
+        self._touch(change.record.instance.service for change in batch.changes)
 
     def _touch(self, names: Iterable[ServiceName]) -> None:
         services = dict.fromkeys(names)

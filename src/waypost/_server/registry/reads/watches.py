@@ -1,9 +1,9 @@
 """Sends every change of a service to its watchers, each once and in order.
 
-The changes that one entry makes to a service form a ``Burst``.  Each door encodes it once, however
-many watchers it has.  A watcher whose buffer is full gets nothing until it can take more.  It then
-gets the latest change of each instance that it missed, or a snapshot if that is shorter.  The
-server therefore keeps one revision for each watcher and no queue.
+The changes that one entry makes to a service form a ``ChangeBatch``.  Each door encodes it once,
+however many watchers it has.  A watcher whose buffer is full gets nothing until it can take more.
+It then gets the latest change of each instance that it missed, or a snapshot if that is shorter.
+The server therefore keeps one revision for each watcher and no queue.
 
 A watcher may confirm what it has applied.  A drain waits until every watcher of the service has
 confirmed its revision.
@@ -30,7 +30,7 @@ ALL: Final = ""
 """The service name of a watch that sees every service."""
 
 
-class Burst:
+class ChangeBatch:
     """The changes that one log entry made to what somebody watches."""
 
     __slots__ = ("changes", "encoded", "revision")
@@ -40,9 +40,9 @@ class Burst:
         self.changes = changes
         self.encoded: dict[str, Any] = {}
 
-    def anonymous(self) -> "Burst":
+    def anonymous(self) -> "ChangeBatch":
         """The same without who made the changes."""
-        return Burst(self.revision, [replace(c, by="") if c.by else c for c in self.changes])
+        return ChangeBatch(self.revision, [replace(c, by="") if c.by else c for c in self.changes])
 
 
 class Reader(Protocol):
@@ -57,7 +57,7 @@ class Reader(Protocol):
         """Send every instance, as of ``revision``."""
         ...
 
-    def send_burst(self, burst: Burst) -> None:
+    def send_changes(self, batch: ChangeBatch) -> None:
         """Send what changed, up to and including ``burst.revision``."""
         ...
 
@@ -184,17 +184,17 @@ class Watches:
             changed.setdefault(change.record.instance.service, []).append(change)
         for service, changes in (changed | {ALL: watched}).items():
             if changes and service in by_service:
-                self._notify(by_service[service], Burst(entry.revision, changes))
+                self._notify(by_service[service], ChangeBatch(entry.revision, changes))
 
-    def _notify(self, watchers: dict[Watcher, None], burst: Burst) -> None:
-        anonymous = burst.anonymous()
+    def _notify(self, watchers: dict[Watcher, None], batch: ChangeBatch) -> None:
+        anonymous = batch.anonymous()
         for watcher in watchers:
             reader = watcher.reader
             if watcher.is_lagging or reader.is_slow:
                 watcher.is_lagging = True
-            elif watcher.sent < burst.revision:
-                reader.send_burst(burst if watcher.sees_by else anonymous)
-                watcher.sent = burst.revision
+            elif watcher.sent < batch.revision:
+                reader.send_changes(batch if watcher.sees_by else anonymous)
+                watcher.sent = batch.revision
 
     def catch_up(self, watcher: Watcher) -> None:
         """Send a watcher what it missed, because its reader can take more."""
@@ -261,8 +261,8 @@ class Watches:
             return
         watcher.sent = self._catalog.revision
         if latest:
-            burst = Burst(watcher.sent, latest)
-            watcher.reader.send_burst(burst if watcher.sees_by else burst.anonymous())
+            batch = ChangeBatch(watcher.sent, latest)
+            watcher.reader.send_changes(batch if watcher.sees_by else batch.anonymous())
         else:
             watcher.reader.send_bookmark(watcher.sent)
 

@@ -15,7 +15,7 @@ from time import thread_time
 from typing import Final
 
 from waypost._server.catalog.rows import Records
-from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher, WatchOptions
+from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.registry.sites.lookup import Lookups
 from waypost.model import ServiceName, resolvable
 
@@ -127,11 +127,11 @@ class _MergingReader:
         rows = {name: list(each.rows.values()) for name, each in found.items() if each}
         self._reader.send_snapshot(revision, Records(rows))
 
-    def send_burst(self, burst: Burst) -> None:
+    def send_changes(self, batch: ChangeBatch) -> None:
         if self._versions() != self._sent:
-            self.send_snapshot(burst.revision)
+            self.send_snapshot(batch.revision)
         elif len(self.names) > 1 or not self._sent:  # a watch of several is filtered further on
-            self._reader.send_burst(burst)
+            self._reader.send_changes(batch)
 
     def bring_up(self, revision: int) -> bool:
         """Send a snapshot if one is needed; False if that has to wait."""

@@ -14,7 +14,7 @@ from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.check_listeners import CheckListener
 from waypost._server.registry.reads.key_waits import KeyWaits
-from waypost._server.registry.reads.watches import ALL, Burst, Reader, Watcher, WatchOptions
+from waypost._server.registry.reads.watches import ALL, ChangeBatch, Reader, Watcher, WatchOptions
 from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.registry.views.interface import Location, ReadView
 from waypost._server.registry.writes.admission import Kind
@@ -181,7 +181,7 @@ class _FilteredReader:
     def send_snapshot(self, revision: int, records: Records) -> None:
         self._reader.send_snapshot(revision, records.only(self._shows))
 
-    def send_burst(self, burst: Burst) -> None:
-        changes = [each for each in burst.changes if self._shows(each.record.instance.service)]
+    def send_changes(self, batch: ChangeBatch) -> None:
+        changes = [each for each in batch.changes if self._shows(each.record.instance.service)]
         if changes:  # otherwise the next bookmark advances the reader
-            self._reader.send_burst(Burst(burst.revision, changes))
+            self._reader.send_changes(ChangeBatch(batch.revision, changes))

@@ -10,7 +10,7 @@ from typing import Final, Generic, TypeVar
 from waypost._server.catalog.rows import Records
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.registry.chunking import cooperatively
-from waypost._server.registry.reads.watches import Burst
+from waypost._server.registry.reads.watches import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import InstanceKey, Record
 
@@ -65,8 +65,8 @@ class InstanceIndex(Generic[_Key]):
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._begin_anew()
 
-    def send_burst(self, burst: Burst) -> None:
-        for change in burst.changes:
+    def send_changes(self, batch: ChangeBatch) -> None:
+        for change in batch.changes:
             if change.kind != "down":
                 self._add(change.record)
         if self._added > 2 * self._reads.catalog.services.instance_count + _SPARE:

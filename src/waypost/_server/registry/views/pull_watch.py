@@ -15,7 +15,7 @@ from waypost._protocol.wire import Changes
 from waypost._server.catalog.rows import Records
 from waypost._server.registry.auth.limits import share_of
 from waypost._server.registry.auth.principals import Principal
-from waypost._server.registry.reads.watches import Burst, WatchOptions
+from waypost._server.registry.reads.watches import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 
 FEEDS_MAX: Final = 1024
@@ -52,9 +52,9 @@ class Feed:
         self._pending_changes = _PENDING_CHANGES_MAX
         self._wake.set()
 
-    def send_burst(self, burst: Burst) -> None:
-        self._pending.append(Changes(burst.revision, burst.changes))
-        self._pending_changes += len(burst.changes)
+    def send_changes(self, batch: ChangeBatch) -> None:
+        self._pending.append(Changes(batch.revision, batch.changes))
+        self._pending_changes += len(batch.changes)
         self._wake.set()
 
     def send_bookmark(self, revision: int) -> None:
