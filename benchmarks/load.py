@@ -46,7 +46,7 @@ def registrations(address: str, shape: Shape, seconds: int, pid: int = 0) -> Loa
     """Register instances again and again, each connection with a session of its own."""
     tag = uuid.uuid4().hex[:8]
 
-    def greeting(number: int) -> bytes:
+    def handshake(number: int) -> bytes:
         name = f"load-{tag}-{number}"
         hello = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load", name)))
         attach = wire.AttachSession(name, 60_000, 60_000)
@@ -56,7 +56,7 @@ def registrations(address: str, shape: Shape, seconds: int, pid: int = 0) -> Loa
         commands = [Register(each, f"load-{tag}-{number}") for each in instances]
         return encode_frame(wire.WRITE, 0, wire.encode(commands))
 
-    return run("native", address, shape, seconds, requests_of(shape, greeting, request), pid)
+    return run("native", address, shape, seconds, requests_of(shape, handshake, request), pid)
 
 
 def puts(address: str, shape: Shape, seconds: int) -> Loaded:
@@ -133,7 +133,7 @@ PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + _h2(4, 0, b"") + _NO_LIMIT
 
 
 def requests_of(
-    shape: Shape, greeting: Callable[[int], bytes], request: Callable[[int, list[Instance]], bytes]
+    shape: Shape, handshake: Callable[[int], bytes], request: Callable[[int, list[Instance]], bytes]
 ) -> bytes:
     """What ``load.c`` reads: counts and sizes are 32 bits each."""
     number = struct.Struct("I").pack
@@ -141,7 +141,7 @@ def requests_of(
     count = INSTANCES // shape.connections // shape.per_request
     parts = [number(shape.connections)]
     for connection in range(shape.connections):
-        parts += number(len(greeting(connection))), greeting(connection), number(count)
+        parts += number(len(handshake(connection))), handshake(connection), number(count)
         for _ in range(count):
             made = request(connection, [next(instances) for _ in range(shape.per_request)])
             parts += number(len(made)), made

@@ -79,11 +79,11 @@ def queries(node: Ours, protocol: str) -> load.Loaded:
     apis.register(node.http)
     if protocol == "native":
         request = encode_frame(wire.RESOLVE, 0, wire.encode(wire.Resolve("web")))
-        greeting = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load"))) + request
+        handshake = encode_frame(wire.HELLO, 0, wire.encode(wire.Hello(1, "load"))) + request
     else:
         body = _NAMING | {"serviceName": "web", "cluster": "", "healthyOnly": False, "udpPort": 0}
-        greeting, request = _SET_UP, load.grpc_call(UNARY, payload("ServiceQueryRequest", body))
-    requests = load.requests_of(load.SINGLE, lambda _: greeting, lambda *_: request)
+        handshake, request = _SET_UP, load.grpc_call(UNARY, payload("ServiceQueryRequest", body))
+    requests = load.requests_of(load.SINGLE, lambda _: handshake, lambda *_: request)
     return load.run(protocol, getattr(node, protocol), load.SINGLE, SECONDS, requests)
 
 

@@ -31,7 +31,7 @@ INHERITED: Final = (
     "waypost.connect()"
 )
 STOP_S: Final = 5.0
-LAST_WORDS_S: Final = 1.0
+SHUTDOWN_TIMEOUT_S: Final = 1.0
 
 
 class ClientLoop:
@@ -187,7 +187,7 @@ class ClientThread(ClientLoop):
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
         if left := asyncio.all_tasks(self.loop):  # their clients are closed: they end by themselves
-            self.loop.run_until_complete(asyncio.wait(left, timeout=LAST_WORDS_S))
+            self.loop.run_until_complete(asyncio.wait(left, timeout=SHUTDOWN_TIMEOUT_S))
         for task in asyncio.all_tasks(self.loop):
             task.cancel()
         self.loop.run_until_complete(asyncio.sleep(0))
@@ -226,7 +226,7 @@ class _Threads:
             return
         with suppress(Unavailable):  # it has just ended
             wait([thread.submit(client.close()) for client in list(thread.clients)], STOP_S)
-        thread.thread.join(LAST_WORDS_S)
+        thread.thread.join(SHUTDOWN_TIMEOUT_S)
 
     def leave_behind(self) -> None:
         """Start without any, in a forked child."""

@@ -15,7 +15,7 @@ _HEAD_BYTES: Final = _HEAD.size
 _COUNTED: Final = _HEAD_BYTES - 4
 _unpack = _HEAD.unpack_from
 
-GREETING_BYTES_MAX: Final = 4 << 10
+HANDSHAKE_BYTES_MAX: Final = 4 << 10
 """The largest first frame of a connection.  Until it has come, a node knows nothing of the sender,
 and keeps no more for him."""
 

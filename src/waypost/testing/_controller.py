@@ -137,7 +137,7 @@ class RegistryController:
                 self._hung.update(silent)
                 return
             for connection in silent:
-                if connection not in pinged and connection.handler.has_greeted:
+                if connection not in pinged and connection.handler.is_handshake_done:
                     pinged.add(connection)
                     connection.ping(ping)
             turns = await _turn(turns)

@@ -30,11 +30,11 @@ async def met(server: NodeKeys, client: ssl.SSLContext) -> tuple[bytes, bytes]:
     async def meet() -> tuple[bytes, bytes]:
         seen: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
-        async def greet(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def handshake(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             seen.set_result(peer_credentials(writer.transport).key)
             writer.close()
 
-        listening = await asyncio.start_server(greet, "127.0.0.1", 0, ssl=server.accepts)
+        listening = await asyncio.start_server(handshake, "127.0.0.1", 0, ssl=server.accepts)
         async with listening:
             port = listening.sockets[0].getsockname()[1]
             reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client)

@@ -53,8 +53,8 @@ def test_an_agent_is_alive_if_it_understands_the_question_for_a_task(
 
 
 def test_an_older_server_is_initialised_and_its_session_deleted() -> None:
-    greeting = '200\nMcp-Session-Id: s1\n\ndata: {"result":{"protocolVersion":"2025-11-25"}}\n\n'
-    status, (_, initialize, delete) = probe("400\n\n", greeting, "200\n\n")
+    handshake = '200\nMcp-Session-Id: s1\n\ndata: {"result":{"protocolVersion":"2025-11-25"}}\n\n'
+    status, (_, initialize, delete) = probe("400\n\n", handshake, "200\n\n")
 
     assert status == "passing"
     assert b'"method":"initialize"' in initialize

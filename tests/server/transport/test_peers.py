@@ -24,7 +24,13 @@ class Side:
     """One node's peers, behind a port that hands over who dials it."""
 
     def __init__(
-        self, nid: int, *, cluster: str = "c1", nonce: int = 1, lineage: int = 7, deaf: bool = False
+        self,
+        nid: int,
+        *,
+        cluster: str = "c1",
+        nonce: int = 1,
+        lineage: int = 7,
+        discarding: bool = False,
     ) -> None:
         self.nid = nid
         self.received: list[tuple[int, bytes]] = []
@@ -32,7 +38,7 @@ class Side:
         self.left: list[int] = []
         self.unreachable: list[int] = []
         self.gone: list[int] = []
-        self.deaf = deaf
+        self.discarding = discarding
         self._changed = asyncio.Event()
         self._hello = PeerHello(PEER_VERSION, cluster, lineage, nid, f"n{nid}", nonce, "")
         self.peers: Peers
@@ -105,7 +111,7 @@ class Listener(asyncio.Protocol):
         for kind, _, body in self._reader.feed(data):
             assert kind == PEER_HELLO
             self._side.peers.accept(self._transport, body)
-        if self._side.deaf:
+        if self._side.discarding:
             self._transport.pause_reading()
 
 
@@ -207,7 +213,7 @@ async def test_a_peer_that_only_hangs_up_is_not_taken_for_ended() -> None:
     await one.until(lambda: one.came == [2])
 
     await two.peers.close()
-    two.deaf = True
+    two.discarding = True
     await one.until(lambda: one.unreachable == [2])
     await asyncio.sleep(0.1)  # nothing must happen
 
@@ -217,7 +223,7 @@ async def test_a_peer_that_only_hangs_up_is_not_taken_for_ended() -> None:
 
 
 async def test_what_a_peer_does_not_read_is_dropped_beyond_a_bound() -> None:
-    one, two = await Side(1).start(), await Side(2, deaf=True).start()
+    one, two = await Side(1).start(), await Side(2, discarding=True).start()
     one.peers.want({2: two.address})
     await one.until(lambda: one.came == [2])
 

@@ -108,7 +108,7 @@ class Cluster:
         peer = await Peer.connect((host, int(port)), 0)
         try:
             async with asyncio.timeout(20):
-                while not await _greeted(peer, client):
+                while not await _try_handshake(peer, client):
                     await asyncio.sleep(0.01)  # it started just now, and waits for the others
             yield peer
         finally:
@@ -246,7 +246,7 @@ def _crash(node: Server, part: EtcdEpoch) -> None:
     part.client.close()
 
 
-async def _greeted(peer: Peer, client: str) -> bool:
+async def _try_handshake(peer: Peer, client: str) -> bool:
     try:
         await peer.hello(client)
     except Unavailable:

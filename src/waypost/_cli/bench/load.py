@@ -81,7 +81,7 @@ class BenchConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
 
-    def greet(self, token: str) -> None:
+    def handshake(self, token: str) -> None:
         hello = wire.Hello(wire.PROTOCOL_VERSION, "waypost bench", secrets.token_urlsafe(12), token)
         self._transport.write(encode_frame(wire.HELLO, 0, wire.encode(hello)) + self._opening)
 
@@ -267,7 +267,7 @@ async def connect_all(connections: Sequence[BenchConnection], registry: Connecti
     """Connect to each of the addresses in turn, and wait for all welcomes."""
     for connection, address in zip(connections, itertools.cycle(registry.addresses), strict=False):
         await connect_to_node(connection, address, registry.fingerprint)
-        connection.greet(registry.token)
+        connection.handshake(registry.token)
     await asyncio.gather(*(connection.ready for connection in connections))
 
 

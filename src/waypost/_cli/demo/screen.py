@@ -77,7 +77,7 @@ class DemoScreen:
         if not self._console.is_terminal:
             while True:
                 await asyncio.sleep(_LINE_S)
-                self.narrate(f"traffic: {_in_words(traffic)}  {beside()}".rstrip())
+                self.narrate(f"traffic: {_format_traffic(traffic)}  {beside()}".rstrip())
         with Live(console=self._console, auto_refresh=False, transient=True) as live:
             while True:
                 live.update(_in_bars(traffic, beside()), refresh=True)
@@ -108,7 +108,7 @@ def s_since(began: float) -> str:
     return f"{time.monotonic() - began:.1f} s"
 
 
-def _in_words(traffic: Traffic) -> str:
+def _format_traffic(traffic: Traffic) -> str:
     began = time.monotonic() - WINDOW_S
     shares = traffic.shares_since(began)
     words = [f"{len(traffic.since(began)) / WINDOW_S:.0f} calls/s"]

@@ -28,7 +28,7 @@ from waypost._client.node_tls import connect_to_node
 from waypost._consensus.core.epoch import Epoch, Peer, decode_epoch, encode_epoch
 from waypost._protocol import wire
 from waypost._protocol.addresses import Address
-from waypost._protocol.frames import GREETING_BYTES_MAX, FrameReader, encode_frame
+from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, FrameReader, encode_frame
 from waypost._protocol.host_port import split_host_port
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials, require_secret
 from waypost._server.transport import peer_frames
@@ -299,7 +299,7 @@ class _BootstrapPeer(asyncio.Protocol):
 
     def __init__(self, search: _ClusterSearch) -> None:
         self._search = search
-        self._reader = FrameReader(GREETING_BYTES_MAX)
+        self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -60,7 +60,7 @@ class Probes:
             return ProbeResult("critical", output, is_forbidden=not is_busy, is_busy=is_busy)
         except (OSError, ValueError) as error:  # such as a label that IDNA does not allow
             is_refused = isinstance(error, ConnectionRefusedError)
-            output = f"{_head(check)}: {_words(error)}"
+            output = f"{_head(check)}: {_describe_error(error)}"
             return ProbeResult("critical", output, is_refused=is_refused)
 
     async def _run(self, check: Check) -> ProbeResult:
@@ -188,7 +188,7 @@ def _head(check: Check) -> str:
     return f"{'TCP connect' if check.kind == 'tcp' else 'gRPC check'} {check.target}"
 
 
-def _words(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     number = getattr(error, "errno", None) or 0
     if isinstance(error, ssl.SSLError) or number <= 0:
         return str(error)[:500] or type(error).__name__

@@ -14,11 +14,11 @@ import socket
 from collections.abc import Callable
 from typing import Final, cast
 
-from waypost._protocol.frames import GREETING_BYTES_MAX
+from waypost._protocol.frames import HANDSHAKE_BYTES_MAX
 from waypost._server.pki.node_keys import NodeKeys
 from waypost._server.transport.tls_listener import BACKLOG, HandshakeQueue, Rank, TlsListener
 
-WAITING_BYTES_MAX: Final = GREETING_BYTES_MAX
+WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
 """A client that sends more than this before it can be answered is disconnected."""
 _UNSENT_BYTES_MAX: Final = 128 << 10
 

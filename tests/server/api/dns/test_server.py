@@ -126,7 +126,7 @@ async def test_a_connection_for_which_no_file_is_left_is_sent_away_and_datagrams
         assert code(await world.query("web.service.waypost")) == "NXDOMAIN"
 
 
-class Deaf:
+class SilentServer:
     """A transport to a client that takes one answer at a time."""
 
     def __init__(self) -> None:
@@ -154,7 +154,7 @@ async def test_a_client_that_does_not_read_its_answers_gets_no_more_of_them_and_
     None
 ):
     client = DnsConnection(set(), lambda task, query: task.send(query), DnsMetrics(), Files())
-    transport: Any = Deaf()
+    transport: Any = SilentServer()
     transport.client = client
     client.connection_made(transport)
     queries = [bytes([number]) * 12 for number in range(5)]

@@ -78,16 +78,16 @@ async def test_a_frame_of_a_length_that_cannot_be_is_told_and_ends_the_connectio
 
 
 async def test_who_has_not_greeted_makes_the_node_keep_little(world: World) -> None:
-    greeted, unauthenticated = await world.connect(), await world.connect(hello=False)
+    established, unauthenticated = await world.connect(), await world.connect(hello=False)
     unfinished = encode_frame(wire.WRITE, 1, bytes(MEGABYTE - 5))[:-1]
 
-    greeted.raw(unfinished)
+    established.raw(unfinished)
     unauthenticated.raw(unfinished)
 
     assert "send HELLO first" in (await unauthenticated.fault(0)).message
     assert await unauthenticated.receives_eof()
-    greeted.raw(b"\0")
-    assert (await greeted.fault(1)).code == "invalid"
+    established.raw(b"\0")
+    assert (await established.fault(1)).code == "invalid"
 
 
 async def test_who_only_talks_is_dropped_when_it_should_have_greeted(world: World) -> None:

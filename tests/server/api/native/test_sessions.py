@@ -387,13 +387,13 @@ async def test_a_registration_for_a_session_that_ended_is_refused(world: World) 
 async def test_a_silent_connection_without_a_session_is_pinged_and_then_closed(
     world: World,
 ) -> None:
-    silent, greeted_not = await world.connect(), await world.connect(hello=False)
+    silent, without_handshake = await world.connect(), await world.connect(hello=False)
 
     await world.advance(2.1, look=True)
     await silent.receive(wire.PING, 0)
     await world.advance(3, look=True)
 
-    for peer in (silent, greeted_not):
+    for peer in (silent, without_handshake):
         with contextlib.suppress(ConnectionResetError):
             assert await peer.receives_eof()
 

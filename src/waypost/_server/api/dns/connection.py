@@ -34,7 +34,7 @@ class DnsConnection(asyncio.Protocol):
         self._answer = answer
         self._counts = counts
         self._buffer = bytearray()
-        self._is_deaf = False
+        self._is_discarding = False
         self._transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
         self.peer: tuple[Any, ...] = ()
@@ -59,11 +59,11 @@ class DnsConnection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         """The client does not read its answers: its queries wait."""
-        self._is_deaf = True
+        self._is_discarding = True
         self._transport.pause_reading()
 
     def resume_writing(self) -> None:
-        self._is_deaf = False
+        self._is_discarding = False
         self._answer_all()
 
     def _answer_all(self) -> None:
@@ -72,7 +72,9 @@ class DnsConnection(asyncio.Protocol):
             return
         data = self._buffer
         at = count = 0
-        while count < BATCH and not self._is_deaf and (query := _query_at(data, at)) is not None:
+        while (
+            count < BATCH and not self._is_discarding and (query := _query_at(data, at)) is not None
+        ):
             if len(query) < HEADER.size:
                 self._counts.ignored += 1
                 self.abort()
@@ -84,7 +86,7 @@ class DnsConnection(asyncio.Protocol):
         if count:
             self._timer.cancel()
             self._await_more()
-        if self._is_deaf or self._transport.is_closing():
+        if self._is_discarding or self._transport.is_closing():
             return
         if count == BATCH:
             self._transport.pause_reading()

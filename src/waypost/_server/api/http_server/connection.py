@@ -66,7 +66,7 @@ class HttpConnection(asyncio.Protocol):
         """The request whose body is still arriving."""
         self._exchanges: deque[Exchange] = deque()
         """Requests that are not answered yet; the first is being answered."""
-        self._is_deaf = False
+        self._is_discarding = False
         """Incoming data is thrown away: the connection is about to end."""
         self._lingers_for = LINGER_BYTES
         self._drained: asyncio.Future[None] | None = None
@@ -97,7 +97,7 @@ class HttpConnection(asyncio.Protocol):
         self._timer = self._loop.call_later(self._server.idle_s, self._look)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        self._is_deaf = True
+        self._is_discarding = True
         self._server.connections.discard(self)
         if "client_info" in self._common:
             self._common["client_info"].leave()
@@ -129,7 +129,7 @@ class HttpConnection(asyncio.Protocol):
     # Requests
 
     def data_received(self, data: bytes) -> None:
-        if self._is_deaf:
+        if self._is_discarding:
             self._lingers_for -= len(data)
             if self._lingers_for < 0:
                 self.abort()
@@ -250,7 +250,7 @@ class HttpConnection(asyncio.Protocol):
 
         It waits while the client leaves earlier answers unread: they would pile up here.
         """
-        while self._exchanges and self._drained is None and not self._is_deaf:
+        while self._exchanges and self._drained is None and not self._is_discarding:
             exchange = self._exchanges[0]
             if exchange.task is not None:
                 break
@@ -348,7 +348,7 @@ class HttpConnection(asyncio.Protocol):
         """Close it so that a client that is still sending gets its answer, too."""
         assert self._transport is not None
         is_whole = not self._is_in_request
-        self._is_deaf = True
+        self._is_discarding = True
         for exchange in self._exchanges:
             exchange.leave()
         if is_whole or self._transport.is_closing():

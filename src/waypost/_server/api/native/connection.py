@@ -5,7 +5,7 @@ What the frames ask is for ``conversation``.
 Always true: of a client that does not read its answers, or that has too many writes under way, not
 one frame more is taken, so what it can make this node hold is bounded; what it sent in the meantime
 is not held against it as silence.  Before its first frame is complete, the sender gets
-``GREETING_BYTES_MAX`` and ``wire.DEADLINE_MS``.
+``HANDSHAKE_BYTES_MAX`` and ``wire.DEADLINE_MS``.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 from waypost._protocol import wire
-from waypost._protocol.frames import GREETING_BYTES_MAX, Frame, FrameReader, encode_frame
+from waypost._protocol.frames import HANDSHAKE_BYTES_MAX, Frame, FrameReader, encode_frame
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED, UNFINISHED_BYTES_MAX
@@ -169,7 +169,7 @@ class NativeConnection(asyncio.Protocol):
     # Taking what came
 
     def _take(self, frames: list[Frame]) -> None:
-        if not self._handler.has_greeted and self._is_no_client(frames):
+        if not self._handler.is_handshake_done and self._is_no_client(frames):
             return
         self._is_pipelining = len(frames) > 1
         coming = iter(frames)
@@ -185,10 +185,10 @@ class NativeConnection(asyncio.Protocol):
     def _is_no_client(self, frames: list[Frame]) -> bool:
         """Whether these first frames are not for the conversation with a client."""
         first_bytes = len(frames[0][2]) if frames else self._reader.unfinished_bytes
-        if first_bytes > GREETING_BYTES_MAX:
+        if first_bytes > HANDSHAKE_BYTES_MAX:
             self.hang_up(
                 ProtocolViolation(
-                    f"the first frame is longer than {GREETING_BYTES_MAX} bytes: send HELLO first"
+                    f"the first frame is longer than {HANDSHAKE_BYTES_MAX} bytes: send HELLO first"
                 )
             )
             return True
@@ -270,7 +270,7 @@ class NativeConnection(asyncio.Protocol):
     def ping(self, ping_id: int = 0) -> None:
         """Ask the client to say something."""
         self._excuse()
-        if self._handler.has_greeted:
+        if self._handler.is_handshake_done:
             self.send(wire.PING, ping_id)
 
     def look(self) -> None:
@@ -278,7 +278,7 @@ class NativeConnection(asyncio.Protocol):
 
         A connection with a session is not dropped: the lease decides.
         """
-        if not self._handler.has_greeted:
+        if not self._handler.is_handshake_done:
             if self._is_one_too_many():
                 return
             try:

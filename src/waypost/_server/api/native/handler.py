@@ -104,7 +104,7 @@ class RequestHandler:
         "_watches",
         "agent",
         "client",
-        "has_greeted",
+        "is_handshake_done",
         "session",
     )
 
@@ -124,7 +124,7 @@ class RequestHandler:
         self._audit_chunks: Iterator[bytes] = iter(())
         self._principal: Principal | None = None
         """For whom the connection is; None if it is for nobody, and needs no permission."""
-        self.has_greeted = False
+        self.is_handshake_done = False
         self.agent = ""
         self.client = ""
         """Whose writes these are, if it said; then the id of each tells it from all others."""
@@ -135,7 +135,7 @@ class RequestHandler:
 
     def take(self, kind: int, frame_id: int, body: bytes) -> None:
         """Take one frame.  Raises ``ProtocolViolation`` when the connection must end."""
-        if not self.has_greeted and kind not in (wire.HELLO, peer_frames.INVITED):
+        if not self.is_handshake_done and kind not in (wire.HELLO, peer_frames.INVITED):
             raise ProtocolViolation("the first frame must be HELLO: send it, then ask")
         try:
             if kind == wire.WRITE:
@@ -181,7 +181,7 @@ class RequestHandler:
     def reconsider(self) -> None:
         """Who may do what has changed: end the connection if it may not go on as it is."""
         principal = self._principal
-        if not self.has_greeted:
+        if not self.is_handshake_done:
             return
         try:
             self._connection.client_info.require_tls(principal)
@@ -406,14 +406,14 @@ class RequestHandler:
             raise Unavailable(
                 f"{self._node.name} serves nobody before its registry is secured: ask again soon"
             )
-        if self.has_greeted and (hello.token or self._principal is not None):
+        if self.is_handshake_done and (hello.token or self._principal is not None):
             raise ProtocolViolation("token: the first HELLO says for whom a connection is")
         try:
             self._principal = self._connection.client_info.identify(hello.token)
         except Denied as error:  # a client keeps what it knew, and waits for another line
             raise Unauthenticated(error.message) from None
         self._update_views()
-        self.has_greeted = True
+        self.is_handshake_done = True
         if len(hello.client) > wire.CLIENT_CHARS_MAX:
             raise ProtocolViolation(
                 f"client: {len(hello.client)} characters, at most {wire.CLIENT_CHARS_MAX}: make it "

@@ -644,7 +644,7 @@ def _named(message: str, body: bytes, kind: type[msgspec.Struct]) -> Invalid:
         )
     field = path or "body"
     if (match := _WRONG_VALUE.fullmatch(text)) is not None:
-        allowed = _words(_types_at(path, body, kind))
+        allowed = _describe_types(_types_at(path, body, kind))
         return Invalid(f"{field}: {none_of(match[1], allowed)}", field=field)
     return Invalid(f"{field}: {text[0].lower()}{text[1:]}", field=field)
 
@@ -705,7 +705,7 @@ def _names(types: list[inspect.Type]) -> list[str]:
     return [*tags, *(field.encode_name for each in structs for field in each.fields)]
 
 
-def _words(types: list[inspect.Type]) -> list[str]:
+def _describe_types(types: list[inspect.Type]) -> list[str]:
     """The values of literals."""
     return [
         str(word) for each in types if isinstance(each, inspect.LiteralType) for word in each.values
