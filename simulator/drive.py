@@ -18,11 +18,11 @@ from waypost._consensus.core.contract import (
     NO_BALLOT,
     Boot,
     Entry,
-    Hard,
+    HardState,
     Index,
     Nid,
     Seq,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.storage.wal import Wal
@@ -43,7 +43,7 @@ class MemoryDrive:
         self.newest = Image()
         """The log including the ``pending`` writes. The oracle keeps it up to date."""
         self.pending: list[Write] = []
-        self.snapshots: dict[Index, tuple[Snap, bytes]] = {}
+        self.snapshots: dict[Index, tuple[SnapshotMeta, bytes]] = {}
         self._choose = choose
 
     @property
@@ -79,11 +79,11 @@ class MemoryDrive:
         self.newest = self.durable.copy()
         return self.durable.boot()
 
-    def newest_snapshot(self) -> tuple[Snap, bytes] | None:
+    def newest_snapshot(self) -> tuple[SnapshotMeta, bytes] | None:
         """Return the newest snapshot."""
         return self.snapshots[max(self.snapshots)] if self.snapshots else None
 
-    def keep_snapshot(self, snap: Snap, data: bytes) -> None:
+    def keep_snapshot(self, snap: SnapshotMeta, data: bytes) -> None:
         """Keep a snapshot that is durable and verified.  Only the two newest are kept."""
         self.snapshots[snap.index] = (snap, data)
         for index in sorted(self.snapshots)[:-RETAINED_SNAPSHOTS]:
@@ -101,7 +101,7 @@ class MemoryDrive:
             lost = min(len(entries), 1 + choose(3))
             del entries[-lost:]
             image.faulty = {i: None for i in image.faulty if i <= image.last}
-            image.hard = Hard(image.hard.accepted, image.hard.accepted, 0, suspect=True)
+            image.hard = HardState(image.hard.accepted, image.hard.accepted, 0, suspect=True)
             return f"the last {lost} entries and the promises are gone"
         if kind == 1 or not entry.frame:
             entries[at] = Entry(entry.index, NO_BALLOT, 0, b"")
@@ -200,7 +200,7 @@ class WalDrive(MemoryDrive):
             self._possible.append(self._possible[-1].copy())
             self._possible[-1].apply(write)
 
-    def _check(self, boot: Boot, snap: Snap | None) -> None:
+    def _check(self, boot: Boot, snap: SnapshotMeta | None) -> None:
         """Check that the recovered log matches the state after a whole number of writes."""
         if not self._possible:
             return

@@ -5,12 +5,12 @@ The oracle checks every message against the sender's durable image.
 
 from waypost._consensus.core.contract import (
     NO_BALLOT,
-    NO_SNAP,
+    NO_SNAPSHOT,
     Boot,
     Entry,
-    Hard,
+    HardState,
     Index,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.epoch import Epoch
@@ -27,8 +27,8 @@ class Image:
     __slots__ = ("entries", "epoch", "faulty", "hard", "left", "snap")
 
     def __init__(self) -> None:
-        self.hard = Hard()
-        self.snap = NO_SNAP
+        self.hard = HardState()
+        self.snap = NO_SNAPSHOT
         self.entries: list[Entry] = []
         self.faulty: dict[Index, None] = {}
         self.epoch: Epoch | None = None
@@ -84,7 +84,7 @@ class Image:
         if write.hard is not None:
             self.hard = write.hard
 
-    def join(self, snap: Snap) -> None:
+    def join(self, snap: SnapshotMeta) -> None:
         """Continue after a newer snapshot found during recovery, as the write-ahead log does."""
         if snap.index <= self.snap.index:
             return
@@ -100,7 +100,7 @@ class Image:
         hard = self.hard
         commit = min(max(hard.commit, self.snap.index), self.last)
         return Boot(
-            Hard(hard.promised, hard.accepted, commit, hard.suspect),
+            HardState(hard.promised, hard.accepted, commit, hard.suspect),
             self.snap,
             tuple(self.entries),
             tuple(sorted(self.faulty)),
@@ -113,7 +113,7 @@ class Image:
         if self.faulty:
             self.faulty = {index: None for index in self.faulty if index < start}
 
-    def _drop_to(self, snap: Snap) -> None:
+    def _drop_to(self, snap: SnapshotMeta) -> None:
         assert snap.index >= self.snap.index, f"a snapshot at {snap.index} after {self.snap.index}"
         del self.entries[: snap.index - self.snap.index]
         self.snap = snap

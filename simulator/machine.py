@@ -24,7 +24,7 @@ from simulator.network_messages import (
 from simulator.oracle import Oracle
 from simulator.plan import MS, Setting
 from simulator.process import Process
-from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns, Snap, Write
+from waypost._consensus.core.contract import FOREVER, Index, Nid, Ns, SnapshotMeta, Write
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.epochs.member import MakeCore, MemberStatus
@@ -380,7 +380,7 @@ class Machine:
         """Start to load a snapshot."""
         self._snapshots.load(index, self._rng.random())
 
-    def take_snapshot(self, snap: Snap, data: bytes) -> None:
+    def take_snapshot(self, snap: SnapshotMeta, data: bytes) -> None:
         """Write a snapshot beside the log."""
         self._snapshots.take(snap, data)
 

@@ -11,7 +11,7 @@ from simulator.marks import Marks
 from simulator.network_messages import SentSnapshot, SnapshotReceipt
 from simulator.plan import MS
 from simulator.process import Process
-from waypost._consensus.core.contract import Index, Nid, Ns, Snap
+from waypost._consensus.core.contract import Index, Nid, Ns, SnapshotMeta
 from waypost._server.catalog.snapshot_format import load
 from waypost._server.catalog.state import Catalog
 
@@ -53,7 +53,7 @@ class Snapshots:
 
         machine.later(self._environment.now + int(roll**3 * LOADING_MAX), loaded)
 
-    def take(self, snap: Snap, data: bytes) -> None:
+    def take(self, snap: SnapshotMeta, data: bytes) -> None:
         """Write a snapshot, then notify the process of how much log it may drop."""
         self._marks.hit("snapshot taken")
         machine = self._machine

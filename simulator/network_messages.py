@@ -4,7 +4,7 @@ import msgspec
 
 from simulator.checkers.operations import Instances
 from simulator.plan import TaskKind
-from waypost._consensus.core.contract import Index, Nid, Ns, Snap
+from waypost._consensus.core.contract import Index, Nid, Ns, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.epochs.peer_messages import PeerMessage
 
@@ -23,7 +23,7 @@ class SentSnapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     source: Nid
     target: Nid
-    snap: Snap
+    snap: SnapshotMeta
     data: bytes
     epoch: Epoch
 

@@ -34,7 +34,7 @@ from waypost._consensus.core.contract import (
     Index,
     Nid,
     Ns,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.epoch import Epoch, after, decode_proposed
@@ -360,7 +360,7 @@ class Oracle:
 
     # Snapshots
 
-    def is_snapshot(self, nid: Nid, snap: Snap) -> None:
+    def is_snapshot(self, nid: Nid, snap: SnapshotMeta) -> None:
         """Check that a snapshot agrees with the shadow log."""
         if 0 < snap.index <= self.commit:
             entry = self.shadow[snap.index - 1]

@@ -20,7 +20,16 @@ from simulator.oracle import Oracle
 from simulator.plan import MS
 from simulator.request_check import ProcessHistory
 from simulator.request_handling import Requests
-from waypost._consensus.core.contract import Boot, Done, Index, Nid, Ns, RequestId, Snap, Write
+from waypost._consensus.core.contract import (
+    Boot,
+    Done,
+    Index,
+    Nid,
+    Ns,
+    RequestId,
+    SnapshotMeta,
+    Write,
+)
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.core.settings import Settings
 from waypost._consensus.driver import Driver
@@ -78,7 +87,7 @@ class ProcessEnvironment(Protocol):
         """Start loading a snapshot, and call ``loaded`` when done."""
         ...
 
-    def take_snapshot(self, snap: Snap, data: bytes) -> None:
+    def take_snapshot(self, snap: SnapshotMeta, data: bytes) -> None:
         """Start writing a snapshot, and call ``snapshot_saved`` once it is durable."""
         ...
 
@@ -241,7 +250,7 @@ class Process:
         self.member.change(now, engine, members, first_leader, {}, request_id)
         self._oracle.requests.on_request(self.history, request_id)
 
-    def snapshot_saved(self, now: Ns, compact_to: Snap) -> None:
+    def snapshot_saved(self, now: Ns, compact_to: SnapshotMeta) -> None:
         """Compact the log up to ``compact_to`` after a snapshot has become durable."""
         self.now = now
         self._is_snapshotting = False
@@ -290,7 +299,7 @@ class Process:
         """Send the newest snapshot."""
         self._environment.send_snapshot(nid, index)
 
-    def load(self, snap: Snap) -> None:
+    def load(self, snap: SnapshotMeta) -> None:
         """Start to load a snapshot."""
         self._environment.load(snap.index)
 

@@ -13,7 +13,7 @@ from waypost._consensus.core.contract import (
     Index,
     Ns,
     RequestId,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.entry import encode
@@ -88,7 +88,7 @@ class World:
     def send_snapshot(self, nid: int, index: Index) -> None:
         self.happened.append(f"send snapshot {index}")
 
-    def load(self, snap: Snap) -> None:
+    def load(self, snap: SnapshotMeta) -> None:
         self.happened.append(f"load {snap.index}")
 
     def moved(self, status: MemberStatus) -> None:
@@ -127,7 +127,7 @@ def step(
 ) -> Step:
     return Step(
         entries=tuple(encode(index, BALLOT, KIND_BATCH, payload, 0) for index in indexes),
-        restore=Snap(restore, BALLOT, KIND_BATCH, 0) if restore else None,
+        restore=SnapshotMeta(restore, BALLOT, KIND_BATCH, 0) if restore else None,
         reads=reads,
         done=done,
         write=write,

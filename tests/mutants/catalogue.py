@@ -113,7 +113,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "8",
         "a-leader-counts-what-it-has-not-synced",
         _C + "leader",
-        "matches.append(state.durable if state.journal.hard_is_durable else 0)",
+        "matches.append(state.durable if state.journal.hard_state_is_durable else 0)",
         "matches.append(state.log.last)",
     ),
     Mutant(
@@ -254,7 +254,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "28",
         "a-candidate-counts-itself-before-the-fsync",
         _C + "roles",
-        "own = 1 if campaign.is_pre or state.journal.hard_is_durable else 0",
+        "own = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0",
         "own = 1",
     ),
     Mutant(
@@ -415,7 +415,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "G1",
         "an-ack-before-its-promise-is-durable",
         _C + "follower",
-        "            and state.journal.hard_is_durable\n",
+        "            and state.journal.hard_state_is_durable\n",
         "",
     ),
     Mutant(
@@ -547,7 +547,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "        self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))\n",
         "        hard = _in_epoch(boot.hard, epoch)\n"
         "        if me != epoch.first_leader and hard.promised == epoch.first_ballot:\n"
-        "            hard = Hard(hard.accepted, hard.accepted, hard.commit, hard.suspect)\n"
+        "            hard = HardState(hard.accepted, hard.accepted, hard.commit, hard.suspect)\n"
         "        self.journal = Journal(self.log, hard)\n",
     ),
     Mutant(

@@ -5,7 +5,14 @@ import pytest
 from simulator.drive import MemoryDrive, WalDrive
 from simulator.image import Image
 from simulator.violation import Violation
-from waypost._consensus.core.contract import KIND_BATCH, Ballot, Entry, Hard, Snap, Write
+from waypost._consensus.core.contract import (
+    KIND_BATCH,
+    Ballot,
+    Entry,
+    HardState,
+    SnapshotMeta,
+    Write,
+)
 from waypost._consensus.core.entry import encode
 
 BALLOT = Ballot(1, 1, 1)
@@ -37,7 +44,7 @@ def test_what_was_synced_survives_a_power_loss_on_both_drives() -> None:
     for seed in range(30):
         for drive in drives(seed):
             drive.boot()
-            submit(drive, Write(1, Hard(promised=BALLOT), None, tuple(log[:3])))
+            submit(drive, Write(1, HardState(promised=BALLOT), None, tuple(log[:3])))
             assert drive.sync(1) == 1
             submit(drive, Write(2, None, None, tuple(log[3:5])))
             submit(drive, Write(3, None, 4, tuple(log[3:4])))
@@ -60,9 +67,9 @@ def test_what_was_not_written_yet_is_gone() -> None:
 
 def test_a_lazy_write_waits_for_one_that_asks_for_a_sync() -> None:
     drive = MemoryDrive(Random(1).randrange)
-    submit(drive, Write(1, Hard(commit=1), sync=False))
+    submit(drive, Write(1, HardState(commit=1), sync=False))
     assert not drive.wants_sync
-    submit(drive, Write(2, Hard(commit=2)))
+    submit(drive, Write(2, HardState(commit=2)))
     assert drive.wants_sync
 
 
@@ -97,7 +104,7 @@ def test_a_failed_sync_leaves_what_was_durable_before() -> None:
 
 def test_a_newer_snapshot_than_the_log_begins_it_anew() -> None:
     log = entries(3)
-    snap = Snap(8, Ballot(1, 2, 1), KIND_BATCH, 77)
+    snap = SnapshotMeta(8, Ballot(1, 2, 1), KIND_BATCH, 77)
     for drive in drives(1):
         drive.boot()
         submit(drive, Write(1, None, None, tuple(log)))
@@ -115,7 +122,7 @@ def test_rot_is_found_at_the_next_start() -> None:
     for seed in range(40):
         for drive in drives(seed):
             drive.boot()
-            submit(drive, Write(1, Hard(BALLOT, BALLOT, 5), None, tuple(log)))
+            submit(drive, Write(1, HardState(BALLOT, BALLOT, 5), None, tuple(log)))
             drive.sync(1)
             drive.crash(0, power=True)
             assert drive.rot()
@@ -130,7 +137,7 @@ def test_an_image_keeps_what_a_snapshot_does_not_cover() -> None:
     log = entries(5)
     image = Image()
     image.apply(Write(1, None, None, tuple(log)))
-    image.apply(Write(2, snap=Snap(3, BALLOT, KIND_BATCH, log[2].chain)))
+    image.apply(Write(2, snap=SnapshotMeta(3, BALLOT, KIND_BATCH, log[2].chain)))
     assert [entry.index for entry in image.entries] == [4, 5]
     assert image.chain_at(3) == log[2].chain
     assert image.chain_at(5) == log[4].chain

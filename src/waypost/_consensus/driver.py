@@ -24,7 +24,7 @@ from waypost._consensus.core.contract import (
     Nid,
     Ns,
     RequestId,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.epoch import Epoch
@@ -59,7 +59,7 @@ class Environment(Protocol):
         """Send the latest snapshot to another node, then call ``Member.snapshot_sent``."""
         ...
 
-    def load(self, snap: Snap) -> None:
+    def load(self, snap: SnapshotMeta) -> None:
         """Start loading a local snapshot, and call ``Driver.loaded`` when it is loaded."""
         ...
 
@@ -130,7 +130,7 @@ class Driver:
         self._request_ids: dict[
             Index, RequestId
         ] = {}  # Request ids of committed local batches, by index.
-        self._loading: Snap | None = None
+        self._loading: SnapshotMeta | None = None
         self._backlog: deque[Step] = deque()
 
     @property
@@ -256,6 +256,6 @@ class Driver:
                 return
             self._apply(backlog.popleft())
 
-    def capture(self) -> tuple[Snap, Epoch]:
+    def capture(self) -> tuple[SnapshotMeta, Epoch]:
         """Return the metadata and the epoch for a snapshot of the current state."""
         return self.member.snap(self.applied), self.member.status.epoch

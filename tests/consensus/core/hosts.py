@@ -13,15 +13,15 @@ import msgspec
 from waypost._consensus.core.contract import (
     KIND_SEAL,
     NO_BALLOT,
-    NO_SNAP,
+    NO_SNAPSHOT,
     Boot,
     Core,
     Done,
     Entry,
-    Hard,
+    HardState,
     Message,
     Ready,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.epoch import Epoch
@@ -44,9 +44,9 @@ def over_the_wire(message: Message) -> Message:
 class Disk:
     """The log as recovery would return it."""
 
-    def __init__(self, hard: Hard) -> None:
+    def __init__(self, hard: HardState) -> None:
         self.hard = hard
-        self.snap = NO_SNAP
+        self.snap = NO_SNAPSHOT
         self.first = 1
         self.entries: list[Entry] = []
         self.rotten: set[int] = set()
@@ -114,7 +114,7 @@ class Host:
         engine: str,
         settings: Settings,
         random: Callable[[], float],
-        hard: Hard,
+        hard: HardState,
     ) -> None:
         self.nid = nid
         self.epoch = epoch
@@ -195,7 +195,7 @@ class Host:
         assert status.durable <= status.last
         return found
 
-    def _restore(self, snap: Snap) -> None:
+    def _restore(self, snap: SnapshotMeta) -> None:
         assert snap.index > self.applied, "a snapshot of what is applied already"
         self.applied = snap.index
         self.state = self.snapshots[snap.index]
@@ -235,7 +235,7 @@ class Host:
             case _:
                 pass
 
-    def snapshot(self) -> Snap | None:
+    def snapshot(self) -> SnapshotMeta | None:
         """Take a snapshot of what is applied and durable, and compact the log."""
         core = self.core
         assert core is not None

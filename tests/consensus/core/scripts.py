@@ -37,10 +37,10 @@ from pathlib import Path
 from waypost._consensus.core.contract import (
     Ballot,
     Entry,
-    Hard,
+    HardState,
     Message,
     Ready,
-    Snap,
+    SnapshotMeta,
     Status,
     Write,
 )
@@ -172,7 +172,7 @@ class Stage:
         self.stalled: list[Host] = []
         self.late: list[tuple[int, int, Message]] = []
         self.installs: list[tuple[int, int, int]] = []
-        self.snaps: dict[int, Snap] = {}
+        self.snaps: dict[int, SnapshotMeta] = {}
         self.names: dict[int, str] = {}
         self.commands: dict[str, Callable[[list[str]], None]] = {
             name.removeprefix("do_"): getattr(self, name)
@@ -272,7 +272,7 @@ class Stage:
         epoch = Epoch(1, EPOCH, self.engine, peers, 1, first)
         promised = Ballot(EPOCH, 1, first) if first else Ballot(EPOCH, 0, 0)
         for nid in peers:
-            hard = Hard(promised, Ballot(EPOCH, 0, 0))
+            hard = HardState(promised, Ballot(EPOCH, 0, 0))
             random = _steady(nid / 10)
             self.hosts[nid] = Host(nid, epoch, self.engine, settings, random, hard)
         self.is_quiet = True
@@ -486,7 +486,7 @@ class Stage:
         if "forgets" in options:
             del disk.entries[int(options["forgets"]) - disk.first :]
             lost = Ballot(EPOCH, 0, 0)
-            disk.hard = Hard(lost, lost, min(disk.hard.commit, disk.last), suspect=True)
+            disk.hard = HardState(lost, lost, min(disk.hard.commit, disk.last), suspect=True)
         if "loses" in options:
             del disk.entries[int(options["loses"]) - disk.first :]
         host.boot(self.now)

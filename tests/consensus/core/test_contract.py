@@ -1,18 +1,18 @@
 """The contract's own values."""
 
-from waypost._consensus.core.contract import NO_SNAP, Boot, Core, Hard
+from waypost._consensus.core.contract import NO_SNAPSHOT, Boot, Core, HardState
 from waypost._consensus.core.solo import SoloCore
 
 
 def test_an_empty_disk_boots_as_nothing_promised_and_nothing_known() -> None:
     boot = Boot()
 
-    assert (boot.hard, boot.snap, boot.entries, boot.faulty) == (Hard(), NO_SNAP, (), ())
+    assert (boot.hard, boot.snap, boot.entries, boot.faulty) == (HardState(), NO_SNAPSHOT, (), ())
     assert not boot.suspect
 
 
 def test_suspicion_is_part_of_what_a_node_must_not_forget() -> None:
-    assert Boot(Hard(suspect=True)).suspect
+    assert Boot(HardState(suspect=True)).suspect
 
 
 def test_a_core_of_one_is_a_core() -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from waypost._consensus.core.contract import NO_SNAP, Ballot, Boot, Core, Hard
+from waypost._consensus.core.contract import NO_SNAPSHOT, Ballot, Boot, Core, HardState
 from waypost._consensus.core.entry import KIND_BATCH, NO_BALLOT, encode
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.messages import Append, Promise, Repaired
@@ -14,7 +14,7 @@ from .hosts import ENGINES
 EPOCH = Epoch(1, 1, "", {nid: Peer(str(nid), "") for nid in (1, 2, 3)}, 1, 1)
 
 
-STARTED = Boot(Hard(Ballot(1, 1, 1), Ballot(1, 0, 0)))
+STARTED = Boot(HardState(Ballot(1, 1, 1), Ballot(1, 0, 0)))
 
 
 def core_of(engine: str, boot: Boot = STARTED) -> Core:
@@ -57,7 +57,7 @@ def test_leadership_goes_to_members_only(engine: str) -> None:
 
 @both
 def test_what_a_stranger_promises_makes_nobody_a_leader(engine: str) -> None:
-    core = core_of(engine, Boot(Hard(Ballot(1, 2, 3), Ballot(1, 0, 0))))
+    core = core_of(engine, Boot(HardState(Ballot(1, 2, 3), Ballot(1, 0, 0))))
     core.tick(core.deadline)
     promise = Promise(core.status.ballot, True, True, Ballot(1, 0, 0), 0)
 
@@ -90,7 +90,7 @@ def test_a_damaged_frame_is_told_and_changes_nothing(engine: str) -> None:
 
 @both
 def test_a_log_shorter_than_what_was_announced_is_suspect(engine: str) -> None:
-    core = core_of(engine, Boot(Hard(Ballot(1, 2, 2), Ballot(1, 2, 2), commit=5)))
+    core = core_of(engine, Boot(HardState(Ballot(1, 2, 2), Ballot(1, 2, 2), commit=5)))
 
     assert core.status.role == "recovering"
 
@@ -102,7 +102,7 @@ def test_no_snapshot_is_taken_above_what_is_durable_here(engine: str) -> None:
 
     with pytest.raises(AssertionError, match="beyond the applied index"):
         core.snap(1)
-    assert core.snap(0) == NO_SNAP
+    assert core.snap(0) == NO_SNAPSHOT
 
 
 def test_a_heartbeat_that_is_no_fraction_of_the_timeout_is_refused() -> None:

@@ -8,9 +8,9 @@ from waypost._consensus.core.contract import (
     Ballot,
     Boot,
     Done,
-    Hard,
+    HardState,
     Ready,
-    Snap,
+    SnapshotMeta,
 )
 from waypost._consensus.core.entry import encode
 from waypost._consensus.core.epoch import Epoch, Peer
@@ -21,7 +21,7 @@ from waypost.errors import CorruptData
 SEAL = encode(1, Ballot(1, 1, 7), KIND_SEAL, b"the way out", 0)
 MEMBERS = {7: Peer("a", ""), 8: Peer("b", "")}
 EPOCH = Epoch(0xABC, 2, "etcd", MEMBERS, 2, 7, SEAL.ballot, MEMBERS)
-HARD = Hard(Ballot(2, 1, 7), Ballot(2, 0, 0), 1)
+HARD = HardState(Ballot(2, 1, 7), Ballot(2, 0, 0), 1)
 
 
 def started(me: int = 7, boot: Boot | None = None) -> ExternalCore:
@@ -114,7 +114,7 @@ def test_what_rotted_here_is_cut_and_taken_from_the_external_log_again() -> None
 
 def test_a_snapshot_from_there_takes_the_place_of_the_log() -> None:
     core = started()
-    snap = Snap(9, Ballot(2, 1, 0), KIND_BATCH, 0xBEEF)
+    snap = SnapshotMeta(9, Ballot(2, 1, 0), KIND_BATCH, 0xBEEF)
     core.snapshot_staged(1, 7, snap)
     (ready,) = drain(core)
     assert ready.restore == snap

@@ -1,6 +1,6 @@
 """The stream of writes, and the gate."""
 
-from waypost._consensus.core.contract import NO_SNAP, Ballot, Hard
+from waypost._consensus.core.contract import NO_SNAPSHOT, Ballot, HardState
 from waypost._consensus.core.entry import KIND_BATCH, encode
 from waypost._consensus.core.journal import Journal
 from waypost._consensus.core.log import Log
@@ -12,8 +12,8 @@ def put(log: Log, payload: bytes = b"x") -> None:
 
 
 def started() -> tuple[Log, Journal]:
-    log = Log(1, NO_SNAP, (), ())
-    return log, Journal(log, Hard())
+    log = Log(1, NO_SNAPSHOT, (), ())
+    return log, Journal(log, HardState())
 
 
 def test_a_write_takes_all_that_came_since_the_last_one() -> None:
@@ -26,7 +26,7 @@ def test_a_write_takes_all_that_came_since_the_last_one() -> None:
 
     assert write is not None
     assert (write.seq, len(write.entries)) == (1, 2)
-    assert write.hard == Hard(Ballot(1, 1, 1))
+    assert write.hard == HardState(Ballot(1, 1, 1))
     assert journal.take(0, 0) is None
 
 

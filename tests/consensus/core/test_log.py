@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._consensus.core.contract import NO_BALLOT, NO_SNAP, Ballot, Entry, Snap
+from waypost._consensus.core.contract import NO_BALLOT, NO_SNAPSHOT, Ballot, Entry, SnapshotMeta
 from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, encode
 from waypost._consensus.core.log import Log
 from waypost.errors import ProtocolViolation
@@ -22,7 +22,7 @@ def entries_of(rounds: list[int], *, seal_at: int = 0) -> list[Entry]:
 
 
 def log_of(rounds: list[int], faulty: tuple[int, ...] = (), *, seal_at: int = 0) -> Log:
-    return Log(1, NO_SNAP, entries_of(rounds, seal_at=seal_at), faulty)
+    return Log(1, NO_SNAPSHOT, entries_of(rounds, seal_at=seal_at), faulty)
 
 
 def blank(entry: Entry) -> Entry:
@@ -67,14 +67,14 @@ def test_a_seal_goes_with_its_truncation() -> None:
 
 
 def test_the_seal_of_a_snapshot_still_seals() -> None:
-    log = Log(1, Snap(7, Ballot(1, 1, 1), KIND_SEAL, 1), (), ())
+    log = Log(1, SnapshotMeta(7, Ballot(1, 1, 1), KIND_SEAL, 1), (), ())
 
     assert log.seal == 7
 
 
 def test_a_rotten_entry_is_put_back_only_if_it_is_proved_to_be_that_one() -> None:
     entries = entries_of([1, 1, 1])
-    log = Log(1, NO_SNAP, [entries[0], blank(entries[1]), entries[2]], (2,))
+    log = Log(1, NO_SNAPSHOT, [entries[0], blank(entries[1]), entries[2]], (2,))
     other = encode(2, Ballot(1, 1, 1), KIND_BATCH, b"another", entries[0].chain)
 
     assert not log.repair(other)
@@ -86,7 +86,7 @@ def test_a_rotten_entry_is_put_back_only_if_it_is_proved_to_be_that_one() -> Non
 
 def test_the_last_entry_without_its_header_is_proved_by_nothing() -> None:
     entries = entries_of([1, 1])
-    log = Log(1, NO_SNAP, [entries[0], blank(entries[1])], (2,))
+    log = Log(1, NO_SNAPSHOT, [entries[0], blank(entries[1])], (2,))
 
     assert not log.repair(entries[1])
     assert log.may_be(2, entries[1].chain)

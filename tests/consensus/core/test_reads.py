@@ -1,6 +1,6 @@
 """Rounds, questions and freshness."""
 
-from waypost._consensus.core.contract import Ballot, Boot, Snap
+from waypost._consensus.core.contract import Ballot, Boot, SnapshotMeta
 from waypost._consensus.core.entry import KIND_BATCH
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.follower import Follower
@@ -86,7 +86,7 @@ def test_a_member_that_installs_a_snapshot_is_fresh_only_once_its_state_is_loade
     member = started_member(0.5)
     member.freshness.offer(500, 10)
 
-    assert member.install(Snap(10, Ballot(1, 1, 2), KIND_BATCH, 0))
+    assert member.install(SnapshotMeta(10, Ballot(1, 1, 2), KIND_BATCH, 0))
     while_loading = member.freshness.at
     member.freshness.applied(10)
 

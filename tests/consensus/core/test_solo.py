@@ -13,9 +13,9 @@ from waypost._consensus.core.contract import (
     Boot,
     Done,
     Entry,
-    Hard,
+    HardState,
     Ready,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.entry import encode, parse
@@ -118,7 +118,7 @@ def test_the_first_write_carries_the_promise_and_later_ones_do_not() -> None:
     assert first is not None
     assert second is not None
 
-    assert first.hard == Hard(core.status.ballot, core.status.ballot, 0)
+    assert first.hard == HardState(core.status.ballot, core.status.ballot, 0)
     assert second.hard is None
 
 
@@ -150,7 +150,7 @@ def test_a_read_after_an_answer_sees_what_was_answered() -> None:
 
 
 def test_everything_found_at_restart_is_committed() -> None:
-    core = SoloCore(1, Boot(Hard(Ballot(1, 1, 1)), entries=log_of(b"a", b"b")))
+    core = SoloCore(1, Boot(HardState(Ballot(1, 1, 1)), entries=log_of(b"a", b"b")))
 
     first = ready(core)
 
@@ -163,7 +163,7 @@ def test_everything_found_at_restart_is_committed() -> None:
 
 def test_a_restart_goes_on_with_the_chain_and_a_higher_round() -> None:
     entries = log_of(b"a", b"b")
-    core = started(Boot(Hard(Ballot(1, 4, 1)), entries=entries))
+    core = started(Boot(HardState(Ballot(1, 4, 1)), entries=entries))
 
     core.propose(0, b"c", 1)
     write = ready(core).write
@@ -175,7 +175,9 @@ def test_a_restart_goes_on_with_the_chain_and_a_higher_round() -> None:
 
 
 def test_a_restart_behind_a_snapshot_goes_on_with_the_snapshots_chain() -> None:
-    core = started(Boot(Hard(Ballot(1, 1, 1)), Snap(10, Ballot(1, 1, 1), KIND_BATCH, 0xABCD)))
+    core = started(
+        Boot(HardState(Ballot(1, 1, 1)), SnapshotMeta(10, Ballot(1, 1, 1), KIND_BATCH, 0xABCD))
+    )
 
     core.propose(0, b"c", 1)
     write = ready(core).write
@@ -264,7 +266,7 @@ def test_nothing_is_taken_behind_a_seal_and_nothing_read_after_it() -> None:
 
 
 def test_a_restart_behind_a_seal_stays_sealed() -> None:
-    boot = Boot(Hard(Ballot(1, 1, 1)), entries=log_of(b"a", b"seal", b"stray", seal_at=2))
+    boot = Boot(HardState(Ballot(1, 1, 1)), entries=log_of(b"a", b"seal", b"stray", seal_at=2))
     core = SoloCore(1, boot)
 
     core.propose(0, b"b", 1)
@@ -286,14 +288,14 @@ def test_a_seal_that_only_a_snapshot_remembers_still_seals() -> None:
     core.applied(0, 2)
     snap = core.snap(2)
 
-    again = started(Boot(Hard(Ballot(1, 1, 1), commit=2), snap))
+    again = started(Boot(HardState(Ballot(1, 1, 1), commit=2), snap))
     again.propose(0, b"b", 1)
 
     assert ready(again).done[0].what == "refused"
 
 
 def test_the_seal_of_an_earlier_epoch_ends_nothing_now() -> None:
-    boot = Boot(Hard(Ballot(2, 1, 1)), entries=log_of(b"a", b"seal", seal_at=2))
+    boot = Boot(HardState(Ballot(2, 1, 1)), entries=log_of(b"a", b"seal", seal_at=2))
     core = started(boot)
 
     core.propose(0, b"b", 1)
@@ -348,7 +350,7 @@ def test_a_snapshot_of_another_log_is_not_taken_for_this_one() -> None:
     core.applied(0, 1)
 
     with pytest.raises(AssertionError, match="does not belong to this log"):
-        core.compact(Snap(1, Ballot(9, 9, 9), KIND_BATCH, 1))
+        core.compact(SnapshotMeta(1, Ballot(9, 9, 9), KIND_BATCH, 1))
 
 
 def test_nothing_is_applied_that_is_not_committed_and_nothing_twice() -> None:
@@ -392,9 +394,9 @@ def test_a_message_to_a_cluster_of_one_breaks_the_protocol() -> None:
     core = started()
 
     with pytest.raises(ProtocolViolation, match="Node 2 sent Hard"):
-        core.receive(0, 2, Hard())
+        core.receive(0, 2, HardState())
     with pytest.raises(ProtocolViolation, match="single-node cluster"):
-        core.snapshot_staged(0, 2, Snap(1, Ballot(1, 1, 2), 0, 0))
+        core.snapshot_staged(0, 2, SnapshotMeta(1, Ballot(1, 1, 2), 0, 0))
     with pytest.raises(AssertionError, match="was never requested"):
         core.snapshot_sent(0, 2, 1, True)
 
@@ -409,7 +411,7 @@ def test_leadership_goes_to_nobody_else() -> None:
 
 def test_a_damaged_log_is_not_for_a_cluster_of_one() -> None:
     with pytest.raises(AssertionError, match="cannot repair"):
-        SoloCore(1, Boot(Hard(suspect=True)))
+        SoloCore(1, Boot(HardState(suspect=True)))
     with pytest.raises(AssertionError, match="cannot repair"):
         SoloCore(1, Boot(entries=log_of(b"a"), faulty=(1,)))
 
@@ -509,7 +511,7 @@ class SoloMachine(RuleBasedStateMachine):
         retained = data.draw(st.integers(0, len(self.under_way)))
         self.disk += self.under_way[:retained]
         self.under_way = []
-        hard = Hard()
+        hard = HardState()
         entries: list[Entry] = []
         for write in self.disk:
             hard = write.hard or hard

@@ -13,7 +13,7 @@ import time
 import zlib
 from typing import Any
 
-from waypost._consensus.core.contract import Ballot, Entry, Hard, Ready, Snap
+from waypost._consensus.core.contract import Ballot, Entry, HardState, Ready, SnapshotMeta
 from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.messages import CoreMessage
@@ -63,7 +63,7 @@ class World:
         self.epoch = Epoch(1, number, engine, peers, first, first_leader)
         self.members = tuple(nids)
         ballot = Ballot(number, 1, first_leader) if first_leader else Ballot(number, 0, 0)
-        hard = Hard(ballot, Ballot(number, 0, 0), first - 1)
+        hard = HardState(ballot, Ballot(number, 0, 0), first - 1)
         earlier: list[Entry] = []
         if first > 1:
             earlier = self._earlier(first - 1)
@@ -79,7 +79,7 @@ class World:
         self.cuts_at_once = rng.random() < 0.5  # what is under way when a link is cut arrives
         self.asleep: set[int] = set()
         self.installs: list[tuple[int, int, int, int]] = []  # from, to, index, state
-        self.snaps: dict[int, Snap] = {}
+        self.snaps: dict[int, SnapshotMeta] = {}
         # What is known of the one true log.
         self.log: dict[int, tuple[int, Ballot, int]] = {}  # index: chain, ballot, token
         self.states: dict[int, int] = {0: 0}
@@ -481,8 +481,8 @@ class World:
         ballot = Ballot(self.epoch.number, 1 if first else 0, first)
         hard = disk.hard
         if self.rng.random() < 0.5:
-            hard = Hard(ballot, Ballot(self.epoch.number, 0, 0), hard.commit)
-        disk.hard = Hard(hard.promised, hard.accepted, min(hard.commit, disk.last), True)
+            hard = HardState(ballot, Ballot(self.epoch.number, 0, 0), hard.commit)
+        disk.hard = HardState(hard.promised, hard.accepted, min(hard.commit, disk.last), True)
 
     # The end
 

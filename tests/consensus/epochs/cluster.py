@@ -11,17 +11,17 @@ from collections.abc import Callable
 from waypost._consensus.core.contract import (
     FOREVER,
     KIND_SEAL,
-    NO_SNAP,
+    NO_SNAPSHOT,
     Ballot,
     Boot,
     Core,
     Done,
     Entry,
-    Hard,
+    HardState,
     Nid,
     Ns,
     RequestId,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.entry import parse
@@ -42,7 +42,7 @@ class Disk:
     def __init__(self) -> None:
         self.boot = Boot()
         self.queue: list[Write] = []
-        self.snapshots: dict[int, tuple[Snap, Epoch, tuple[bytes, ...]]] = {}
+        self.snapshots: dict[int, tuple[SnapshotMeta, Epoch, tuple[bytes, ...]]] = {}
 
     def sync(self, count: int | None = None) -> int:
         """Make queued writes durable; returns the number of the last one."""
@@ -74,7 +74,7 @@ def after_write(boot: Boot, write: Write) -> Boot:
         epoch = write.epoch
     if write.hard is not None:
         hard = write.hard
-    hard = Hard(hard.promised, hard.accepted, max(hard.commit, snap.index), hard.suspect)
+    hard = HardState(hard.promised, hard.accepted, max(hard.commit, snap.index), hard.suspect)
     if left is not None and epoch is not None and left.number <= epoch.number:
         left = None
     return Boot(hard, snap, tuple(entries), (), epoch, left)
@@ -446,4 +446,4 @@ def members(*nids: Nid) -> dict[Nid, Peer]:
     return {nid: Peer(f"n{nid}", f"10.0.0.{nid}:8300") for nid in nids}
 
 
-__all__ = ["LINEAGE", "MS", "NO_SNAP", "Cluster", "Disk", "Node", "members"]
+__all__ = ["LINEAGE", "MS", "NO_SNAPSHOT", "Cluster", "Disk", "Node", "members"]

@@ -5,7 +5,7 @@ import pytest
 from tests.consensus.epochs.cluster import Cluster
 from tests.consensus.epochs.walk import clustered
 
-from waypost._consensus.core.contract import KIND_SEAL, Hard, Nid
+from waypost._consensus.core.contract import KIND_SEAL, HardState, Nid
 from waypost._consensus.epochs.peer_messages import InEpoch
 from waypost.errors import Invalid, Unavailable
 
@@ -201,7 +201,7 @@ def test_a_member_whose_disk_forgot_makes_no_majority_of_the_next_epoch(engine: 
     three.crash(0)
     boot = three.disk.boot
     three.disk.boot = msgspec.structs.replace(
-        boot, hard=Hard(commit=boot.hard.commit, suspect=True)
+        boot, hard=HardState(commit=boot.hard.commit, suspect=True)
     )
     three.start()
 
@@ -265,7 +265,9 @@ def test_a_learner_whose_disk_lost_something_is_not_made_a_member() -> None:
     cluster.run(300)
     four.crash(0)
     boot = four.disk.boot
-    four.disk.boot = msgspec.structs.replace(boot, hard=Hard(commit=boot.hard.commit, suspect=True))
+    four.disk.boot = msgspec.structs.replace(
+        boot, hard=HardState(commit=boot.hard.commit, suspect=True)
+    )
     four.start()
     cluster.run(300)
     with pytest.raises(Invalid, match="or its disk is damaged"):

@@ -5,7 +5,7 @@ import pytest
 from tests.consensus.epochs.cluster import Cluster, members
 from tests.consensus.epochs.walk import clustered
 
-from waypost._consensus.core.contract import Hard
+from waypost._consensus.core.contract import HardState
 from waypost.errors import Invalid, Unavailable
 
 
@@ -133,7 +133,7 @@ def test_a_restart_on_the_way_over_several_epochs_hands_out_all_that_is_held() -
     boot = three.disk.boot
     three.disk.boot = msgspec.structs.replace(
         boot,
-        hard=Hard(commit=len(held)),
+        hard=HardState(commit=len(held)),
         entries=held,
         left=newest,
     )

@@ -6,7 +6,15 @@ from collections.abc import Callable
 import msgspec
 
 from simulator.simdisk import SimDisk
-from waypost._consensus.core.contract import NO_SNAP, Ballot, Boot, Entry, Hard, Snap, Write
+from waypost._consensus.core.contract import (
+    NO_SNAPSHOT,
+    Ballot,
+    Boot,
+    Entry,
+    HardState,
+    SnapshotMeta,
+    Write,
+)
 from waypost._consensus.core.entry import KIND_BATCH, encode
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.storage.wal import Wal
@@ -19,7 +27,7 @@ class State(msgspec.Struct, frozen=True):
     """What a restart has to bring back: the frames of the log, and what was promised."""
 
     entries: tuple[Entry, ...] = ()
-    hard: Hard = Hard()
+    hard: HardState = HardState()
     epoch: Epoch | None = None
     left: Epoch | None = None
 
@@ -34,7 +42,7 @@ class Scribe:
 
     def __init__(self) -> None:
         self.log: list[Entry] = []
-        self.hard = Hard()
+        self.hard = HardState()
         self.epoch: Epoch | None = None
         self.left: Epoch | None = None
         self.round = 1
@@ -53,7 +61,7 @@ class Scribe:
     def commit(self, index: int) -> Write:
         """Note lazily that so much is committed."""
         self.seq += 1
-        self.hard = Hard(self.hard.promised, self.hard.accepted, index)
+        self.hard = HardState(self.hard.promised, self.hard.accepted, index)
         self._note()
         return Write(self.seq, self.hard, sync=False)
 
@@ -70,22 +78,22 @@ class Scribe:
         del self.log[first - 1 :]
         self.epoch, self.left = epoch(number, first), None
         ballot = Ballot(number, 1, NODE)
-        self.hard = Hard(ballot, ballot, first - 1)
+        self.hard = HardState(ballot, ballot, first - 1)
         self.seq += 1
         self._note()
         return Write(self.seq, self.hard, first, epoch=self.epoch)
 
-    def snapshot(self, index: int) -> tuple[Snap, Write]:
+    def snapshot(self, index: int) -> tuple[SnapshotMeta, Write]:
         """Mark a snapshot that is durable."""
         snap = self.snap(index)
         self.seq += 1
         self._note()
         return snap, Write(self.seq, snap=snap)
 
-    def snap(self, index: int) -> Snap:
+    def snap(self, index: int) -> SnapshotMeta:
         """The identity of a snapshot."""
         entry = self.log[index - 1]
-        return Snap(index, entry.ballot, entry.kind, entry.chain)
+        return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
     def restart(self, boot: Boot) -> None:
         """Go on after a recovery: what was not recovered never happened."""
@@ -110,7 +118,7 @@ class Scribe:
             self.log.append(entry)
             entries.append(entry)
         if hard:
-            self.hard = Hard(ballot, ballot, self.hard.commit)
+            self.hard = HardState(ballot, ballot, self.hard.commit)
         self.seq += 1
         self._note()
         return Write(self.seq, self.hard if hard else None, truncate, tuple(entries), sync=sync)
@@ -138,7 +146,7 @@ def payload(size: int, seed: int) -> bytes:
 
 def opened(
     disk: SimDisk,
-    snap: Snap = NO_SNAP,
+    snap: SnapshotMeta = NO_SNAPSHOT,
     *,
     segment_bytes: int = 8192,
     seed: int = 0,

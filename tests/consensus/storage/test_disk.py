@@ -14,7 +14,7 @@ import pytest
 from tests.consensus.storage.scribe import CLUSTER, EPOCH, NODE, Scribe, frames, payload
 
 from simulator.simdisk import SimDisk
-from waypost._consensus.core.contract import KIND_BATCH, Ballot, Snap
+from waypost._consensus.core.contract import KIND_BATCH, Ballot, SnapshotMeta
 from waypost._consensus.storage.disk import Disk, RealDisk
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._consensus.storage.wal import Wal
@@ -217,7 +217,7 @@ def test_snapshots_are_written_on_one_thread_while_the_log_is_written_on_another
     store = SnapshotStore(disk, cluster=CLUSTER, node=NODE)
     scribe = Scribe()
     chunks = [payload(50_000, n) for n in range(20)]
-    snap = Snap(1, Ballot(1, 1, NODE), KIND_BATCH, 1)
+    snap = SnapshotMeta(1, Ballot(1, 1, NODE), KIND_BATCH, 1)
 
     def take() -> None:
         writer = store.begin(snap, EPOCH)

@@ -17,7 +17,7 @@ from tests.consensus.storage.scribe import (
 )
 
 from simulator.simdisk import SimDisk
-from waypost._consensus.core.contract import Ballot, Hard, Snap, Write
+from waypost._consensus.core.contract import Ballot, HardState, SnapshotMeta, Write
 from waypost._consensus.storage.disk import RealDisk
 from waypost._consensus.storage.heads import VERSION
 from waypost._consensus.storage.records import BODY_START
@@ -84,7 +84,7 @@ def test_an_epoch_started_ends_the_way_to_it() -> None:
 def test_a_snapshot_carries_the_newest_epoch() -> None:
     disk = SimDisk()
     writer = SnapshotStore(disk, cluster=CLUSTER, node=NODE).begin(
-        Snap(7, Ballot(2, 1, 1), 0, 9), epoch(3, 8)
+        SnapshotMeta(7, Ballot(2, 1, 1), 0, 9), epoch(3, 8)
     )
     writer.add(b"state")
     writer.finish()
@@ -97,7 +97,7 @@ def test_a_snapshot_carries_the_newest_epoch() -> None:
 def test_a_snapshot_with_a_rotten_epoch_does_not_count() -> None:
     disk = SimDisk()
     writer = SnapshotStore(disk, cluster=CLUSTER, node=NODE).begin(
-        Snap(7, Ballot(2, 1, 1), 0, 9), epoch(3, 8)
+        SnapshotMeta(7, Ballot(2, 1, 1), 0, 9), epoch(3, 8)
     )
     writer.finish()
     disk.flip("snap-0000000000000007.snap", 80)
@@ -139,7 +139,7 @@ def test_promises_of_an_epoch_that_is_not_there_make_a_disk_suspect() -> None:
     disk = SimDisk()
     scribe = filled(disk)
     wal, _ = opened(disk)
-    wal.write([Write(1, Hard(Ballot(3, 1, 1), Ballot(2, 1, 1), len(scribe.log)))])
+    wal.write([Write(1, HardState(Ballot(3, 1, 1), Ballot(2, 1, 1), len(scribe.log)))])
     _, boot = opened(disk, has_peers=True)
     assert boot.suspect
 

@@ -5,15 +5,15 @@ import zlib
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, Hard, Snap
+from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, HardState, SnapshotMeta
 from waypost._consensus.storage.heads import SegmentHead, decode_head, encode_head, head_version
 from waypost._consensus.storage.records import BODY_START, SECTOR
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
 BALLOTS = st.builds(Ballot, U64, U64, U32)
-HARDS = st.builds(Hard, BALLOTS, BALLOTS, U64, st.booleans())
-SNAPS = st.builds(Snap, U64, BALLOTS, st.sampled_from([KIND_BATCH, KIND_SEAL]), U32)
+HARDS = st.builds(HardState, BALLOTS, BALLOTS, U64, st.booleans())
+SNAPS = st.builds(SnapshotMeta, U64, BALLOTS, st.sampled_from([KIND_BATCH, KIND_SEAL]), U32)
 HEADS = st.builds(SegmentHead, U64, U32, U64, U64, U64, U32, HARDS, SNAPS, U64, U64, U64)
 
 HEAD = SegmentHead(
@@ -23,8 +23,8 @@ HEAD = SegmentHead(
     segment=4,
     first=5,
     chain=6,
-    hard=Hard(Ballot(1, 2, 3), Ballot(1, 1, 3), 4, True),
-    snap=Snap(3, Ballot(1, 1, 1), KIND_SEAL, 77),
+    hard=HardState(Ballot(1, 2, 3), Ballot(1, 1, 3), 4, True),
+    snap=SnapshotMeta(3, Ballot(1, 1, 1), KIND_SEAL, 77),
     previous=8,
     previous_end=9,
     durable_end=10,

@@ -5,7 +5,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, Entry, Hard, Snap
+from waypost._consensus.core.contract import (
+    KIND_BATCH,
+    KIND_SEAL,
+    Ballot,
+    Entry,
+    HardState,
+    SnapshotMeta,
+)
 from waypost._consensus.core.entry import NO_BALLOT, encode, pack
 from waypost._consensus.storage.records import (
     BATCH_HEADER_BYTES,
@@ -21,7 +28,7 @@ from waypost._consensus.storage.records import (
     batch_at,
     body_at,
     encode_batch_header,
-    encode_hard,
+    encode_hard_state,
     encode_hole,
     encode_snapmark,
     encode_truncate,
@@ -33,8 +40,8 @@ from waypost._consensus.storage.records import (
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
 BALLOTS = st.builds(Ballot, U64, U64, U32)
-HARDS = st.builds(Hard, BALLOTS, BALLOTS, U64, st.booleans())
-SNAPS = st.builds(Snap, U64, BALLOTS, st.sampled_from([KIND_BATCH, KIND_SEAL]), U32)
+HARDS = st.builds(HardState, BALLOTS, BALLOTS, U64, st.booleans())
+SNAPS = st.builds(SnapshotMeta, U64, BALLOTS, st.sampled_from([KIND_BATCH, KIND_SEAL]), U32)
 ENTRIES = st.builds(
     encode, U64, BALLOTS, st.sampled_from([KIND_BATCH, KIND_SEAL]), st.binary(max_size=99), U32
 )
@@ -44,9 +51,9 @@ def framed(record: Record) -> bytes:
     match record:
         case Entry():
             return record.frame
-        case Hard():
-            return encode_hard(record)
-        case Snap():
+        case HardState():
+            return encode_hard_state(record)
+        case SnapshotMeta():
             return encode_snapmark(record)
         case Truncate(start):
             return encode_truncate(start)
@@ -116,7 +123,7 @@ def test_a_rotten_entry_is_given_with_its_index_and_marked() -> None:
 
 
 def test_rotten_promises_are_no_promises() -> None:
-    frame = bytearray(encode_hard(Hard(Ballot(1, 2, 3), Ballot(1, 1, 3), 4, True)))
+    frame = bytearray(encode_hard_state(HardState(Ballot(1, 2, 3), Ballot(1, 1, 3), 4, True)))
     frame[50] ^= 1
 
     (part,) = body_at(bytes(frame), 0, len(frame))

@@ -4,7 +4,14 @@ import pytest
 from tests.consensus.storage.scribe import Scribe, frames, opened, payload, segments
 
 from simulator.simdisk import SimDisk
-from waypost._consensus.core.contract import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
+from waypost._consensus.core.contract import (
+    KIND_BATCH,
+    Ballot,
+    Boot,
+    HardState,
+    SnapshotMeta,
+    Write,
+)
 from waypost._consensus.core.entry import encode
 from waypost._consensus.storage.heads import decode_head
 from waypost._consensus.storage.records import BODY_START, SECTOR, batch_at
@@ -35,8 +42,8 @@ class Scene:
                 self.disk.damage(file, at, b"\x5a" * (header.end - at))
             at, number = header.end, number + 1
 
-    def boot(self, snap: Snap | None = None) -> Boot:
-        return opened(self.disk, snap or Snap(0, Ballot(0, 0, 0), 0, 0), has_peers=True)[1]
+    def boot(self, snap: SnapshotMeta | None = None) -> Boot:
+        return opened(self.disk, snap or SnapshotMeta(0, Ballot(0, 0, 0), 0, 0), has_peers=True)[1]
 
 
 def test_entries_that_a_lost_batch_replaced_are_not_trusted() -> None:
@@ -200,10 +207,10 @@ def test_a_lost_cut_is_done_by_the_next_header_that_tells_where_the_log_ends() -
 def test_a_lost_mark_of_an_installed_snapshot_still_starts_the_log_behind_it() -> None:
     scene = Scene()
     scene.write(scene.scribe.append(b"1", b"2", hard=True))
-    snap = Snap(1000, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
+    snap = SnapshotMeta(1000, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
     scene.write(Write(2, truncate=2, snap=snap))
     entry = encode(1001, Ballot(1, 7, 2), KIND_BATCH, b"x", snap.chain)
-    scene.write(Write(3, Hard(Ballot(1, 7, 2)), entries=(entry,)))
+    scene.write(Write(3, HardState(Ballot(1, 7, 2)), entries=(entry,)))
     scene.wal.mark()
     scene.lose(1)
 
@@ -218,7 +225,7 @@ def test_a_lost_mark_of_an_installed_snapshot_still_starts_the_log_behind_it() -
 def test_an_installed_snapshot_starts_the_log_anew() -> None:
     scene = Scene()
     scene.write(scene.scribe.append(b"1", b"2", b"3", hard=True))
-    snap = Snap(50, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
+    snap = SnapshotMeta(50, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
     scene.write(Write(2, truncate=2, snap=snap))
     entry = encode(51, Ballot(1, 7, 2), KIND_BATCH, b"x", snap.chain)
     scene.write(Write(3, entries=(entry,)))
@@ -270,7 +277,7 @@ def test_a_wrong_chain_without_any_damage_is_not_trusted_either() -> None:
 
 def test_a_log_that_is_cut_before_its_beginning_is_empty() -> None:
     scene = Scene()
-    snap = Snap(50, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
+    snap = SnapshotMeta(50, Ballot(1, 7, 2), KIND_BATCH, 0x1234)
     scene.write(Write(1, snap=snap))
     scene.write(Write(2, truncate=40))
 

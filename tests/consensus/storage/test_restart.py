@@ -8,7 +8,14 @@ import pytest
 from tests.consensus.storage.scribe import CLUSTER, NODE, Scribe, frames, opened, payload, segments
 
 from simulator.simdisk import SimDisk
-from waypost._consensus.core.contract import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
+from waypost._consensus.core.contract import (
+    KIND_BATCH,
+    Ballot,
+    Boot,
+    HardState,
+    SnapshotMeta,
+    Write,
+)
 from waypost._consensus.core.entry import HEADER_BYTES
 from waypost._consensus.storage.disk import RealDisk
 from waypost._consensus.storage.records import BATCH_HEADER_BYTES, SECTOR
@@ -146,7 +153,7 @@ def test_accepted_loss_of_everything_leaves_the_snapshot() -> None:
     disk, _, _ = written(3)
     for file in segments(disk):
         disk.damage(file, 0, bytes(2 * SECTOR))
-    snap = Snap(2, BALLOT, KIND_BATCH, 5)
+    snap = SnapshotMeta(2, BALLOT, KIND_BATCH, 5)
 
     wal, boot = opened(disk, snap, accept_data_loss=True)
 
@@ -168,7 +175,7 @@ def test_promises_of_a_lost_segment_still_count() -> None:
 
 
 def test_a_snapshot_without_any_log_is_a_lost_log() -> None:
-    snap = Snap(7, BALLOT, KIND_BATCH, 5)
+    snap = SnapshotMeta(7, BALLOT, KIND_BATCH, 5)
 
     with pytest.raises(CorruptData, match="a snapshot at 7 but no log"):
         opened(SimDisk(), snap)
@@ -178,12 +185,12 @@ def test_a_single_nodes_log_never_ends_before_its_snapshot() -> None:
     disk, _, _ = written(3)
 
     with pytest.raises(CorruptData, match="The log ends at 3, before the snapshot at 7"):
-        opened(disk, Snap(7, BALLOT, KIND_BATCH, 5))
+        opened(disk, SnapshotMeta(7, BALLOT, KIND_BATCH, 5))
 
 
 def test_a_snapshot_that_peers_sent_counts_before_the_log_says_so() -> None:
     disk, _, _ = written(3)
-    snap = Snap(7, BALLOT, KIND_BATCH, 5)
+    snap = SnapshotMeta(7, BALLOT, KIND_BATCH, 5)
 
     _, boot = opened(disk, snap, has_peers=True)
 
@@ -193,7 +200,7 @@ def test_a_snapshot_that_peers_sent_counts_before_the_log_says_so() -> None:
 
 def test_a_snapshot_that_peers_sent_replaces_a_log_that_contradicts_it() -> None:
     disk, _, _ = written(3)
-    snap = Snap(2, Ballot(1, 9, 2), KIND_BATCH, 5)
+    snap = SnapshotMeta(2, Ballot(1, 9, 2), KIND_BATCH, 5)
 
     _, boot = opened(disk, snap, has_peers=True)
 
@@ -229,7 +236,7 @@ def test_a_log_shorter_than_what_it_knew_committed_has_lost_data() -> None:
     scribe = Scribe()
     wal, _ = opened(disk)
     wal.write([scribe.append(b"1", b"2")])
-    wal.write([Write(2, Hard(BALLOT, BALLOT, 5))])
+    wal.write([Write(2, HardState(BALLOT, BALLOT, 5))])
 
     with pytest.raises(CorruptData, match="The log ends at 2, but entry 5 was committed"):
         opened(disk)
@@ -241,7 +248,7 @@ def test_a_log_shorter_than_what_it_knew_committed_has_lost_data() -> None:
 def test_a_node_that_is_left_alone_in_doubt_stays_in_doubt() -> None:
     disk = SimDisk()
     wal, _ = opened(disk, has_peers=True)
-    wal.write([Write(1, Hard(BALLOT, suspect=True))])
+    wal.write([Write(1, HardState(BALLOT, suspect=True))])
 
     with pytest.raises(CorruptData, match="An earlier start found possible data loss"):
         opened(disk)
@@ -250,8 +257,8 @@ def test_a_node_that_is_left_alone_in_doubt_stays_in_doubt() -> None:
 def test_doubt_ends_when_the_core_says_so() -> None:
     disk = SimDisk()
     wal, _ = opened(disk, has_peers=True)
-    wal.write([Write(1, Hard(BALLOT, suspect=True))])
-    wal.write([Write(2, Hard(BALLOT))])
+    wal.write([Write(1, HardState(BALLOT, suspect=True))])
+    wal.write([Write(2, HardState(BALLOT))])
 
     assert not opened(disk)[1].suspect
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from tests.consensus.storage.scribe import CLUSTER, EPOCH, NODE, payload
 
 from simulator.simdisk import PowerLost, SimDisk
-from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, Snap
+from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
@@ -23,22 +23,22 @@ BODY = 72 + len(ENCODED_EPOCH)
 """Where the first chunk begins."""
 
 
-def snap_at(index: int) -> Snap:
-    return Snap(index, BALLOT, KIND_BATCH, index * 7)
+def snap_at(index: int) -> SnapshotMeta:
+    return SnapshotMeta(index, BALLOT, KIND_BATCH, index * 7)
 
 
 def stored(disk: SimDisk) -> SnapshotStore:
     return SnapshotStore(disk, cluster=CLUSTER, node=NODE)
 
 
-def taken(store: SnapshotStore, index: int, *chunks: bytes) -> Snap:
+def taken(store: SnapshotStore, index: int, *chunks: bytes) -> SnapshotMeta:
     writer = store.begin(snap_at(index), EPOCH)
     for chunk in chunks:
         writer.add(chunk)
     return writer.finish()
 
 
-def newest(disk: SimDisk) -> tuple[Snap, list[bytes]] | None:
+def newest(disk: SimDisk) -> tuple[SnapshotMeta, list[bytes]] | None:
     found = stored(disk).newest()
     return None if found is None else (found.snap, list(found.chunks))
 
@@ -48,7 +48,7 @@ def test_what_was_written_is_read_back_after_a_power_loss(
     chunks: list[bytes], is_seal: bool
 ) -> None:
     disk = SimDisk()
-    snap = Snap(9, BALLOT, KIND_SEAL if is_seal else KIND_BATCH, 0xFFFFFFFF)
+    snap = SnapshotMeta(9, BALLOT, KIND_SEAL if is_seal else KIND_BATCH, 0xFFFFFFFF)
     writer = stored(disk).begin(snap, EPOCH)
     for chunk in chunks:
         writer.add(chunk)

@@ -15,7 +15,14 @@ from tests.consensus.storage.scribe import (
 )
 
 from simulator.simdisk import SimDisk
-from waypost._consensus.core.contract import KIND_BATCH, Ballot, Boot, Hard, Snap, Write
+from waypost._consensus.core.contract import (
+    KIND_BATCH,
+    Ballot,
+    Boot,
+    HardState,
+    SnapshotMeta,
+    Write,
+)
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.storage.records import BODY_START
 from waypost._consensus.storage.wal import Wal
@@ -157,7 +164,7 @@ def test_a_mark_never_starts_a_segment() -> None:
 # Dropping.
 
 
-def snapshotted(upto: int, count: int = 12) -> tuple[SimDisk, Scribe, Wal, Snap]:
+def snapshotted(upto: int, count: int = 12) -> tuple[SimDisk, Scribe, Wal, SnapshotMeta]:
     disk, scribe = SimDisk(), Scribe()
     wal, _ = opened(disk, segment_bytes=4096)
     for number in range(count):
@@ -204,7 +211,7 @@ def test_nothing_is_dropped_before_its_snapshot_is_marked_durably() -> None:
 
     with pytest.raises(AssertionError, match="Index 1 is beyond the last durable snapshot"):
         wal.drop_below(1)
-    snap = Snap(1, Ballot(1, 1, 1), KIND_BATCH, scribe.log[0].chain)
+    snap = SnapshotMeta(1, Ballot(1, 1, 1), KIND_BATCH, scribe.log[0].chain)
     wal.write([Write(2, snap=snap, sync=False)])
     with pytest.raises(AssertionError, match="Index 1 is beyond the last durable snapshot"):
         wal.drop_below(1)
@@ -293,4 +300,4 @@ def test_an_empty_boot_after_an_empty_run() -> None:
     opened(disk)
 
     assert opened(disk)[1] == Boot()
-    assert opened(disk)[1].hard == Hard()
+    assert opened(disk)[1].hard == HardState()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost._consensus.core.contract import Ballot, Hard, Snap
+from waypost._consensus.core.contract import Ballot, HardState, SnapshotMeta
 from waypost._consensus.storage import heads
 
 PAGE = (Path(__file__).parents[3] / "docs" / "wal-format.md").read_text()
@@ -32,8 +32,8 @@ def test_the_offsets_of_the_segment_head_are_those_of_the_code() -> None:
             segment=0xB4,
             first=0xB5,
             chain=0xB6,
-            hard=Hard(Ballot(1, 2, 3), Ballot(4, 5, 6), 0xB7, True),
-            snap=Snap(0xB8, Ballot(7, 8, 9), 1, 0xB9),
+            hard=HardState(Ballot(1, 2, 3), Ballot(4, 5, 6), 0xB7, True),
+            snap=SnapshotMeta(0xB8, Ballot(7, 8, 9), 1, 0xB9),
             previous=0xBA,
             previous_end=0xBB,
             durable_end=0xBC,

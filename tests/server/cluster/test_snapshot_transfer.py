@@ -3,13 +3,13 @@ import random
 from collections.abc import Callable
 
 from simulator.simdisk import SimDisk
-from waypost._consensus.core.contract import Ballot, Snap
+from waypost._consensus.core.contract import Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._server.cluster.snapshot_transfer import CHUNK_BYTES, SnapshotReceiver, SnapshotSender
 from waypost._server.transport.peer_frames import STREAM_BEGIN, STREAM_CHUNK, STREAM_END
 
-SNAP = Snap(40, Ballot(1, 2, 3), 0, 77)
+SNAP = SnapshotMeta(40, Ballot(1, 2, 3), 0, 77)
 EPOCH = Epoch(9, 1, "raft", {1: Peer("a", "h:1"), 2: Peer("b", "h:2")}, 1, 1)
 
 
@@ -25,7 +25,7 @@ class World:
         self.ours = SnapshotStore(SimDisk(), cluster=9, node=2)
         self.content = b"".join(chunks)
         self.outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self.staged: list[tuple[int, Snap, Epoch]] = []
+        self.staged: list[tuple[int, SnapshotMeta, Epoch]] = []
         self.chunks_sent = 0
         self.is_lost: Callable[[int, bytes], bool] = lambda kind, body: False
         self.sending = SnapshotSender(self.theirs, self._to_taker, self._sent)

@@ -72,13 +72,13 @@ __all__ = [
     "KIND_NOOP",
     "KIND_SEAL",
     "NO_BALLOT",
-    "NO_SNAP",
+    "NO_SNAPSHOT",
     "Ballot",
     "Boot",
     "Core",
     "Done",
     "Entry",
-    "Hard",
+    "HardState",
     "Index",
     "Message",
     "Nid",
@@ -88,7 +88,7 @@ __all__ = [
     "RequestId",
     "Role",
     "Seq",
-    "Snap",
+    "SnapshotMeta",
     "Status",
     "Write",
 ]
@@ -108,7 +108,7 @@ Role = Literal["follower", "pre", "candidate", "leader", "learner", "recovering"
 Outcome = Literal["committed", "refused", "lost", "unknown"]
 
 
-class Hard(msgspec.Struct, frozen=True, gc=False):
+class HardState(msgspec.Struct, frozen=True, gc=False):
     """The state that must survive a restart. In Raft, ``promised`` is (currentTerm, votedFor)."""
 
     promised: Ballot = NO_BALLOT
@@ -119,7 +119,7 @@ class Hard(msgspec.Struct, frozen=True, gc=False):
     """True if the disk may have lost promises. The node does not vote until it has caught up."""
 
 
-class Snap(msgspec.Struct, frozen=True, gc=False):
+class SnapshotMeta(msgspec.Struct, frozen=True, gc=False):
     """Snapshot metadata, copied from the last log entry that the snapshot covers.
 
     A log that continues from the snapshot needs ``kind`` to detect that it is sealed, and ``chain``
@@ -132,7 +132,7 @@ class Snap(msgspec.Struct, frozen=True, gc=False):
     chain: int
 
 
-NO_SNAP = Snap(0, NO_BALLOT, KIND_BATCH, 0)
+NO_SNAPSHOT = SnapshotMeta(0, NO_BALLOT, KIND_BATCH, 0)
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
@@ -155,10 +155,10 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """
 
     seq: Seq
-    hard: Hard | None = None
+    hard: HardState | None = None
     truncate: Index | None = None
     entries: tuple[Entry, ...] = ()
-    snap: Snap | None = None
+    snap: SnapshotMeta | None = None
     sync: bool = True
     left: Epoch | None = None
     epoch: Epoch | None = None
@@ -167,8 +167,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
 class Boot(msgspec.Struct, frozen=True, gc=False):
     """The state recovered from disk at startup, including which parts of it are damaged."""
 
-    hard: Hard = Hard()
-    snap: Snap = NO_SNAP
+    hard: HardState = HardState()
+    snap: SnapshotMeta = NO_SNAPSHOT
     entries: tuple[Entry, ...] = ()
     """The contiguous log entries after ``snap``."""
     faulty: tuple[Index, ...] = ()
@@ -240,7 +240,7 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     reads_failed: tuple[RequestId, ...] = ()
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
     """Snapshots to send out of band. The driver calls ``snapshot_sent`` after each transfer."""
-    restore: Snap | None = None
+    restore: SnapshotMeta | None = None
     """A staged snapshot that must replace the state machine before any more entries are applied."""
     status: Status | None = None
     """The new status if the role, ballot, leader or Seal changed. Index changes are not reported.
@@ -300,15 +300,15 @@ class Core(Protocol):
         """Return the entries from ``first`` to ``last``, inclusive. They must not be compacted."""
         ...
 
-    def snap(self, index: Index) -> Snap:
+    def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
         ...
 
-    def compact(self, snap: Snap) -> None:
+    def compact(self, snap: SnapshotMeta) -> None:
         """Discard the entries covered by a verified, durable snapshot."""
         ...
 
-    def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:
+    def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:
         """Install a peer's snapshot that has been fully received, verified and made durable."""
         ...
 

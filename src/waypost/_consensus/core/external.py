@@ -24,7 +24,7 @@ from waypost._consensus.core.contract import (
     Boot,
     Done,
     Entry,
-    Hard,
+    HardState,
     Index,
     Message,
     Nid,
@@ -33,7 +33,7 @@ from waypost._consensus.core.contract import (
     Ready,
     RequestId,
     Seq,
-    Snap,
+    SnapshotMeta,
     Status,
     Write,
 )
@@ -91,8 +91,8 @@ class ExternalCore:
             log.truncate(self._cut)
         self._durable = log.last
         self._unwritten: list[Entry] = []
-        self._unwritten_snap: Snap | None = None
-        self._restore: Snap | None = None
+        self._unwritten_snap: SnapshotMeta | None = None
+        self._restore: SnapshotMeta | None = None
         self._seq: Seq = 0
         self._writing: list[tuple[Seq, Index]] = []
         self._last_number = 0
@@ -308,20 +308,20 @@ class ExternalCore:
         """Return the entries from ``first`` to ``last``, inclusive. They must not be compacted."""
         return self._log.between(first, last)
 
-    def snap(self, index: Index) -> Snap:
+    def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot at ``index``."""
         if index == self._snap.index:
             return self._snap
         entry = self._log.at(index)
-        return Snap(index, entry.ballot, entry.kind, entry.chain)
+        return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
-    def compact(self, snap: Snap) -> None:
+    def compact(self, snap: SnapshotMeta) -> None:
         """Drop the log up to ``snap`` from memory, and note the snapshot in the next write."""
         if snap.index > self._snap.index:
             self._log.drop(snap.index)
             self._snap = self._unwritten_snap = snap
 
-    def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:  # noqa: ARG002
+    def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:  # noqa: ARG002
         """Restart the log after ``snap`` if the local copy ends before the snapshot."""
         self._see(now)
         log = self._log
@@ -376,7 +376,7 @@ class ExternalCore:
             return None
         self._seq += 1
         hard = self._hard
-        self._hard = Hard(hard.promised, hard.accepted, self._log.last, hard.suspect)
+        self._hard = HardState(hard.promised, hard.accepted, self._log.last, hard.suspect)
         write = Write(
             self._seq, self._hard, self._cut, tuple(self._unwritten), self._unwritten_snap
         )

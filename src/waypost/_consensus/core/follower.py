@@ -127,7 +127,7 @@ class Follower:
         # durable first.
         if (
             self._is_ack_due
-            and state.journal.hard_is_durable
+            and state.journal.hard_state_is_durable
             and (self._is_ack_urgent or state.durable >= self.verified)
         ):
             self._is_ack_due = self._is_ack_urgent = False

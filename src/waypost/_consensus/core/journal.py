@@ -13,7 +13,7 @@ is durable (guarantee G1 in ``contract``).
 
 from collections import deque
 
-from waypost._consensus.core.contract import Hard, Message, Seq, Snap, Write
+from waypost._consensus.core.contract import HardState, Message, Seq, SnapshotMeta, Write
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.log import Log
 
@@ -28,7 +28,7 @@ class Journal:
     """Tracks one member's pending and durable writes."""
 
     __slots__ = (
-        "_hard_is_due",
+        "_hard_state_is_due",
         "_held",
         "_is_restarted",
         "_log",
@@ -46,7 +46,7 @@ class Journal:
         "suspect",
     )
 
-    def __init__(self, log: Log, hard: Hard) -> None:
+    def __init__(self, log: Log, hard: HardState) -> None:
         self._log = log
         self.promised = hard.promised
         """The highest ballot promised. In Raft, this is (currentTerm, votedFor)."""
@@ -61,16 +61,16 @@ class Journal:
         self._written: Index = log.last  # The last index submitted to the disk.
         self._noted_commit = hard.commit
         self._truncate: Index | None = None
-        self._snap: Snap | None = None
+        self._snap: SnapshotMeta | None = None
         self._is_restarted = False  # True if the log restarts after _snap.
-        self._hard_is_due = False
+        self._hard_state_is_due = False
         self._pending: deque[tuple[Seq, Index, Ns]] = (
             deque()
         )  # Writes in flight, as (seq, last index, start time).
         self._held: deque[tuple[Seq, Nid, Message]] = deque()
 
     @property
-    def hard_is_durable(self) -> bool:
+    def hard_state_is_durable(self) -> bool:
         """True if the current hard state is on disk."""
         return self.hard_seq <= self.durable_seq
 
@@ -83,7 +83,7 @@ class Journal:
     def _is_due(self) -> bool:
         return (
             self._written < self._log.last
-            or self._hard_is_due
+            or self._hard_state_is_due
             or self._truncate is not None
             or self._snap is not None
         )
@@ -93,27 +93,27 @@ class Journal:
         assert ballot >= self.promised, f"Cannot promise {ballot} after {self.promised}."
         if ballot > self.promised:
             self.promised = ballot
-            self.note_hard()
+            self.note_hard_state()
 
     def accept(self, ballot: Ballot) -> None:
         """Record that the current log is synchronized in ``ballot``."""
         assert self.accepted < ballot <= self.promised, f"{self.accepted}, {self.promised}"
         self.accepted = ballot
-        self.note_hard()
+        self.note_hard_state()
 
     def trust(self) -> None:
         """Clear the suspect flag once the lost data has been recovered."""
         self.suspect = False
-        self.note_hard()
+        self.note_hard_state()
 
     def distrust(self) -> None:
         """Mark the disk as suspect, because it may have lost data that other members rely on."""
         self.suspect = True
-        self.note_hard()
+        self.note_hard_state()
 
-    def note_hard(self) -> None:
+    def note_hard_state(self) -> None:
         """Include the hard state in the next write."""
-        self._hard_is_due = True
+        self._hard_state_is_due = True
         self.hard_seq = self.seq + 1
 
     def rewrite(self, index: Index) -> None:
@@ -128,12 +128,12 @@ class Journal:
         self.durable = min(self.durable, index - 1)
         self._pending = deque((seq, min(last, index - 1), at) for seq, last, at in self._pending)
 
-    def mark(self, snap: Snap) -> None:
+    def mark(self, snap: SnapshotMeta) -> None:
         """Record a durable snapshot in the next write."""
         assert snap.index <= self._written, "A snapshot must not cover unwritten entries."
         self._snap = snap
 
-    def restart(self, snap: Snap, after: Index) -> None:
+    def restart(self, snap: SnapshotMeta, after: Index) -> None:
         """Restart the log after ``snap``, discarding the old entries beyond index ``after``."""
         self.rewrite(after + 1)
         self._written = snap.index
@@ -166,14 +166,14 @@ class Journal:
         last = self._written if self._is_restarted else log.last
         entries = tuple(log.between(self._written + 1, last)) if last > self._written else ()
         hard = None
-        if self._hard_is_due or commit - self._noted_commit >= _COMMITS_PER_NOTE:
+        if self._hard_state_is_due or commit - self._noted_commit >= _COMMITS_PER_NOTE:
             self._noted_commit = commit = min(commit, last)
-            hard = Hard(self.promised, self.accepted, commit, self.suspect)
+            hard = HardState(self.promised, self.accepted, commit, self.suspect)
         write = Write(seq, hard, self._truncate, entries, self._snap)
         self._written = last
         self._pending.append((seq, last, now))
         self._truncate = self._snap = None
-        self._is_restarted = self._hard_is_due = False
+        self._is_restarted = self._hard_state_is_due = False
         return write
 
     def persisted(self, seq: Seq) -> None:

@@ -98,7 +98,7 @@ class Leader:
         state = self._state
         matches = [peer.match for peer in self._peers.values()]
         # The leader's own log counts only once its accepted ballot is durable.
-        matches.append(state.durable if state.journal.hard_is_durable else 0)
+        matches.append(state.durable if state.journal.hard_state_is_durable else 0)
         index = reached(matches, state.quorum)
         return index if index >= self._counts_from else 0
 

@@ -13,7 +13,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from operator import attrgetter
 
-from waypost._consensus.core.contract import FOREVER, Snap
+from waypost._consensus.core.contract import FOREVER, SnapshotMeta
 from waypost._consensus.core.entry import KIND_SEAL, NO_BALLOT, Ballot, Entry, Index
 from waypost.errors import ProtocolViolation
 
@@ -35,7 +35,7 @@ class Log:
     )
 
     def __init__(
-        self, epoch: int, snap: Snap, entries: Sequence[Entry], faulty: Sequence[Index]
+        self, epoch: int, snap: SnapshotMeta, entries: Sequence[Entry], faulty: Sequence[Index]
     ) -> None:
         self._epoch = epoch
         self._entries: list[Entry] = []
@@ -156,13 +156,13 @@ class Log:
         self.base, self.base_ballot, self._chain = upto, entry.ballot, entry.chain
         del self.faulty[: bisect_right(self.faulty, upto)]
 
-    def rebase(self, snap: Snap) -> None:
+    def rebase(self, snap: SnapshotMeta) -> None:
         """Drop the entries that ``snap`` covers, including damaged entries, and keep the rest."""
         del self._entries[: snap.index - self.base]
         self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
         del self.faulty[: bisect_right(self.faulty, snap.index)]
 
-    def restart(self, snap: Snap) -> None:
+    def restart(self, snap: SnapshotMeta) -> None:
         """Discard all entries and restart the log after ``snap``."""
         self.base, self.base_ballot, self._chain = snap.index, snap.ballot, snap.chain
         self.last = snap.index

@@ -5,7 +5,14 @@
 
 from collections.abc import Callable
 
-from waypost._consensus.core.contract import FOREVER, Boot, Hard, Message, RequestId, Snap
+from waypost._consensus.core.contract import (
+    FOREVER,
+    Boot,
+    HardState,
+    Message,
+    RequestId,
+    SnapshotMeta,
+)
 from waypost._consensus.core.election_timeout import ElectionTimeout
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns
 from waypost._consensus.core.epoch import Epoch
@@ -80,7 +87,7 @@ class MemberState:
         hard = boot.hard
         committed = max(hard.commit, boot.snap.index, epoch.first - 1)
         if (self.journal.promised, self.journal.accepted) != (hard.promised, hard.accepted):
-            self.journal.note_hard()
+            self.journal.note_hard_state()
         if committed > self.log.last:
             # These entries were once durable on this node, so the disk has lost data (etcd#10166).
             self.journal.distrust()
@@ -95,7 +102,7 @@ class MemberState:
         self.reads: list[tuple[RequestId, Index]] = []
         self.reads_failed: list[RequestId] = []
         self.send_snapshot: list[tuple[Nid, Index]] = []
-        self.restore: Snap | None = None
+        self.restore: SnapshotMeta | None = None
 
     @property
     def visible(self) -> Index:
@@ -143,16 +150,16 @@ class MemberState:
                 self.journal.rewrite(min(self.repaired_from, self.log.last + 1))
             self.repaired_from = 0
 
-    def identity(self, index: Index) -> Snap:
+    def identity(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if index == self.snap.index:
             return self.snap
         assert index <= self.applied, f"Index {index} is beyond the applied index {self.applied}."
         assert index <= self.durable, f"Index {index} is beyond the durable index {self.durable}."
         entry = self.log.at(index)
-        return Snap(index, entry.ballot, entry.kind, entry.chain)
+        return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
-    def compact(self, snap: Snap) -> None:
+    def compact(self, snap: SnapshotMeta) -> None:
         """Record a snapshot and drop the entries that it covers, except for a short tail."""
         assert snap == self.identity(snap.index), f"{snap} does not belong to this log."
         if snap.index <= self.snap.index:
@@ -163,7 +170,7 @@ class MemberState:
         log.drop(snap.index - settings.trailing_entries)
         log.drop(log.bytes_behind(snap.index, settings.trailing_bytes) - 1)
 
-    def install(self, snap: Snap) -> bool:
+    def install(self, snap: SnapshotMeta) -> bool:
         """Install a peer's snapshot. Return False if the snapshot is ignored.
 
         "If existing log entry has same index and term as snapshot's last included entry, retain log
@@ -214,10 +221,10 @@ class MemberState:
         self.restore = None
 
 
-def _in_epoch(hard: Hard, epoch: Epoch) -> Hard:
+def _in_epoch(hard: HardState, epoch: Epoch) -> HardState:
     """Return ``hard`` with the promises that all members implicitly make when ``epoch`` starts."""
 
-    return Hard(
+    return HardState(
         max(hard.promised, epoch.first_ballot),
         max(hard.accepted, Ballot(epoch.number, 0, 0)),
         hard.commit,

@@ -8,7 +8,7 @@ Raft: Have we reached consensus on distributed consensus?", 2020).
 
 from collections.abc import Sequence
 
-from waypost._consensus.core.contract import Message, Ready, RequestId, Seq, Snap, Status
+from waypost._consensus.core.contract import Message, Ready, RequestId, Seq, SnapshotMeta, Status
 from waypost._consensus.core.entry import KIND_BATCH, KIND_SEAL, Entry, Index, Nid, Ns
 from waypost._consensus.core.messages import (
     Ack,
@@ -179,15 +179,15 @@ class ReplicatedCore(Roles):
         """Return the entries from ``first`` to ``last``, if they are still in memory."""
         return self._state.log.between(first, last)
 
-    def snap(self, index: Index) -> Snap:
+    def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
         return self._state.identity(index)
 
-    def compact(self, snap: Snap) -> None:
+    def compact(self, snap: SnapshotMeta) -> None:
         """Record a durable snapshot, and drop the entries that are no longer needed."""
         self._state.compact(snap)
 
-    def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:
+    def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:
         """Install a peer's snapshot. Any peer may send one, since it only has committed entries."""
         self._set_time(now)
         assert src != self._state.me, "A node must not receive a snapshot from itself."

@@ -239,7 +239,7 @@ class Roles(ABC):
     def _count_promises(self) -> None:
         campaign, state = self._campaign, self._state
         assert campaign is not None
-        own = 1 if campaign.is_pre or state.journal.hard_is_durable else 0
+        own = 1 if campaign.is_pre or state.journal.hard_state_is_durable else 0
         if len(campaign.promises) + own < state.quorum:
             return
         if campaign.is_pre:

@@ -20,7 +20,7 @@ from waypost._consensus.core.contract import (
     Boot,
     Done,
     Entry,
-    Hard,
+    HardState,
     Index,
     Message,
     Nid,
@@ -28,7 +28,7 @@ from waypost._consensus.core.contract import (
     Ready,
     RequestId,
     Seq,
-    Snap,
+    SnapshotMeta,
     Status,
     Write,
 )
@@ -69,8 +69,8 @@ class SoloCore:
         self._unwritten: list[Entry] = []
         self._seq: Seq = 0
         self._writing: deque[tuple[Seq, Index]] = deque()  # Writes in flight, as (seq, last index).
-        self._unwritten_snap: Snap | None = None
-        self._hard_is_due = True
+        self._unwritten_snap: SnapshotMeta | None = None
+        self._hard_state_is_due = True
         self._status_is_due = True
         self._done: list[Done] = []
         self._reads: list[tuple[RequestId, Index]] = []
@@ -209,15 +209,15 @@ class SoloCore:
         )
         return self._log[first - snapped - 1 : last - snapped]
 
-    def snap(self, index: Index) -> Snap:
+    def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if index == self._snap.index:
             return self._snap
         assert index <= self._applied, f"Index {index} is beyond the applied index {self._applied}."
         entry = self.entries(index, index)[0]
-        return Snap(index, entry.ballot, entry.kind, entry.chain)
+        return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain)
 
-    def compact(self, snap: Snap) -> None:
+    def compact(self, snap: SnapshotMeta) -> None:
         """Drop the log up to ``snap`` from memory, and record the snapshot in the next write."""
         assert snap == self.snap(snap.index), f"{snap} does not belong to this log."
         if snap.index > self._snap.index:
@@ -225,7 +225,7 @@ class SoloCore:
             self._snap = snap
             self._unwritten_snap = snap
 
-    def snapshot_staged(self, now: Ns, src: Nid, snap: Snap) -> None:
+    def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta) -> None:
         """Raise ``ProtocolViolation``, because a single node has no peers."""
         self._set_time(now)
         raise ProtocolViolation(
@@ -265,12 +265,14 @@ class SoloCore:
         if not self._unwritten and self._unwritten_snap is None:
             return None
         self._seq += 1
-        hard = Hard(self._ballot, self._ballot, self._commit) if self._hard_is_due else None
+        hard = (
+            HardState(self._ballot, self._ballot, self._commit) if self._hard_state_is_due else None
+        )
         write = Write(self._seq, hard, None, tuple(self._unwritten), self._unwritten_snap)
         self._writing.append((self._seq, self._last))
         self._unwritten.clear()
         self._unwritten_snap = None
-        self._hard_is_due = False
+        self._hard_state_is_due = False
         return write
 
     def _set_time(self, now: Ns) -> None:

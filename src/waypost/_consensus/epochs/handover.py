@@ -26,13 +26,13 @@ from waypost._consensus.core.contract import (
     Boot,
     Core,
     Entry,
-    Hard,
+    HardState,
     Index,
     Nid,
     Ns,
     Ready,
     Seq,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.entry import NO_BALLOT
@@ -352,7 +352,7 @@ class Handover:
         hard = learner_log.with_commit(self.hard)
         if self.known.is_member(epoch):
             accepted = Ballot(epoch.number, 0, 0)
-            hard = Hard(epoch.first_ballot, accepted, learner_log.commit, self.hard.suspect)
+            hard = HardState(epoch.first_ballot, accepted, learner_log.commit, self.hard.suspect)
         self.known.started, self.known.coming = epoch, None
         self._outbox.status_is_due = True
         self._write(Write(self._seq, hard, cut, epoch=epoch))
@@ -397,7 +397,7 @@ class Handover:
             self._write(Write(self._seq, learner_log.with_commit(self.hard), cut, new))
             self._log_grew(learner_log)
 
-    def install(self, src: Nid, snap: Snap, epoch: Epoch) -> None:
+    def install(self, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
         """Install a peer's locally stored snapshot. ``epoch`` is stored in the snapshot."""
         self.known.validate_lineage(epoch)
         if snap.index >= epoch.first:
@@ -435,7 +435,7 @@ class Handover:
             self._requests.enter_epoch(self.core, self._now, coming.first_leader)
         self._leave_if_sealed()
 
-    def compact(self, snap: Snap) -> None:
+    def compact(self, snap: SnapshotMeta) -> None:
         """Discard the entries covered by a verified, durable snapshot."""
         if snap.index > self.snap.index:
             if self.core is not None:
@@ -446,7 +446,7 @@ class Handover:
                 self._write(Write(self._seq, snap=snap))
             self.snap = snap
 
-    def _write(self, write: Write, restore: Snap | None = None) -> None:
+    def _write(self, write: Write, restore: SnapshotMeta | None = None) -> None:
         """Queue a write while no core is running."""
         learner_log = self.learner_log
         assert learner_log is not None

@@ -6,7 +6,7 @@ left over from a stopped core and may be replaced.
 
 from collections.abc import Sequence
 
-from waypost._consensus.core.contract import Entry, Hard, Index, Snap
+from waypost._consensus.core.contract import Entry, HardState, Index, SnapshotMeta
 from waypost._consensus.core.entry import KIND_SEAL, NO_BALLOT, header_at, payload_is_whole
 from waypost._consensus.core.epoch import Epoch
 from waypost.errors import CorruptData
@@ -16,7 +16,11 @@ class LearnerLog:
     """The log of a node without a core."""
 
     def __init__(
-        self, snap: Snap, entries: Sequence[Entry], commit: Index, faulty: Sequence[Index] = ()
+        self,
+        snap: SnapshotMeta,
+        entries: Sequence[Entry],
+        commit: Index,
+        faulty: Sequence[Index] = (),
     ) -> None:
         self.snap = snap
         self.entries = list(entries)
@@ -45,12 +49,12 @@ class LearnerLog:
         )
         return self.entries[first - begin - 1 : last - begin]
 
-    def at(self, index: Index) -> Snap:
+    def at(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken at ``index``."""
         if index == self.snap.index:
             return self.snap
         entry = self.slice(index, index)[0]
-        return Snap(index, entry.ballot, entry.kind, entry.chain if entry.frame else 0)
+        return SnapshotMeta(index, entry.ballot, entry.kind, entry.chain if entry.frame else 0)
 
     def holds_up_to(self, epoch: Epoch) -> bool:
         """Return True if all entries before ``epoch`` are present and readable.
@@ -107,7 +111,7 @@ class LearnerLog:
         del self.entries[start - self.snap.index - 1 :]
         self._faulty = {index for index in self._faulty if index < start}
 
-    def install(self, snap: Snap) -> Index | None:
+    def install(self, snap: SnapshotMeta) -> Index | None:
         """Install a newer snapshot. Return the index at which to truncate on disk, or None."""
         assert snap.index > self.commit, f"Index {snap.index} is already committed."
         begin, first = self.snap.index, self.commit + 1
@@ -125,13 +129,13 @@ class LearnerLog:
         self.snap, self.commit = snap, snap.index
         return cut
 
-    def compact(self, snap: Snap) -> None:
+    def compact(self, snap: SnapshotMeta) -> None:
         """Drop the entries that a durable snapshot covers."""
         assert snap.index <= self.commit, f"Snapshot {snap.index} covers uncommitted entries."
         if snap.index > self.snap.index:
             self._drop_up_to(snap)
 
-    def _drop_up_to(self, snap: Snap) -> None:
+    def _drop_up_to(self, snap: SnapshotMeta) -> None:
         del self.entries[: snap.index - self.snap.index]
         self._faulty = {index for index in self._faulty if index > snap.index}
         self.snap = snap
@@ -145,9 +149,9 @@ class LearnerLog:
         self.commit = self.last
         return cut
 
-    def with_commit(self, hard: Hard) -> Hard:
+    def with_commit(self, hard: HardState) -> HardState:
         """Return a copy of ``hard`` with this log's commit index."""
-        return Hard(hard.promised, hard.accepted, self.commit, hard.suspect)
+        return HardState(hard.promised, hard.accepted, self.commit, hard.suspect)
 
 
 def count_before(entries: Sequence[Entry], epoch: Epoch | None, coming: Epoch | None) -> int:

@@ -30,7 +30,7 @@ from waypost._consensus.core.contract import (
     Ns,
     RequestId,
     Seq,
-    Snap,
+    SnapshotMeta,
 )
 from waypost._consensus.core.epoch import Epoch, Peer, Proposed, encode_proposed
 from waypost._consensus.core.settings import Settings
@@ -271,18 +271,18 @@ class Member:
         else:
             self._catch_up.applied(index)
 
-    def snap(self, index: Index) -> Snap:
+    def snap(self, index: Index) -> SnapshotMeta:
         """Return the metadata for a snapshot taken right after ``index`` was applied."""
         if self._log.core is not None:
             return self._log.core.snap(index)
         assert self._log.learner_log is not None
         return self._log.learner_log.at(index)
 
-    def compact(self, snap: Snap) -> None:
+    def compact(self, snap: SnapshotMeta) -> None:
         """Discard the entries covered by a verified, durable snapshot."""
         self._log.compact(snap)
 
-    def snapshot_staged(self, now: Ns, src: Nid, snap: Snap, epoch: Epoch) -> None:
+    def snapshot_staged(self, now: Ns, src: Nid, snap: SnapshotMeta, epoch: Epoch) -> None:
         """Install a peer's snapshot that has been fully received, verified and made durable."""
         self._set_time(now)
         self._log.install(src, snap, epoch)

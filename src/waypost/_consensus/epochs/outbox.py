@@ -6,7 +6,7 @@ epoch's core are held back until the start of the epoch is durable.
 
 from collections import deque
 
-from waypost._consensus.core.contract import Done, Index, Nid, RequestId, Seq, Snap, Write
+from waypost._consensus.core.contract import Done, Index, Nid, RequestId, Seq, SnapshotMeta, Write
 from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
 from waypost._consensus.epochs.step import MemberStatus, Step
 
@@ -36,7 +36,7 @@ class Outbox:
         """Append a step to the queue."""
         self._steps.append(step)
 
-    def write(self, write: Write, restore: Snap | None = None) -> None:
+    def write(self, write: Write, restore: SnapshotMeta | None = None) -> None:
         """Append a step for ``write``, which must have the next sequence number."""
         assert write.seq == self.seq + 1, f"Write {write.seq} does not follow write {self.seq}."
         self.seq = write.seq

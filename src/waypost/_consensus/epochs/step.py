@@ -13,7 +13,7 @@ from waypost._consensus.core.contract import (
     Ns,
     RequestId,
     Role,
-    Snap,
+    SnapshotMeta,
     Write,
 )
 from waypost._consensus.core.epoch import Epoch, Peer
@@ -72,7 +72,7 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     reads_failed: tuple[RequestId, ...] = ()
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
     """The nodes that need the latest snapshot. The driver calls ``snapshot_sent`` for each."""
-    restore: Snap | None = None
+    restore: SnapshotMeta | None = None
     """A staged snapshot that must replace the state machine before any more entries are applied."""
     status: MemberStatus | None = None
     """The new status if the role, leader, epoch or release changed, but not for index changes."""

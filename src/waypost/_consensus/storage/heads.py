@@ -10,7 +10,7 @@ import zlib
 
 import msgspec
 
-from waypost._consensus.core.contract import Hard, Snap
+from waypost._consensus.core.contract import HardState, SnapshotMeta
 from waypost._consensus.core.entry import Ballot, Index
 from waypost._consensus.storage.records import SECTOR
 
@@ -33,8 +33,8 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
     """The index that follows the last entry of the previous segment."""
     chain: int
     """The header checksum of the last entry before this segment, or 0 if unknown."""
-    hard: Hard
-    snap: Snap
+    hard: HardState
+    snap: SnapshotMeta
     """The newest snapshot that was recorded before this segment."""
     previous: int
     """The number of the previous segment, or 0 if the log starts with this segment."""
@@ -98,8 +98,8 @@ def decode_head(data: bytes) -> SegmentHead | None:
     start = 0 if head_version(data[:SECTOR]) == VERSION else SECTOR
     fields = _HEAD.unpack_from(data, start)
     _, _, cluster, number, segment, node, first, chain = fields[:8]
-    hard = Hard(Ballot(*fields[8:11]), Ballot(*fields[11:14]), fields[14], bool(fields[15]))
-    snap = Snap(fields[16], Ballot(*fields[17:20]), fields[20], fields[21])
+    hard = HardState(Ballot(*fields[8:11]), Ballot(*fields[11:14]), fields[14], bool(fields[15]))
+    snap = SnapshotMeta(fields[16], Ballot(*fields[17:20]), fields[20], fields[21])
     previous, previous_end, durable_end = fields[22:]
     return SegmentHead(
         cluster,

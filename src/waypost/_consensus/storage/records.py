@@ -22,7 +22,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from waypost._consensus.core.contract import Hard, Snap
+from waypost._consensus.core.contract import HardState, SnapshotMeta
 from waypost._consensus.core.entry import (
     HEADER_BYTES,
     LOCAL_KINDS,
@@ -110,7 +110,7 @@ class EpochLeft(msgspec.Struct, frozen=True, gc=False):
     epoch: Epoch
 
 
-Record = Entry | Hard | Truncate | Snap | Hole | EpochStarted | EpochLeft
+Record = Entry | HardState | Truncate | SnapshotMeta | Hole | EpochStarted | EpochLeft
 
 
 class Frame(msgspec.Struct, frozen=True, gc=False):
@@ -199,7 +199,7 @@ def frames_crc(frames: Sequence[bytes]) -> int:
     return zlib.crc32(b"".join([frame[:4] for frame in frames]))
 
 
-def encode_hard(hard: Hard) -> bytes:
+def encode_hard_state(hard: HardState) -> bytes:
     """Encode the promises and the commit index."""
     accepted = hard.accepted
     payload = _ACCEPTED.pack(accepted.epoch, accepted.round, accepted.node, 0)
@@ -212,7 +212,7 @@ def encode_truncate(start: Index) -> bytes:
     return pack(KIND_TRUNCATE, start, NO_BALLOT)
 
 
-def encode_snapmark(snap: Snap) -> bytes:
+def encode_snapmark(snap: SnapshotMeta) -> bytes:
     """Encode a record that marks a snapshot as durable."""
     return pack(KIND_SNAPMARK, snap.index, snap.ballot, prev=snap.chain, flags=snap.kind)
 
@@ -272,7 +272,7 @@ def _frame(data: bytes, offset: int, header: FrameHeader) -> Frame:
             record = None
         case kind if kind == KIND_HARD and header.length == _ACCEPTED.size:
             epoch, round_, node, _ = _ACCEPTED.unpack_from(data, offset + HEADER_BYTES)
-            record = Hard(
+            record = HardState(
                 header.ballot,
                 Ballot(epoch, round_, node),
                 header.index,
@@ -281,7 +281,7 @@ def _frame(data: bytes, offset: int, header: FrameHeader) -> Frame:
         case kind if kind == KIND_TRUNCATE:
             record = Truncate(header.index)
         case kind if kind == KIND_SNAPMARK:
-            record = Snap(header.index, header.ballot, header.flags, header.prev)
+            record = SnapshotMeta(header.index, header.ballot, header.flags, header.prev)
         case kind if kind == KIND_HOLE:
             record = Hole(header.index)
         case kind if kind in (KIND_EPOCH, KIND_LEFT):

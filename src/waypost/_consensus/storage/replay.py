@@ -13,7 +13,14 @@ from collections.abc import Sequence
 
 import msgspec
 
-from waypost._consensus.core.contract import NO_BALLOT, NO_SNAP, Entry, Hard, Index, Snap
+from waypost._consensus.core.contract import (
+    NO_BALLOT,
+    NO_SNAPSHOT,
+    Entry,
+    HardState,
+    Index,
+    SnapshotMeta,
+)
 from waypost._consensus.core.entry import HEADER_BYTES
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.heads import SegmentHead
@@ -56,8 +63,8 @@ class ReplayedLog:
         self.first: Index = 1
         self.entries: list[Entry] = []
         self.faulty: dict[Index, Damage] = {}
-        self.hard = Hard()
-        self.mark = NO_SNAP
+        self.hard = HardState()
+        self.mark = NO_SNAPSHOT
         self.epoch: Epoch | None = None
         self.left: Epoch | None = None
         self.suspicion: Damage | None = None
@@ -166,11 +173,11 @@ class ReplayedLog:
                 self.faulty[index] = where
             case Truncate(start):
                 self._truncate(start)
-            case Snap() as snap:
+            case SnapshotMeta() as snap:
                 self.mark = snap
                 if snap.index > self.last:
                     self._restart(snap.index + 1, snap.chain)
-            case Hard() as hard:
+            case HardState() as hard:
                 self.hard = hard
                 if hard.promised.epoch <= self._epoch_number:
                     self._epoch_lost = None  # Starting a newer epoch would have raised the promise.
@@ -257,7 +264,7 @@ class ReplayedLog:
         self._truncate(start)
         self.suspicion = None
 
-    def restart_after(self, snap: Snap) -> None:
+    def restart_after(self, snap: SnapshotMeta) -> None:
         """Discard all entries and restart the log after ``snap``."""
         self._restart(snap.index + 1, snap.chain)
 

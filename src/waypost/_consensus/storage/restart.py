@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 import msgspec
 
-from waypost._consensus.core.contract import NO_BALLOT, Boot, Hard, Index, Nid, Snap
+from waypost._consensus.core.contract import NO_BALLOT, Boot, HardState, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk, File
 from waypost._consensus.storage.heads import VERSION, SegmentHead, decode_head, head_version
@@ -75,7 +75,7 @@ def recover_directory(
     *,
     cluster: int,
     node: Nid,
-    snap: Snap,
+    snap: SnapshotMeta,
     snap_epoch: Epoch | None,
     has_peers: bool,
     accept_data_loss: bool,
@@ -117,7 +117,7 @@ def recover_directory(
     elif not has_peers and doubts:
         raise _refusal(doubts[0], reach + 1)
 
-    log.hard = Hard(
+    log.hard = HardState(
         # Promises never decrease, so headers of stale segments still count.
         max([log.hard.promised, *(head.hard.promised for head in heads.values())]),
         log.hard.accepted,
@@ -214,7 +214,7 @@ def _read_heads(disk: Disk, files: list[str], cluster: int, node: Nid) -> dict[s
 
 
 def _read_log(
-    disk: Disk, heads: dict[str, SegmentHead], snap: Snap, *, accept_data_loss: bool
+    disk: Disk, heads: dict[str, SegmentHead], snap: SnapshotMeta, *, accept_data_loss: bool
 ) -> tuple[list[str], ReplayedLog]:
     """Replay the log. If data loss is accepted, skip segments that follow a gap."""
     usable = dict(heads)
@@ -252,7 +252,7 @@ def _read_used(disk: Disk, file: File) -> bytes:
     return disk.read(file, 0, used)
 
 
-def _join(log: ReplayedLog, snap: Snap, file: str, *, has_peers: bool) -> list[Damage]:
+def _join(log: ReplayedLog, snap: SnapshotMeta, file: str, *, has_peers: bool) -> list[Damage]:
     """Make the log continue after the snapshot, and return any inconsistencies found."""
     doubts: list[Damage] = []
     if log.last < snap.index:

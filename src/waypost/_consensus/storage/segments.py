@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 
-from waypost._consensus.core.contract import Hard, Index, Nid, Snap
+from waypost._consensus.core.contract import HardState, Index, Nid, SnapshotMeta
 from waypost._consensus.storage.disk import Disk, File
 from waypost._consensus.storage.heads import SegmentHead, encode_head
 from waypost._consensus.storage.records import (
@@ -41,8 +41,8 @@ class LogPosition(msgspec.Struct, frozen=True, gc=False):
 
     first: Index
     chain: int
-    hard: Hard
-    mark: Snap
+    hard: HardState
+    mark: SnapshotMeta
 
 
 class _Spare(msgspec.Struct, frozen=True, gc=False):

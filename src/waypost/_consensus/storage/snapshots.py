@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
-from waypost._consensus.core.contract import Ballot, Index, Nid, Snap
+from waypost._consensus.core.contract import Ballot, Index, Nid, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.disk import Disk, File
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
@@ -49,14 +49,14 @@ _NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 class StoredSnapshot(msgspec.Struct, frozen=True):
     """A complete snapshot."""
 
-    snap: Snap
+    snap: SnapshotMeta
     epoch: Epoch
     """The newest epoch known when the snapshot was taken."""
     chunks: Iterator[bytes]
 
 
 class _Head(msgspec.Struct, frozen=True, gc=False):
-    snap: Snap
+    snap: SnapshotMeta
     epoch: Epoch | None
     end: int
     cluster: int
@@ -95,7 +95,7 @@ class SnapshotStore:
             else 0
         )
 
-    def begin(self, snap: Snap, epoch: Epoch) -> "SnapshotWriter":
+    def begin(self, snap: SnapshotMeta, epoch: Epoch) -> "SnapshotWriter":
         """Start writing a snapshot. The store ignores it until ``finish`` is called."""
         return SnapshotWriter(self._disk, snap, epoch, self._cluster, self._node, self._adopt)
 
@@ -126,7 +126,7 @@ class SnapshotStore:
         except OSError as error:
             raise _failed(f"reading {name}", error) from error
 
-    def _adopt(self, temporary: str, snap: Snap) -> None:
+    def _adopt(self, temporary: str, snap: SnapshotMeta) -> None:
         """Rename a verified file into place and delete all but the two newest snapshots."""
         name = _name(snap.index)
         self._disk.rename(temporary, name)
@@ -150,11 +150,11 @@ class SnapshotWriter:
     def __init__(
         self,
         disk: Disk,
-        snap: Snap,
+        snap: SnapshotMeta,
         epoch: Epoch,
         cluster: int,
         node: Nid,
-        adopt: Callable[[str, Snap], None],
+        adopt: Callable[[str, SnapshotMeta], None],
     ) -> None:
         self._disk = disk
         self._snap = snap
@@ -192,7 +192,7 @@ class SnapshotWriter:
         self._count += 1
         self._bytes += len(chunk)
 
-    def finish(self) -> Snap:
+    def finish(self) -> SnapshotMeta:
         """Make the snapshot durable, verify it, and rename it into place."""
         footer = _encode_footer(self._count, self._bytes, self._digest.digest())
         try:
@@ -231,7 +231,7 @@ class SnapshotWriter:
         )
 
 
-def backup(snap: Snap, chunks: Iterable[bytes], *, cluster: int) -> Iterator[bytes]:
+def backup(snap: SnapshotMeta, chunks: Iterable[bytes], *, cluster: int) -> Iterator[bytes]:
     """Yield the bytes of a backup, which is a snapshot file without a node id or an epoch."""
     yield _encode_header(snap, None, cluster, 0)
     count = size = 0
@@ -251,7 +251,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     cluster: int
     node: Nid
     """The node that wrote the file, or 0 for a backup."""
-    snap: Snap
+    snap: SnapshotMeta
     epoch: Epoch | None
     bytes: int
     sha256: str
@@ -314,7 +314,7 @@ def _verify(disk: Disk, name: str, cluster: int, node: Nid) -> _Head:
     return head
 
 
-def _encode_header(snap: Snap, epoch: Epoch | None, cluster: int, node: Nid) -> bytes:
+def _encode_header(snap: SnapshotMeta, epoch: Epoch | None, cluster: int, node: Nid) -> bytes:
     ballot = snap.ballot
     epoch_data = b"" if epoch is None else encode_epoch(epoch)
     fields = (
@@ -370,7 +370,7 @@ def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
         epoch = decode_epoch(epoch_data) if epoch_data else None
     except msgspec.MsgspecError as error:
         raise _damaged(name, _HEADER.size, f"the epoch cannot be read ({error})") from None
-    snap = Snap(index, Ballot(*ballot), kind, chain)
+    snap = SnapshotMeta(index, Ballot(*ballot), kind, chain)
     return _Head(snap, epoch, _HEADER.size + epoch_bytes, theirs, owner)
 
 

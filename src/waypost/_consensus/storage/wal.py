@@ -15,12 +15,12 @@ must exit.
 import os
 from collections.abc import Callable, Sequence
 
-from waypost._consensus.core.contract import NO_SNAP, Boot, Nid, Seq, Snap, Write
+from waypost._consensus.core.contract import NO_SNAPSHOT, Boot, Nid, Seq, SnapshotMeta, Write
 from waypost._consensus.core.entry import Index
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import Disk
 from waypost._consensus.storage.records import (
-    encode_hard,
+    encode_hard_state,
     encode_hole,
     encode_left,
     encode_snapmark,
@@ -70,7 +70,7 @@ class Wal:
         *,
         cluster: int,
         node: Nid,
-        snap: Snap | None = None,
+        snap: SnapshotMeta | None = None,
         snap_epoch: Epoch | None = None,
         segment_bytes: int = SEGMENT_BYTES,
         has_peers: bool = False,
@@ -92,7 +92,7 @@ class Wal:
                 disk,
                 cluster=cluster,
                 node=node,
-                snap=snap or NO_SNAP,
+                snap=snap or NO_SNAPSHOT,
                 snap_epoch=snap_epoch,
                 has_peers=has_peers,
                 accept_data_loss=accept_data_loss,
@@ -153,7 +153,7 @@ class Wal:
                     left = None
             if write.hard is not None:
                 hard = write.hard
-                frames.append(encode_hard(hard))
+                frames.append(encode_hard_state(hard))
             sync = sync or write.sync
 
         batch = StoredBatch(frames, sum(map(len, frames)), last, len(frames) - entries)

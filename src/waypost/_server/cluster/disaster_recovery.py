@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from waypost._consensus.core.contract import NO_BALLOT, Hard, Write
+from waypost._consensus.core.contract import NO_BALLOT, HardState, Write
 from waypost._consensus.core.entry import KIND_SEAL, Ballot, Entry, Index
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.disk import RealDisk
@@ -108,7 +108,7 @@ def force(recovery: Recovery) -> None:
     """Write the forced epoch into each chosen directory, each in one atomic write."""
     epoch = recovery.epoch
     number = epoch.number
-    hard = Hard(Ballot(number, 0, 0), Ballot(number, 0, 0), recovery.last)
+    hard = HardState(Ballot(number, 0, 0), Ballot(number, 0, 0), recovery.last)
     for survivor in recovery.survivors:
         if not survivor.is_taken:
             continue

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from waypost._consensus.core.contract import NO_SNAP, Boot
+from waypost._consensus.core.contract import NO_SNAPSHOT, Boot
 from waypost._consensus.core.entry import KIND_BATCH, Ballot, Index
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.storage.heads import SegmentHead, decode_head
@@ -203,13 +203,13 @@ def _boot(
             disk,
             cluster=cluster,
             node=node,
-            snap=NO_SNAP if newest is None else newest.snap,
+            snap=NO_SNAPSHOT if newest is None else newest.snap,
             snap_epoch=None if newest is None else newest.epoch,
             has_peers=True,
             accept_data_loss=False,
         )
     except CorruptData as error:
-        snap = NO_SNAP if newest is None else newest.snap
+        snap = NO_SNAPSHOT if newest is None else newest.snap
         return Boot(snap=snap, left=None if newest is None else newest.epoch), [error.message]
     return found.boot, list(found.notes)
 

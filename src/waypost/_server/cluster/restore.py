@@ -12,7 +12,7 @@ from pathlib import Path
 
 import msgspec
 
-from waypost._consensus.core.contract import NO_BALLOT, Hard, Snap, Write
+from waypost._consensus.core.contract import NO_BALLOT, HardState, SnapshotMeta, Write
 from waypost._consensus.core.entry import KIND_BATCH, Ballot
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.storage.disk import RealDisk
@@ -76,7 +76,13 @@ def restore(
         shutil.rmtree(making)  # from a restore that was interrupted
     making.parent.mkdir(parents=True, exist_ok=True)
     cluster = secrets.token_hex(8)
-    _fill(making, catalog, Snap(source_info.snap.index, NO_BALLOT, KIND_BATCH, 0), cluster, name)
+    _fill(
+        making,
+        catalog,
+        SnapshotMeta(source_info.snap.index, NO_BALLOT, KIND_BATCH, 0),
+        cluster,
+        name,
+    )
     if catalog.mode != "open":
         secret = secret or generate_cluster_secret()
     if secret:
@@ -99,7 +105,7 @@ def _adopt_sessions(catalog: Catalog, name: str) -> None:
         catalog.sessions.put(msgspec.structs.replace(session, node=name))
 
 
-def _fill(path: Path, catalog: Catalog, snap: Snap, cluster: str, name: str) -> None:
+def _fill(path: Path, catalog: Catalog, snap: SnapshotMeta, cluster: str, name: str) -> None:
     number, nid = int(cluster, 16), generate_nid()
     epoch = Epoch(number, 1, "local", {nid: Peer(name, "")}, snap.index + 1, nid)
     disk = RealDisk(path)
@@ -110,7 +116,9 @@ def _fill(path: Path, catalog: Catalog, snap: Snap, cluster: str, name: str) -> 
         writer.finish()
         # There is no log yet; at any other start this would be a loss of data.
         wal, _ = Wal.open(disk, cluster=number, node=nid, snap=snap, accept_data_loss=True)
-        wal.write([Write(1, snap=snap, epoch=epoch, hard=Hard(Ballot(1, 0, 0), commit=snap.index))])
+        wal.write(
+            [Write(1, snap=snap, epoch=epoch, hard=HardState(Ballot(1, 0, 0), commit=snap.index))]
+        )
         wal.close()
         write_identity(disk, DirectoryIdentity(cluster=cluster, node=name, nid=nid, epoch=epoch))
     finally:

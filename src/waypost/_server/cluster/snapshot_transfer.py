@@ -19,7 +19,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from waypost._consensus.core.contract import Ballot, Snap
+from waypost._consensus.core.contract import Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore, SnapshotWriter
 from waypost._server.transport import peer_frames
@@ -50,7 +50,7 @@ RETENTION_S: Final = 30.0
 Send = Callable[[int, int, bytes], bool]
 Sent = Callable[[int, int, bool], None]
 """Called with the peer, the index of the snapshot, and whether it arrived."""
-Staged = Callable[[int, Snap, Epoch], None]
+Staged = Callable[[int, SnapshotMeta, Epoch], None]
 
 
 class SnapshotSender:
@@ -290,7 +290,7 @@ class SnapshotReceiver:
                 self._on_staged(src, snap, epoch)
 
     async def _begin(self, src: int, begin: StreamBegin) -> None:
-        snap = Snap(begin.index, Ballot(*begin.ballot), begin.kind, begin.chain)
+        snap = SnapshotMeta(begin.index, Ballot(*begin.ballot), begin.kind, begin.chain)
         incoming = self._incoming
         if incoming is not None and incoming.snap == snap:
             incoming.src, incoming.stream = src, begin.stream
@@ -328,7 +328,7 @@ class _IncomingSnapshot:
     """One transfer, at the receiver."""
 
     def __init__(
-        self, src: int, stream: int, snap: Snap, epoch: Epoch, writer: SnapshotWriter
+        self, src: int, stream: int, snap: SnapshotMeta, epoch: Epoch, writer: SnapshotWriter
     ) -> None:
         self.src = src
         self.stream = stream
@@ -345,7 +345,7 @@ class _IncomingSnapshot:
         self._sha.update(chunk.data)
         self.offset += len(chunk.data)
 
-    def finish(self, end: StreamEnd) -> tuple[Snap, Epoch]:
+    def finish(self, end: StreamEnd) -> tuple[SnapshotMeta, Epoch]:
         if (end.size, end.digest) != (self.offset, self._sha.digest()):
             raise CorruptData(
                 f"{self.offset} of {end.size} bytes arrived, or they do not match the checksum"

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Concatenate, Final, ParamSpec
 
-from waypost._consensus.core.contract import FOREVER, Done, Snap, Write
+from waypost._consensus.core.contract import FOREVER, Done, SnapshotMeta, Write
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.driver import Driver
 from waypost._consensus.epochs.member import Member, MemberStatus
@@ -245,7 +245,7 @@ class MemberEngine:
         if not self._is_stopping:
             self._feed(self._member.external_log_changed)
 
-    async def stage(self, snap: Snap, epoch: Epoch, chunks: list[bytes]) -> None:
+    async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a state that the external log holds; ``snapshot_staged`` must follow."""
         await self._snapshots.stage(snap, epoch, chunks)
 
@@ -277,7 +277,7 @@ class MemberEngine:
         if not self._is_stopping:
             self._feed(self._member.snapshot_sent, nid, index, ok=ok)
 
-    def snapshot_staged(self, src: int, snap: Snap, epoch: Epoch) -> None:
+    def snapshot_staged(self, src: int, snap: SnapshotMeta, epoch: Epoch) -> None:
         """A snapshot from another node has arrived and is durable."""
         if not self._is_stopping:
             self._feed(self._member.snapshot_staged, src, snap, epoch)
@@ -430,11 +430,11 @@ class MemberEngine:
         """Start to write a snapshot; the task ends when it is durable and the log is cut."""
         return self._snapshots.begin()
 
-    def load(self, snap: Snap) -> None:
+    def load(self, snap: SnapshotMeta) -> None:
         """Start to load the state of a snapshot from another node."""
         self._loading = self._loop.create_task(self._load(snap))
 
-    async def _load(self, snap: Snap) -> None:
+    async def _load(self, snap: SnapshotMeta) -> None:
         try:
             catalog = await self._snapshots.load(snap)
         except Exception as error:  # noqa: BLE001 - without its state this node is nothing

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from waypost._consensus.core.contract import Snap
+from waypost._consensus.core.contract import SnapshotMeta
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.driver import Driver
 from waypost._consensus.storage.snapshots import SnapshotStore
@@ -128,7 +128,7 @@ class OwnSnapshots:
             # The log still has everything, so a failed snapshot costs space but no data.
             log.error("snapshot failed, the log is kept: %s", error)
 
-    async def _write(self, snap: Snap, epoch: Epoch, chunks: Iterator[bytes]) -> None:
+    async def _write(self, snap: SnapshotMeta, epoch: Epoch, chunks: Iterator[bytes]) -> None:
         storage, disk = self._storage, self._disk
         assert storage is not None
         assert disk is not None
@@ -141,7 +141,7 @@ class OwnSnapshots:
         else:
             self._rests_until_s = time.monotonic() + _REST_S
 
-    async def stage(self, snap: Snap, epoch: Epoch, chunks: list[bytes]) -> None:
+    async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:
         """Store a state from an external log until the driver loads it."""
         self._staged = chunks
         if self._storage is not None:
@@ -150,7 +150,7 @@ class OwnSnapshots:
             finally:
                 self._staged = None
 
-    async def load(self, snap: Snap) -> Catalog:
+    async def load(self, snap: SnapshotMeta) -> Catalog:
         """Decode the state of a snapshot that has just been verified."""
         if self._storage is None:
             assert self._staged is not None, "without a disk, states come from an external log"
@@ -171,7 +171,9 @@ class OwnSnapshots:
             await asyncio.gather(self._task, return_exceptions=True)
 
 
-async def _store(store: SnapshotStore, snap: Snap, epoch: Epoch, chunks: Iterable[bytes]) -> int:
+async def _store(
+    store: SnapshotStore, snap: SnapshotMeta, epoch: Epoch, chunks: Iterable[bytes]
+) -> int:
     """Write a snapshot on another thread; returns its size once it is durable and verified."""
     writer = await asyncio.to_thread(store.begin, snap, epoch)
     left, size, turn_s = iter(chunks), 0, 0.0

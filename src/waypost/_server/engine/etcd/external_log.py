@@ -25,7 +25,15 @@ from typing import Final
 
 import msgspec
 
-from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Boot, Nid, Ns, Outcome, Snap
+from waypost._consensus.core.contract import (
+    KIND_BATCH,
+    KIND_SEAL,
+    Boot,
+    Nid,
+    Ns,
+    Outcome,
+    SnapshotMeta,
+)
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.external import ExternalCore
 from waypost._consensus.core.settings import Settings
@@ -224,9 +232,9 @@ class EtcdEpoch:
         log.info("this node goes on from the state that etcd has at entry %d", index)
         engine, epoch = self._engine, self.epoch
         if index < epoch.first:
-            snap = Snap(index, epoch.seal_ballot, KIND_SEAL, chain)
+            snap = SnapshotMeta(index, epoch.seal_ballot, KIND_SEAL, chain)
         else:
-            snap = Snap(index, ballot_in(epoch), KIND_BATCH, chain)
+            snap = SnapshotMeta(index, ballot_in(epoch), KIND_BATCH, chain)
         await _until(lambda: not engine.is_taking_snapshot)
         await engine.stage(snap, epoch, chunks)
         if not self.is_over:

@@ -125,7 +125,7 @@ class Init(msgspec.Struct, frozen=True):
     """Of the entry at s: what the first entry's ``prev`` is, in a node's copy of the log."""
 
 
-class SnapHead(msgspec.Struct, frozen=True):
+class SnapshotHead(msgspec.Struct, frozen=True):
     """The value of ``P/snaphead``."""
 
     index: int

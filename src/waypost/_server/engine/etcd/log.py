@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol
 
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
-from waypost._server.engine.etcd.layout import Keys, LogEntry, SnapHead, entries_in
+from waypost._server.engine.etcd.layout import Keys, LogEntry, SnapshotHead, entries_in
 from waypost._server.engine.etcd.log_reader import Found, Position, read
 from waypost._server.engine.etcd.writer import Item, Writer, new_item
 from waypost._server.interop.etcd import rpc
@@ -81,7 +81,7 @@ class EtcdLog:
         """Index of the entry before the log."""
         self.position = Position(1, 0)
         """How far the log was handed over."""
-        self.snapshot: SnapHead | None = None
+        self.snapshot: SnapshotHead | None = None
         self.bytes_since_snapshot = 0
         self.entries_since_snapshot = 0
         self.is_sealed = False

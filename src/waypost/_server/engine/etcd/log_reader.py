@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._server.engine.etcd.layout import Init, Keys, LogEntry, SnapHead, at, decoded
+from waypost._server.engine.etcd.layout import Init, Keys, LogEntry, SnapshotHead, at, decoded
 from waypost._server.interop.etcd import rpc
 from waypost._server.interop.etcd.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable
@@ -31,7 +31,7 @@ class Found(msgspec.Struct, frozen=True):
     """What ``read`` found."""
 
     init: Init
-    snapshot: SnapHead | None
+    snapshot: SnapshotHead | None
     """To begin with, if the reader must; None: it goes on where it stands, or at the beginning."""
     chunks: list[bytes]
     """The state: of the snapshot, or that at s; empty if the reader holds as much."""
@@ -106,7 +106,9 @@ async def _read(client: EtcdClient, keys: Keys, after: Position | None, held: in
             f"{seen}: etcd was restored from a backup, or the key was "
             "deleted"
         )
-    snapshot = decoded(snap_kv.value, SnapHead, keys.snaphead) if snap_kv.create_revision else None
+    snapshot = (
+        decoded(snap_kv.value, SnapshotHead, keys.snaphead) if snap_kv.create_revision else None
+    )
     if snapshot is not None and after is not None and snapshot.version <= after.version:
         snapshot = None
     chunks: list[bytes] = []

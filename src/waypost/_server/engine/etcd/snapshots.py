@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._server.engine.etcd.layout import Keys, SnapHead, decoded
+from waypost._server.engine.etcd.layout import Keys, SnapshotHead, decoded
 from waypost._server.engine.etcd.log_reader import Position
 from waypost._server.engine.etcd.log_setup import in_chunks, upload
 from waypost._server.interop.etcd import rpc
@@ -31,7 +31,7 @@ _DELETES: Final = 100
 """Operations of a transaction; etcd takes 128 unless it is told otherwise."""
 
 
-def is_due(snapshot: SnapHead | None, entries: int, size: int) -> bool:
+def is_due(snapshot: SnapshotHead | None, entries: int, size: int) -> bool:
     """Whether reading the log takes a new node longer than reading a snapshot."""
     last = 0 if snapshot is None else snapshot.bytes
     return size >= max(LOG_BYTES_MIN, last) or entries >= max(
@@ -47,7 +47,7 @@ async def write_snapshot(
     slices: Iterable[bytes],
     *,
     chain: int = 0,
-) -> SnapHead | None:
+) -> SnapshotHead | None:
     """Write the state after the entry ``index``, which lies ``at``; None if another one is newer.
 
     ``chain`` is that entry's, 0 if it is not known.
@@ -55,10 +55,10 @@ async def write_snapshot(
     Deletes the entries that it holds, and the snapshot before.
     """
     before = (await client.range(rpc.range_request(keys.snaphead))).one
-    if before.create_revision and decoded(before.value, SnapHead, keys.snaphead).index >= index:
+    if before.create_revision and decoded(before.value, SnapshotHead, keys.snaphead).index >= index:
         return None
     state = await upload(client, keys.snap, in_chunks(slices))
-    head = SnapHead(
+    head = SnapshotHead(
         index, at.version, at.revision, state.ulid, state.chunks, state.digest, state.bytes, chain
     )
     value = msgspec.json.encode(head)
@@ -78,7 +78,7 @@ async def write_snapshot(
     return head
 
 
-async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapHead) -> None:
+async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapshotHead) -> None:
     ulid = head.ulid.encode()
     await client.delete(keys.snap, keys.snap + ulid)
     await client.delete(keys.snap + ulid + b"0", keys.snap[:-1] + b"0")

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._consensus.core.contract import KIND_BATCH, NO_BALLOT, Snap
+from waypost._consensus.core.contract import KIND_BATCH, NO_BALLOT, SnapshotMeta
 from waypost._consensus.storage.snapshots import backup
 from waypost._protocol import wire
 from waypost._protocol.commands import (
@@ -321,7 +321,7 @@ class NodeRegistry:
         if consistency == "linearizable":
             await self._node.barrier()
         revision, chunks = self._node.dump()
-        snap = Snap(revision, NO_BALLOT, KIND_BATCH, 0)
+        snap = SnapshotMeta(revision, NO_BALLOT, KIND_BATCH, 0)
         return revision, backup(snap, chunks, cluster=int(self._node.cluster, 16))
 
     async def cluster(self, request: ClusterRequest) -> ClusterState:
