@@ -194,12 +194,12 @@ async def _allow(server: str, request: AccessRequest, token: str, *, is_new: boo
     is_hidden = is_new and request.name not in WITHOUT_TOKEN
     more = f": 'waypost rotate {request.name}' makes it another token" if is_hidden else ""
     if token:  # his own, which is not repeated
-        more = f": give it WAYPOST={line_of('TOKEN', server, state)}"
+        more = f": give it WAYPOST={connection_string_for('TOKEN', server, state)}"
     _report(
         f"{request.name}: {changed}{more}",
         changed,
         request.name,
-        registry=line_of("", server, state),
+        registry=connection_string_for("", server, state),
     )
     return exits.OK
 
@@ -260,7 +260,7 @@ async def _list(server: str) -> int:
     return exits.OK
 
 
-def line_of(token: str, server: str, state: AccessState) -> str:
+def connection_string_for(token: str, server: str, state: AccessState) -> str:
     """The connection string with a token, for other machines."""
     addresses = state.addresses or parse_connection_string(server).addresses
     return connection_text(token, addresses, state.fingerprint)
@@ -268,7 +268,7 @@ def line_of(token: str, server: str, state: AccessState) -> str:
 
 def _print_token(name: str, token: str, server: str, state: AccessState) -> None:
     """Print what a program needs; also into a pipe or a file, since both are good places for it."""
-    text = line_of(token, server, state)
+    text = connection_string_for(token, server, state)
     if output.is_json_chosen():
         output.print_json({"name": name, "waypost": text})
     else:

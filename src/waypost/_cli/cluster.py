@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from waypost._cli import exits, output
-from waypost._cli.allow import line_of
+from waypost._cli.allow import connection_string_for
 from waypost._cli.client_calls import run
 from waypost._cli.options import Word, is_given, json_option, server_option
 from waypost._cli.recover import recover
@@ -83,16 +83,16 @@ def invite(name: str, server: str) -> int | None:
         state = await request_access(
             server, AccessRequest("invite", name, sha256=sha256_of(invite))
         )
-        line = line_of(invite, server, state)
+        connection_string = connection_string_for(invite, server, state)
         if output.is_json_chosen():
-            output.print_json({"invite": line})
+            output.print_json({"invite": connection_string})
         elif output.is_for_people():
             echo(
                 f"waypost serve --name {name or 'NAME'} --data-dir /var/lib/waypost "
-                f"--host ITS_ADDRESS --join '{line}'"
+                f"--host ITS_ADDRESS --join '{connection_string}'"
             )
         else:
-            echo(line)
+            echo(connection_string)
 
     return run(send_request(), "make an invite", server)
 

@@ -28,7 +28,10 @@ from waypost._protocol.addresses import Address, parse_addresses
 from waypost._protocol.connection_string import ConnectionString, parse_connection_string
 from waypost._protocol.identities import WARN_OF_END_MS
 from waypost._protocol.wire import ClusterRequest, ClusterState, NodeStatus
-from waypost._server.transport.operator_socket import find_operator_line, operator_line
+from waypost._server.transport.operator_socket import (
+    find_operator_connection_string,
+    operator_connection_string,
+)
 from waypost.errors import Unauthenticated, WaypostError
 
 FSYNC_GOOD_MS: Final = 10.0
@@ -123,9 +126,11 @@ def doctor(
 def _registry(data_dir: Path | None) -> ConnectionString | None:
     """Ask with the token in $WAYPOST, or else as the operator of the node on this machine."""
     with contextlib.suppress(OSError):
-        line = os.environ.get(ADDRESS_VARIABLE)
-        if line := line or (operator_line(data_dir) if data_dir else find_operator_line()):
-            return parse_connection_string(line)
+        connection_string = os.environ.get(ADDRESS_VARIABLE)
+        if connection_string := connection_string or (
+            operator_connection_string(data_dir) if data_dir else find_operator_connection_string()
+        ):
+            return parse_connection_string(connection_string)
     return None
 
 

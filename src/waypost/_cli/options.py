@@ -125,10 +125,17 @@ def is_given(option: str) -> bool:
 
 
 def _by_socket(data_dir: Path | None) -> str:
-    from waypost._server.transport.operator_socket import find_operator_line, operator_line
+    from waypost._server.transport.operator_socket import (
+        find_operator_connection_string,
+        operator_connection_string,
+    )
 
     try:
-        return find_operator_line() if data_dir is None else operator_line(data_dir)
+        return (
+            find_operator_connection_string()
+            if data_dir is None
+            else operator_connection_string(data_dir)
+        )
     except OSError as error:
         raise Unavailable(
             f"no node answers on the socket in {data_dir} ({error.strerror or error}): start it, "

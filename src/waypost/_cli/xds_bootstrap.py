@@ -57,22 +57,22 @@ def xds_bootstrap(servers: str, zone: str, client_id: str, folder: Path | None) 
     """
     files = None
     if folder is not None:
-        line = os.environ.get("WAYPOST") or SERVER_DEFAULT
-        files = asyncio.run(write_certificate(line, folder))
+        connection_string = os.environ.get("WAYPOST") or SERVER_DEFAULT
+        files = asyncio.run(write_certificate(connection_string, folder))
         if not is_given("servers"):
-            nodes = parse_connection_string(line).addresses
+            nodes = parse_connection_string(connection_string).addresses
             servers = ",".join(join_host_port(node.host, XDS_TLS_PORT) for node in nodes)
     print(json.dumps(bootstrap_of(servers, zone, client_id, files), indent=2))
     return 0
 
 
-async def write_certificate(line: str, folder: Path) -> dict[str, str]:
+async def write_certificate(connection_string: str, folder: Path) -> dict[str, str]:
     """Draw a key, let the registry sign it, and return the files as gRPC names them (gRFC A65)."""
     key = generate_key()
-    request = signing_request(key, sha256_of(parse_connection_string(line).token))
+    request = signing_request(key, sha256_of(parse_connection_string(connection_string).token))
     contents = {
-        "certificate": await read_certificate(line, request),
-        "ca_certificate": await read_certificate(line),
+        "certificate": await read_certificate(connection_string, request),
+        "ca_certificate": await read_certificate(connection_string),
         "private_key": key_pem(key),
     }
     for name, content in contents.items():

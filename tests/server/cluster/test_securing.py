@@ -11,7 +11,7 @@ from waypost._protocol.identities import Grants, sha256_of, token_of
 from waypost._protocol.wire import AccessRequest
 from waypost._server.cluster.restore import restore
 from waypost._server.pki.cluster_secret import generate_cluster_secret
-from waypost._server.transport.operator_socket import operator_line
+from waypost._server.transport.operator_socket import operator_connection_string
 from waypost.errors import Invalid, Unauthenticated, Unavailable
 
 ALLOW_INTRUDER = AccessRequest(
@@ -50,7 +50,7 @@ async def test_strangers_who_ask_first_get_nothing_from_a_new_registry(
         for unauthenticated in unauthenticated_clients:
             with pytest.raises(Unauthenticated):
                 await unauthenticated
-        operator = await asyncio.to_thread(operator_line, tmp_path / "a")
+        operator = await asyncio.to_thread(operator_connection_string, tmp_path / "a")
         state = await request_access(operator, AccessRequest("list"))
         assert state.is_enforced
         assert [each.name for each in state.identities] == ["dns"]  # which has no token

@@ -14,14 +14,14 @@ from waypost._server.app import Server
 from waypost._server.pki.operator_token import operator_token
 
 
-def line_of(node: Server, token: str = "") -> str:
+def connection_string_for(node: Server, token: str = "") -> str:
     """The connection string of a token, or of the operator."""
     token = token or operator_token(node.node.operator_keys[0])
     return f"{token}@{node.native_address}#{node.node.fingerprint}".removesuffix("#")
 
 
 async def administer(node: Server, *request: Any, **more: Any) -> AccessState:
-    return await request_access(line_of(node), AccessRequest(*request, **more))
+    return await request_access(connection_string_for(node), AccessRequest(*request, **more))
 
 
 async def allow(node: Server, name: str, **grants: Any) -> str:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tests.server.cluster.nodes import World, scenario
 from tests.server.cluster.test_peer_credentials import secret, send_first_frame
 from tests.system.contract.clusters import eventually, until
-from tests.system.security.secured import administer, allow, connected, line_of
+from tests.system.security.secured import administer, allow, connected, connection_string_for
 
 from waypost._client.admin import read_status, request_access, request_cluster
 from waypost._consensus.core.epoch import Peer
@@ -48,8 +48,8 @@ async def invite(world: World, name: str = "") -> dict[str, object]:
     """How a node is started with a new invite."""
     invite = generate_invite()
     await administer(world.up["a"], "invite", name, sha256=sha256_of(invite))
-    line = parse_connection_string(line_of(world.up["a"], invite))
-    return {"invite": line, "seeds": (world.line["a"],), "must_be_secured": True}
+    connection_string = parse_connection_string(connection_string_for(world.up["a"], invite))
+    return {"invite": connection_string, "seeds": (world.line["a"],), "must_be_secured": True}
 
 
 def hello(world: World) -> bytes:
@@ -143,7 +143,9 @@ async def test_a_removed_node_is_told_so_and_nothing_else(tmp_path: Path) -> Non
         await all_connected(world)
         removed = world.up["c"].node
 
-        await request_cluster(line_of(world.up["c"]), wire.ClusterRequest("remove", "c"))
+        await request_cluster(
+            connection_string_for(world.up["c"]), wire.ClusterRequest("remove", "c")
+        )
 
         await until(lambda: "was removed in epoch 2" in removed.unready_reason)
         await world.register("a", "after")
@@ -156,7 +158,11 @@ async def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: 
         await world.start("a", "b", "c", **secret(world), **PATIENT)
         await all_connected(world)
         a, token = world.up["a"], await allow(world.up["a"], "orders")
-        old_line, old_operator, thief = line_of(a, token), line_of(a), NodeKeys("", "x")
+        old_connection_string, old_operator, thief = (
+            connection_string_for(a, token),
+            connection_string_for(a),
+            NodeKeys("", "x"),
+        )
         thief.use(a.node.keys.present)
         unspent = await invite(world)
 
@@ -169,12 +175,15 @@ async def test_a_rotation_fails_no_write_and_shuts_the_old_secret_out(tmp_path: 
             await read_status(old_operator)
         with pytest.raises(Rejected, match="unknown here"):
             await world.start("d", **unspent)
-        assert "used by orders at 127.0.0.1" in (await read_status(old_line))[0].warnings[0]
+        assert (
+            "used by orders at 127.0.0.1"
+            in (await read_status(old_connection_string))[0].warnings[0]
+        )
 
         await administer(a, "finish-rotation")
         with pytest.raises(Unavailable, match="has not proved"):
-            await read_status(old_line)
-        await read_status(line_of(a, token))
+            await read_status(old_connection_string)
+        await read_status(connection_string_for(a, token))
         await world.up.pop("c").stop()
         await world.start("c", **secret(world))  # with the file of the old secret
         await world.register("c", "after")
@@ -205,7 +214,9 @@ async def test_of_two_rotations_at_once_one_counts_and_the_old_secret_ends(tmp_p
     async with scenario(tmp_path) as world:
         await world.start("a", "b", "c", **secret(world), **PATIENT)
         await all_connected(world)
-        async with connected(world.up["a"], line_of(world.up["a"]).partition("@")[0]) as operator:
+        async with connected(
+            world.up["a"], connection_string_for(world.up["a"]).partition("@")[0]
+        ) as operator:
             for _ in range(2):
                 operator.request(wire.ACCESS, wire.AccessRequest("rotate-secret"))
             kinds = []
@@ -373,7 +384,9 @@ async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secr
 ) -> None:
     async with scenario(tmp_path) as world:
         await world.start("a", must_be_secured=True)
-        line = line_of(world.up["a"], await allow(world.up["a"], "orders"))
+        connection_string = connection_string_for(
+            world.up["a"], await allow(world.up["a"], "orders")
+        )
         unspent, text = await invite(world), secret_path(tmp_path / "a").read_text()
         _, chunks = await world.up["a"].registry.backup("linearizable")
         (tmp_path / "backup").write_bytes(b"".join(chunks))
@@ -386,12 +399,12 @@ async def test_old_lines_work_with_a_backup_only_if_it_is_restored_with_the_secr
             return done.identities
 
         assert await restored(secret=text) == ["orders"]
-        await read_status(line)
+        await read_status(connection_string)
         with pytest.raises(Rejected, match="unknown here"):
             await world.start("b", **unspent)
         await restored()
         with pytest.raises(Unavailable, match="has not proved"):
-            await read_status(line)
+            await read_status(connection_string)
         assert await restored(secret=text, revoke_all=True) == []
         with pytest.raises(Unauthenticated):
-            await read_status(line)
+            await read_status(connection_string)

@@ -8,7 +8,13 @@ import threading
 import httpx2
 import pytest
 from tests.server.api.mounted import Mounted
-from tests.system.security.secured import administer, allow, bearer, connected, line_of
+from tests.system.security.secured import (
+    administer,
+    allow,
+    bearer,
+    connected,
+    connection_string_for,
+)
 
 from waypost._cli.ui import KEY_HEADER, PageServer, RegistryHttp
 from waypost._client.admin import read_audit, read_certificate
@@ -24,7 +30,7 @@ SERVICES = "/v1/catalog/services"
 
 
 async def trail(node: Server, kind: int = wire.AUDIT) -> list[dict[str, object]]:
-    chunks = [chunk async for chunk in read_audit(line_of(node), 600_000, kind)]
+    chunks = [chunk async for chunk in read_audit(connection_string_for(node), 600_000, kind)]
     return [json.loads(line) for line in b"".join(chunks).splitlines()]
 
 
@@ -186,11 +192,13 @@ async def test_a_certificate_is_signed_only_for_the_token_that_asks(
     pay, orders = await allow(node, "pay"), await allow(node, "orders")
     request = signing_request(generate_key(), sha256_of(orders))
 
-    assert b"BEGIN CERTIFICATE" in await read_certificate(line_of(node, orders), request)
+    assert b"BEGIN CERTIFICATE" in await read_certificate(
+        connection_string_for(node, orders), request
+    )
     with pytest.raises(Invalid):
-        await read_certificate(line_of(node, pay), request)
+        await read_certificate(connection_string_for(node, pay), request)
     with pytest.raises(Rejected):
-        await read_certificate(line_of(node), request)
+        await read_certificate(connection_string_for(node), request)
 
 
 @pytest.mark.parametrize("server_options", [{"https_port": 0}])
@@ -200,7 +208,7 @@ async def test_the_page_gets_what_its_user_may_see_and_nobody_else_gets_it(
     token = await allow(node, "orders")
     async with connected(node, token) as peer:
         await peer.register("orders", "o-1")
-    page = PageServer(0, await asyncio.to_thread(RegistryHttp, line_of(node, token)))
+    page = PageServer(0, await asyncio.to_thread(RegistryHttp, connection_string_for(node, token)))
     threading.Thread(target=page.serve_forever, args=[0.01]).start()
     url, _mark, code = page.link.partition("#code=")
     try:

@@ -78,7 +78,7 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
 _AND_SO = "to let everybody who reaches it read and change everything"
 
 
-async def lines_for_others(server: Server, data_dir: str) -> str:
+async def connection_strings_for_others(server: Server, data_dir: str) -> str:
     """What to type next, so that services and further nodes can use a secured registry."""
     node, native = server.node, server.native_address
     where = f" --data-dir {shlex.quote(data_dir)}"

@@ -27,7 +27,7 @@ import click
 from waypost._cli import exits
 from waypost._cli.options import Word, duration, is_given, with_options
 from waypost._cli.port_holder import bind_error, find_holder
-from waypost._cli.serve.access import lines_for_others, must_be_secured, read_join
+from waypost._cli.serve.access import connection_strings_for_others, must_be_secured, read_join
 from waypost._cli.serve.config import configurable
 from waypost._cli.serve.log import log_to_stderr, write_now
 from waypost._cli.serve.options import (
@@ -400,7 +400,7 @@ async def _print_ready(server: Server, data_dir: str) -> None:
         f"Waypost is ready: {native} (native), http://{server.http_address}{https} (HTTP)"
         f"{dns}{xds}{nacos}\n"
         f"{keeps}\n"
-        f"\n{await lines_for_others(server, data_dir) if is_secured else _examples(native)}"
+        f"\n{await connection_strings_for_others(server, data_dir) if is_secured else _examples(native)}"
         "\nCtrl-C stops it.",
         flush=True,
     )

@@ -87,8 +87,10 @@ class OwnedSync:
         is_on_etcd = node.engine.status.role == "member"
         if not (node.is_expirer if is_on_etcd else node.leader == node.name):
             return ""
-        line = self._operator.line(os.getuid())
-        return without_token(line) if node.catalog.mode == "open" else line
+        connection_string = self._operator.connection_string(os.getuid())
+        return (
+            without_token(connection_string) if node.catalog.mode == "open" else connection_string
+        )
 
     async def _run_child(self, access: str) -> None:
         log.info("this node runs the sync with %s", self._arguments[-1])

@@ -59,7 +59,7 @@ def link_socket(data_dir: str, host: str) -> Path | None:
     return None
 
 
-def operator_line(data_dir: Path) -> str:
+def operator_connection_string(data_dir: Path) -> str:
     """Ask the node of a data directory for a connection string; raises ``OSError``."""
     if not hasattr(socket, "AF_UNIX"):
         raise OSError("this system has no Unix sockets")
@@ -67,19 +67,19 @@ def operator_line(data_dir: Path) -> str:
         sock.settimeout(_TIMEOUT_S)
         sock.connect(name)
         sock.sendall(CONNECTION_STRING_REQUEST)
-        if line := sock.recv(4096):
-            return line.decode()
+        if connection_string := sock.recv(4096):
+            return connection_string.decode()
     raise PermissionError("only root and the node's own user may use it")
 
 
-def find_operator_line() -> str:
+def find_operator_connection_string() -> str:
     """The same for the node on this machine; empty if there is none that lets this user in."""
     if not hasattr(socket, "AF_UNIX") or not hasattr(os, "geteuid"):  # Windows
         return ""
     links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []
     for data_dir in (*links, _USUAL_DATA_DIR):
         with contextlib.suppress(OSError):
-            return operator_line(data_dir)
+            return operator_connection_string(data_dir)
     return ""
 
 

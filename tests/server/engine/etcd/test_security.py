@@ -9,7 +9,7 @@ import pytest
 from tests.server.cluster.nodes import scenario
 from tests.server.engine.etcd.logs import writer
 from tests.server.engine.etcd.servers import EtcdServer
-from tests.system.security.secured import allow, line_of
+from tests.system.security.secured import allow, connection_string_for
 
 from waypost._client.admin import read_status
 from waypost._protocol.wire import ClusterRequest
@@ -149,7 +149,7 @@ async def test_nodes_without_a_disk_are_secured_by_the_secret_file(
         token = await allow(world.up["a"], "orders")
         await node.node.barrier()
 
-        assert (await read_status(line_of(node, token)))[0].mode == "enforced"
+        assert (await read_status(connection_string_for(node, token)))[0].mode == "enforced"
         with pytest.raises(Unauthenticated):
             await read_status(node.native_address)
 

@@ -8,7 +8,7 @@ import pytest
 from tests.server.api.mounted import mounted
 from tests.server.registry.sites.test_apis import dig
 from tests.server.registry.sites.world import World, ids, until
-from tests.system.security.secured import administer, allow, bearer, line_of
+from tests.system.security.secured import administer, allow, bearer, connection_string_for
 
 from waypost._protocol.commands import Register
 from waypost._protocol.identities import Grants, sha256_of
@@ -175,11 +175,13 @@ async def test_a_command_for_an_instance_elsewhere_names_its_site(world: World) 
 
 async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World) -> None:
     b = await world.site("b", secured=True)
-    admin = await world.client(line_of(b.server, await allow(b.server, "p", register=("*",))))
+    admin = await world.client(
+        connection_string_for(b.server, await allow(b.server, "p", register=("*",)))
+    )
     for name in ("orders", "secret"):
         await admin.register(name, port=1)
     token = await allow(b.server, "site-a", register=(), resolve=("orders",))
-    (world.folder / "line").write_text(f"WAYPOST={line_of(b.server, token)}\n")
+    (world.folder / "line").write_text(f"WAYPOST={connection_string_for(b.server, token)}\n")
     a = await world.site("a", b=f"@{world.folder}/line")
     names = a.registry.unfiltered.at_site("b").catalog.service_names
     await until(names, ["orders"])
@@ -191,7 +193,9 @@ async def test_a_site_shows_another_only_what_its_token_may_resolve(world: World
     await until(lambda: "revoked" in a.registry.status().sites[0].unready_reason)
     assert token not in (await a.request("/api/v1/status")).text
 
-    (world.folder / "line").write_text(line_of(b.server, await allow(b.server, "again")))
+    (world.folder / "line").write_text(
+        connection_string_for(b.server, await allow(b.server, "again"))
+    )
     await until(names, ["orders", "secret"])
 
 
@@ -224,13 +228,13 @@ async def test_no_name_of_a_site_leads_around_the_grants_here(world: World) -> N
         await administer(a.server, "allow", "dns", Grants(resolve=(service,)), replaces=True)
         for name in ("orders.service.b.waypost", "orders.b.service.waypost"):
             assert bool((await dig(a, name)).answer) == wanted
-    other = await world.client(line_of(a.server, may_not))
+    other = await world.client(connection_string_for(a.server, may_not))
     assert (await other.services("b")).services == ()
     for task in (other.resolve("orders.b"), other.service("orders.b").ready()):
         with pytest.raises(Denied):
             await task
 
-    watch = (await world.client(line_of(a.server, may))).watch("orders.b")
+    watch = (await world.client(connection_string_for(a.server, may))).watch("orders.b")
     await anext(watch)
     await other.register("b/orders", port=1, id="real")
     await other.register("b/orders", port=2, id="real-2")

@@ -42,7 +42,7 @@ class OperatorServer:
         if is_default:
             self._files.append(link_socket(data_dir, self._host))
 
-    def line(self, uid: int) -> str:
+    def connection_string(self, uid: int) -> str:
         """The connection string of an operator."""
         token = operator_token(self.node.operator_keys[0], uid)
         return connection_text(
@@ -70,7 +70,7 @@ class _FirstBytes(asyncio.Protocol):
         server, transport = self._server, self._transport
         uid = operator_at(transport.get_extra_info("socket"))
         if uid is not None and data == CONNECTION_STRING_REQUEST:
-            transport.write(server.line(uid).encode())
+            transport.write(server.connection_string(uid).encode())
             transport.close()
         elif uid is not None and server.http is not None:
             operator = OperatorPrincipal(server.node, protocol=SOCKET, uid=uid)
