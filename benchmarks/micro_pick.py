@@ -35,7 +35,7 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True):
     """Of pick, start and finish together."""
     replace_ms: float
     """Of a change of one weight, with everything that follows from it."""
-    yard_ns: float
+    baseline_ns: float
     """Of the yard, measured at the same time."""
 
 
@@ -89,7 +89,7 @@ def ns_each(run: Callable[[], object], times: int) -> float:
     return (time.perf_counter_ns() - began) / times
 
 
-class Yard:
+class Baseline:
     """A fixed piece of plain Python: a method call, attributes, integer and float arithmetic."""
 
     __slots__ = ("at", "step")
@@ -117,7 +117,7 @@ def measure(policy: str, n: int) -> Figure:
         pool.start(endpoint)
         pool.finish(endpoint, 50_000_000, True)
 
-    pick_ns, call_ns, yard_ns = best(pool.pick, call, Yard().run)
+    pick_ns, call_ns, baseline_ns = best(pool.pick, call, Baseline().run)
     one, *others = records(n)
     variants = [[with_weight(one, weight), *others] for weight in (1.0, 2.0)]
     turns = cycle(variants)
@@ -128,7 +128,7 @@ def measure(policy: str, n: int) -> Figure:
         pick_ns=round(pick_ns, 1),
         call_ns=round(call_ns, 1),
         replace_ms=round(replace_ns / 1e6, 3),
-        yard_ns=round(yard_ns, 1),
+        baseline_ns=round(baseline_ns, 1),
     )
 
 
@@ -147,7 +147,7 @@ def main() -> None:
     for f in figures:
         print(
             f"{f.policy:<20} {f.instances:>9,} {f.pick_ns:>6.0f} ns {f.call_ns:>6.0f} ns "
-            f"{f.replace_ms:>8.2f} ms {f.yard_ns:>6.0f} ns"
+            f"{f.replace_ms:>8.2f} ms {f.baseline_ns:>6.0f} ns"
         )
 
 
