@@ -61,7 +61,7 @@ test-clients: $(STAMP)  ## Test with other people's clients and servers
 
 test-apis: $(STAMP)  ## The same, with one real client for each door: what CI has time for
 	$(PYTEST) $(LIGHT) tests/system/real_clients -m "not prove" \
-		-k "takes_it_over or obeys_their_grants or (keeps_its_fields and Spring) or test_by_tls or manifest_checks or dig_and_kdig or (test_story and grpcio) or (test_clients and py-consul) \
+		-k "takes_it_over or obeys_their_grants or (keeps_its_fields and Spring) or test_by_tls or manifest_checks or dig_and_kdig or (test_scenario and grpcio) or (test_clients and py-consul) \
 		or what_java_registers or (follows_a_service_and_survives and java)"
 
 test-deploy: WORKERS = 3

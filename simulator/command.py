@@ -100,7 +100,7 @@ class _Summed(msgspec.Struct, frozen=True):
 
 
 def _run_one(engine: Engine, seed: int, out: Path, *, trace: bool) -> int:
-    from simulator.report import story
+    from simulator.report import format_run
     from simulator.run import run_plan
     from simulator.trace import text
 
@@ -112,7 +112,7 @@ def _run_one(engine: Engine, seed: int, out: Path, *, trace: bool) -> int:
         virtual = outcome.virtual_ns / 1e9
         print_json(_SeedSummary(seed, engine, outcome.steps, virtual, outcome.trace, what))
     else:
-        print(text(list(outcome.lines)) if trace else story(plan, outcome))
+        print(text(list(outcome.lines)) if trace else format_run(plan, outcome))
         print(f"\n{outcome.steps} steps, trace {outcome.trace}")
     if failure is None:
         return exits.OK
@@ -155,7 +155,7 @@ def _run_many(engine: Engine, seeds: range, jobs: int, out: Path) -> int:
 
 def _report_failure(engine: Engine, seed: int, out: Path) -> None:
     """Shrink a failing seed, print its events and write its timeline."""
-    from simulator.report import picture, story
+    from simulator.report import format_run, picture
     from simulator.run import run_plan
     from simulator.shrink import shrink
 
@@ -166,7 +166,7 @@ def _report_failure(engine: Engine, seed: int, out: Path) -> None:
     out.mkdir(parents=True, exist_ok=True)
     page = out / f"waypost-{engine}-{seed}.html"
     page.write_text(picture(small, outcome), encoding="utf-8")
-    print(f"{story(small, outcome)}\n\ndrawn in {page}\n", file=sys.stderr)
+    print(f"{format_run(small, outcome)}\n\ndrawn in {page}\n", file=sys.stderr)
 
 
 def _with_progress(

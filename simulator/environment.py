@@ -48,6 +48,6 @@ class MachineEnvironment(Protocol):
         """Handle a change in a node's role, leader or epoch."""
         ...
 
-    def story(self, what: str) -> None:
+    def log_event(self, what: str) -> None:
         """Add a line to the run's event log."""
         ...

@@ -34,7 +34,7 @@ class FaultTargets(Protocol):
         """Call a function at a given time, or when the faults stop, whichever comes first."""
         ...
 
-    def story(self, what: str) -> None:
+    def log_event(self, what: str) -> None:
         """Add a line to the run's event log."""
         ...
 
@@ -84,34 +84,36 @@ def _inject_into_machine(
     ms = fault.span // MS
     match fault.kind:
         case "crash" | "kill":
-            world.story(f"{name}: {'power lost' if fault.kind == 'crash' else 'killed'}, {ms} ms")
+            world.log_event(
+                f"{name}: {'power lost' if fault.kind == 'crash' else 'killed'}, {ms} ms"
+            )
             machine.end(power=fault.kind == "crash")
             _start_later(world, machine, until)
         case "pause":
-            world.story(f"{name}: paused, {ms} ms")
+            world.log_event(f"{name}: paused, {ms} ms")
             machine.pause()
             world.until_healed(until, machine.resume)
         case "stall":
-            world.story(f"{name}: its disk stalls, {ms} ms")
+            world.log_event(f"{name}: its disk stalls, {ms} ms")
             machine.stalled_until = max(machine.stalled_until, until)
         case "disk_error":
-            world.story(f"{name}: its next sync fails")
+            world.log_event(f"{name}: its next sync fails")
             machine.is_sync_to_fail = True
             _start_later(world, machine, until)
         case "full":
-            world.story(f"{name}: its disk is full, {ms} ms")
+            world.log_event(f"{name}: its disk is full, {ms} ms")
             machine.set_disk_space(False)
             world.until_healed(until, lambda _: machine.set_disk_space(True))
         case "rot" if may_lose(world, machine):
             machine.end(power=True)
             world.oracle.lost(machine.nid)
-            world.story(f"{name}: power lost, {machine.drive.rot() or 'no entries'}, {ms} ms")
+            world.log_event(f"{name}: power lost, {machine.drive.rot() or 'no entries'}, {ms} ms")
             _start_later(world, machine, until)
         case "wipe" if may_lose(world, machine):
             machine.end(power=True)
             world.oracle.lost(machine.nid)
             world.new_node(machine)
-            world.story(f"{name}: gets an empty disk and is node {machine.nid} now, {ms} ms")
+            world.log_event(f"{name}: gets an empty disk and is node {machine.nid} now, {ms} ms")
             _start_later(world, machine, until)
         case _:
             world.marks.hit("spared by the atlas")
@@ -121,11 +123,11 @@ def _inject_into_clock(
     world: FaultTargets, fault: PlannedFault, machine: Machine, until: Ns
 ) -> None:
     if fault.kind == "clock_jump":
-        world.story(f"{machine.name}: its clock jumps by {fault.amount} ms")
+        world.log_event(f"{machine.name}: its clock jumps by {fault.amount} ms")
         machine.clock.jump(world.now, fault.amount * MS)
         machine.clock_changed()
         return
-    world.story(f"{machine.name}: its clock stops, {fault.span // MS} ms")
+    world.log_event(f"{machine.name}: its clock stops, {fault.span // MS} ms")
     machine.clock.stop(world.now)
 
     def go(now: Ns) -> None:
@@ -143,7 +145,7 @@ def _inject_into_network(
     both: tuple[Link, ...] = ((here, there), (there, here))
     what = f"{fault.span // MS} ms"
     if fault.kind in ("clog", "slow"):
-        world.story(f"m{here} to m{there}: {fault.kind}, {what}")
+        world.log_event(f"m{here} to m{there}: {fault.kind}, {what}")
         if fault.kind == "clog":
             world.until_healed(until, network.clog((here, there)))
         else:
@@ -174,7 +176,7 @@ def _inject_into_network(
             side = [n for n in range(len(world.machines)) if fault.amount >> n & 1]
             far = [n for n in range(len(world.machines)) if n not in side]
             links = tuple(link for a in side for b in far for link in ((a, b), (b, a)))
-    world.story(f"m{here}, m{there}: {fault.kind}, {what}")
+    world.log_event(f"m{here}, m{there}: {fault.kind}, {what}")
     if fault.amount % 2:
         world.refuse_links(links)  # Like a firewall, this makes the peers appear to have exited.
     join = network.cut_links(links)
@@ -195,7 +197,7 @@ def _operate(world: FaultTargets, fault: PlannedFault, machine: Machine, other: 
             target = machine if machine is not leader else other
             if target.nid not in world.oracle.epoch.members:
                 return
-            world.story(f"{leader.name}: is asked to transfer the leadership to {target.name}")
+            world.log_event(f"{leader.name}: is asked to transfer the leadership to {target.name}")
             local = leader.clock.read(world.now)
             leader.process.at(local).transfer(local, target.nid)
             leader.settle()
@@ -203,7 +205,7 @@ def _operate(world: FaultTargets, fault: PlannedFault, machine: Machine, other: 
             if machine.process is not None and not machine.is_paused and machine.process.snapshot():
                 machine.settle()
         case "switch" | "grow" | "shrink" | "swap":
-            world.story(f"the operator wants to {fault.kind}")
+            world.log_event(f"the operator wants to {fault.kind}")
             world.operator.change(OperatorChange(fault.kind, fault.other + 1))
         case _:
             raise AssertionError(f"no operator does {fault.kind!r}")

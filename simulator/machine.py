@@ -120,7 +120,7 @@ class Machine:
             boot = self.drive.boot()
         except CorruptData as error:
             self._marks.hit("disk refused at start")
-            self._environment.story(f"{self.name} does not start: {error}")
+            self._environment.log_event(f"{self.name} does not start: {error}")
             return False
         self._incarnation += 1
         self._marks.hit("start")
@@ -325,7 +325,7 @@ class Machine:
         if self.is_sync_to_fail:
             self.is_sync_to_fail = False
             self._marks.hit("sync failed")
-            self._environment.story(f"a sync of {self.name} failed, and the process ends")
+            self._environment.log_event(f"a sync of {self.name} failed, and the process ends")
             self.drive.fail_sync(self._under_way)
             self.end(power=False)
             return

@@ -9,7 +9,7 @@ from simulator.trace import text
 LINES_MAX = 400
 
 
-def story(plan: Plan, outcome: Outcome) -> str:
+def format_run(plan: Plan, outcome: Outcome) -> str:
     """Return the event log of a run as text."""
     setting, failure = plan.setting, outcome.failure
     head = (

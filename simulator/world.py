@@ -238,7 +238,7 @@ class World:
         """Start a machine.  If it cannot start on its disk, it becomes a new node."""
         if machine.is_up or machine.is_gone:
             return
-        self.story(f"{machine.name} starts as node {machine.nid}")
+        self.log_event(f"{machine.name} starts as node {machine.nid}")
         if not machine.start():
             if not may_lose(self, machine):
                 raise Violation("recovery", f"{machine.name} cannot start from its disk")
@@ -280,7 +280,7 @@ class World:
 
     def retired(self, machine: Machine) -> None:
         """Stop a removed node. Its machine returns later as a new node."""
-        self.story(f"{machine.name} was removed and stops")
+        self.log_event(f"{machine.name} was removed and stops")
         self.marks.hit("removed node ended")
         machine.end(power=False)
         machine.is_gone = True
@@ -296,12 +296,12 @@ class World:
     def status_changed(self, machine: Machine, status: MemberStatus) -> None:
         """Note a change of role, leader or epoch."""
         self.marks.hit(f"{status.epoch.engine} {status.role}")
-        self.story(
+        self.log_event(
             f"{machine.name} is {status.role} in {_ballot(status)}, commit {status.commit}, epoch "
             f"{status.epoch.number}{'' if status.started else ' (not started)'}"
         )
 
-    def story(self, what: str) -> None:
+    def log_event(self, what: str) -> None:
         """Add a line to the run's event log."""
         self.trace.add(self.now, what)
 
@@ -325,7 +325,7 @@ class World:
         """Stop the faults and repair everything, or a majority."""
         self._survivors = self._choose_survivors()
         chosen = " ".join(machine.name for machine in self._survivors)
-        self.story(f"the faults stop; {chosen} must come to rest")
+        self.log_event(f"the faults stop; {chosen} must come to rest")
         self.network.calm()
         self.operator.drop_changes()
         for machine in self.machines:
@@ -386,7 +386,7 @@ class World:
             if machine in self._survivors:
                 continue
             fault = self._rng.choice(("down", "down", "stalled", "one way", "one way"))
-            self.story(f"{machine.name} stays {fault}")
+            self.log_event(f"{machine.name} stays {fault}")
             if fault == "down":
                 machine.end(power=False)
                 machine.is_gone = True

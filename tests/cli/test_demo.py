@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.cli.programs import Running, Terminal, World, eventually, relatives
 
-from waypost._cli.demo.apis_story import ClientObservations, missing_clients
+from waypost._cli.demo.apis_scenario import ClientObservations, missing_clients
 from waypost._cli.demo.ledger import find_violations
 from waypost._cli.demo.processes import DemoProcess
 from waypost._cli.demo.screen import DemoScreen

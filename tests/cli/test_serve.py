@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from tests.cli.programs import Running, Terminal, World
-from tests.standing import go_on, stand_still
+from tests.process_signals import pause_process, resume_process
 
 import waypost
 from waypost._cli.demo.ports import free_ports
@@ -71,10 +71,10 @@ def test_an_interrupt_stops_it_gracefully_too(world: World) -> None:
 
 def test_a_second_signal_ends_it_at_once(world: World) -> None:
     with world.serving() as registry:
-        stand_still(registry.process.pid)  # so that both have come before either is looked at
+        pause_process(registry.process.pid)  # so that both have come before either is looked at
         registry.send(signal.SIGINT)
         registry.send(signal.SIGTERM)
-        go_on(registry.process.pid)
+        resume_process(registry.process.pid)
         ended = registry.finish()
 
     assert ended.code in (128 + signal.SIGTERM, 128 + signal.SIGINT)
@@ -369,13 +369,13 @@ def fill(pipe: Path) -> None:
 
 def test_its_log_is_one_line_per_event_with_the_time_in_utc(world: World) -> None:
     with world.serving("-v") as registry:
-        stand_still(registry.process.pid)
+        pause_process(registry.process.pid)
         with (
             pytest.raises(TimeoutError),
             socket.create_connection(registry.native.split(":"), timeout=1.0) as idle,
         ):
             idle.recv(1)
-        go_on(registry.process.pid)  # it notices, and says, that it was stalled
+        resume_process(registry.process.pid)  # it notices, and says, that it was stalled
         registry.wait_for_error("stalled")
         ended = registry.stop()
 

@@ -24,7 +24,7 @@ def server(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RegistryP
         server.kill()
 
 
-class Story:
+class Scenario:
     """What a watcher was told, and that it was told each thing once."""
 
     def __init__(self) -> None:
@@ -85,9 +85,9 @@ async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
     ):
         held = [await provider.register("orders", port=p, id=f"o{p}") for p in (1, 2, 3)]
         orders = consumer.service("orders")
-        story = Story()
-        reading = asyncio.create_task(story.read(consumer.watch("orders")))
-        assert {await story.next() for _ in held} == {("up", f"o{p}") for p in (1, 2, 3)}
+        scenario = Scenario()
+        reading = asyncio.create_task(scenario.read(consumer.watch("orders")))
+        assert {await scenario.next() for _ in held} == {("up", f"o{p}") for p in (1, 2, 3)}
 
         await asyncio.to_thread(getattr(server, ending))
         assert {orders.pick().port for _ in range(50)} <= {1, 2, 3}
@@ -102,11 +102,11 @@ async def test_a_restart_takes_nobody_down_and_registers_nobody_twice(
         assert [r.state for r in held] == ["registered"] * 3
 
         await provider.register("orders", port=4, id="o4")
-        assert await story.next() == ("up", "o4")
+        assert await scenario.next() == ("up", "o4")
         await held[0].deregister()
-        assert await story.next() == ("down", "o1")
+        assert await scenario.next() == ("down", "o1")
         assert {i.port for i in orders.instances} == {2, 3, 4}
-        assert story.up == {"o2", "o3", "o4"}
+        assert scenario.up == {"o2", "o3", "o4"}
         reading.cancel()
 
 

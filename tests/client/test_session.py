@@ -429,11 +429,11 @@ async def test_what_an_event_loop_that_stands_still_serves_is_critical_until_it_
         for _ in range(2):
             await next_write(nodes[0])
 
-        registry._session.stand_still(True)
+        registry._session.pause_process(True)
         (register,) = await next_write(nodes[0])
         assert (register.instance.id, register.health) == ("served", "critical")
         assert register.why == "its event loop stands still"
 
-        registry._session.stand_still(False)
+        registry._session.pause_process(False)
         (register,) = await next_write(nodes[0])
         assert (register.health, register.why) == ("passing", "")

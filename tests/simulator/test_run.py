@@ -5,7 +5,7 @@ from msgspec import structs
 
 from simulator.many_seeds import Summary, run_all
 from simulator.plan import ENGINES, LEADER, MS, Engine, PlannedFault, generate_plan
-from simulator.report import story
+from simulator.report import format_run
 from simulator.run import run_plan
 from waypost._server.registry.writes.replica import Replica
 
@@ -16,7 +16,7 @@ from waypost._server.registry.writes.replica import Replica
 def test_three_hundred_seeds_hold(engine: Engine) -> None:
     summary = Summary(engine)
     for outcome in run_all(engine, range(300), 1):
-        assert outcome.failure is None, story(generate_plan(outcome.seed, engine), outcome)
+        assert outcome.failure is None, format_run(generate_plan(outcome.seed, engine), outcome)
         summary.add(outcome)
     for mark in REACHED:
         assert summary.marks.get(mark), f"{mark}: never reached in 300 seeds"
@@ -82,7 +82,7 @@ def test_a_run_on_two_processes_is_the_run_on_one(seed: int) -> None:
 
 def test_a_story_tells_what_happened() -> None:
     plan = generate_plan(4, "raft")
-    output = story(plan, run_plan(plan, details=True))
+    output = format_run(plan, run_plan(plan, details=True))
     assert "the faults stop" in output
     assert "starts as node" in output
 

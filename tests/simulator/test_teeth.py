@@ -8,7 +8,7 @@ from msgspec import structs
 
 from simulator import command as simulate
 from simulator.plan import Engine, generate_plan
-from simulator.report import picture, story
+from simulator.report import format_run, picture
 from simulator.run import run_seed
 from simulator.shrink import shrink
 from waypost._cli import exits
@@ -130,7 +130,7 @@ def test_a_failing_plan_becomes_small_and_is_told(monkeypatch: pytest.MonkeyPatc
     assert len(small.faults) + len(small.tasks) < (len(plan.faults) + len(plan.tasks)) / 2
     assert outcome.failure is not None
     assert outcome.failure.invariant == invariant
-    assert invariant in story(small, outcome)
+    assert invariant in format_run(small, outcome)
     page = picture(small, outcome)
     assert page.startswith("<!doctype html>")
     assert "src=" not in page

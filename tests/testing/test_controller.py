@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from tests.standing import go_on, stand_still
+from tests.process_signals import pause_process, resume_process
 
 import waypost
 from waypost import ServiceConsumer, ServiceProvider, ServiceRegistry
@@ -126,19 +126,19 @@ def test_a_provider_in_another_process_keeps_its_lease(
 def test_a_process_that_hangs_loses_its_lease_and_one_that_is_stopped_briefly_does_not(
     waypost_registry: TemporaryRegistry, elsewhere: subprocess.Popen[str]
 ) -> None:
-    stand_still(elsewhere.pid)
+    pause_process(elsewhere.pid)
     waypost_registry.clock.advance(0.9)
     assert ids(waypost_registry) == ["elsewhere"]
-    go_on(elsewhere.pid)
+    resume_process(elsewhere.pid)
     waypost_registry.settle()
     waypost_registry.clock.advance(5)
     assert ids(waypost_registry) == ["elsewhere"]
 
-    stand_still(elsewhere.pid)
+    pause_process(elsewhere.pid)
     waypost_registry.clock.advance(1)
     assert ids(waypost_registry) == []
 
-    go_on(elsewhere.pid)  # it hears that its session is over, and begins anew
+    resume_process(elsewhere.pid)  # it hears that its session is over, and begins anew
     waypost_registry.wait_for("orders", 1)
 
 

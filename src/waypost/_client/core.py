@@ -79,7 +79,7 @@ class ClientCore:
         self._watchdog: LoopWatchdog | None = None
         if program is not None:
             self._watchdog = LoopWatchdog(
-                program, on_change=self.session.stand_still, on_closed=self._close_soon
+                program, on_change=self.session.pause_process, on_closed=self._close_soon
             )
         self.channel.open(self)
 

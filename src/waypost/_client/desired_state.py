@@ -156,7 +156,7 @@ class DesiredState:
         desired.checks = desired.checks if checks is None else checks
         desired.version += 1
 
-    def stand_still(self, is_still: bool) -> None:
+    def pause_process(self, is_still: bool) -> None:
         """Note whether the event loop that serves them stands still."""
         for desired in self._instances.values():
             if desired.session and desired.state != "leaving" and desired.is_still != is_still:

@@ -148,11 +148,11 @@ class ClientSession:
             await self._changed.wait()
         return desired.error
 
-    def stand_still(self, is_still: bool) -> None:
+    def pause_process(self, is_still: bool) -> None:
         """Report that the program's event loop stands still, or that it turns again."""
         if is_still:
             log.error("the event loop has stood still for a minute: its instances are critical")
-        self.desired_state.stand_still(is_still)
+        self.desired_state.pause_process(is_still)
         self.push()
 
     def push(self) -> None:

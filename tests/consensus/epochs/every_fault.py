@@ -28,7 +28,7 @@ FAULTS: list[Fault] = [
 ]
 
 
-class Story(Walk):
+class Scenario(Walk):
     """Three nodes, two epochs; ``faults`` says what goes wrong before which step."""
 
     def __init__(self, faults: dict[int, Fault], old: str, new: str, named: Sequence[Nid]) -> None:
@@ -84,9 +84,9 @@ class Story(Walk):
 
 
 def play(faults: dict[int, Fault], old: str, new: str, named: Sequence[Nid]) -> None:
-    story = Story(faults, old, new, named)
+    scenario = Scenario(faults, old, new, named)
     try:
-        story.play()
+        scenario.play()
     except BaseException as error:
         raise AssertionError(f"{old} to {new} of {named} with {faults}") from error
 

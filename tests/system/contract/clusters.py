@@ -54,12 +54,12 @@ class Cluster:
 
     # From the test's thread
 
-    def run(self, story: Coroutine[Any, Any, _T]) -> _T:
+    def run(self, scenario: Coroutine[Any, Any, _T]) -> _T:
         """Run it on the loop of the nodes, to its end."""
 
         async def in_time() -> _T:
             async with asyncio.timeout(PATIENCE_S):
-                return await story
+                return await scenario
 
         return asyncio.run_coroutine_threadsafe(in_time(), self._loop).result()
 
@@ -190,7 +190,7 @@ class Cluster:
         """Take the majority away from a node."""
         self._is_cut_off = True
         if self._etcd is not None:
-            self._etcd.stand_still()
+            self._etcd.pause_process()
         else:
             await self.kill(*(each for each in self.names if each != name))
 

@@ -9,7 +9,7 @@ import pytest
 from tests.system.processes.cluster import ClusterProcesses, Load, linearizable, request
 from waypost._protocol.wire import ClusterRequest
 
-Story = Callable[[ClusterProcesses], Awaitable[None]]
+Scenario = Callable[[ClusterProcesses], Awaitable[None]]
 
 
 @pytest.fixture

@@ -94,7 +94,7 @@ async def switched(load: SteadyLoad, address: str, engine: str, etcd: EtcdServer
 async def test_a_switch_under_load_fails_no_request_and_loses_and_repeats_no_change(
     tmp_path: Path, ways: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def story(cluster: ClusterProcesses, etcd: EtcdServer) -> list[Pause]:
+    async def scenario(cluster: ClusterProcesses, etcd: EtcdServer) -> list[Pause]:
         await cluster.until_members("abc")
         load = SteadyLoad(cluster.addresses)
         async with Watched(cluster.addresses) as watched:
@@ -110,7 +110,7 @@ async def test_a_switch_under_load_fails_no_request_and_loses_and_repeats_no_cha
     etcd = EtcdServer(tmp_path).start()
     cluster = ClusterProcesses(tmp_path)
     try:
-        pauses = await story(cluster.start(), etcd)
+        pauses = await scenario(cluster.start(), etcd)
     finally:
         cluster.stop()
         etcd.stop()
@@ -122,7 +122,7 @@ async def test_a_switch_under_load_fails_no_request_and_loses_and_repeats_no_cha
 async def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_of_it(
     tmp_path: Path,
 ) -> None:
-    async def story(cluster: ClusterProcesses, etcd: EtcdServer) -> None:
+    async def scenario(cluster: ClusterProcesses, etcd: EtcdServer) -> None:
         await cluster.until_members("abc")
         leader = await cluster.leader()
         away, other = (node for node in cluster.nodes.values() if node is not leader)
@@ -158,7 +158,7 @@ async def test_nodes_are_killed_in_an_etcd_epoch_and_one_is_away_for_the_whole_o
     etcd = EtcdServer(tmp_path).start()
     cluster = ClusterProcesses(tmp_path)
     try:
-        await story(cluster.start(), etcd)
+        await scenario(cluster.start(), etcd)
     finally:
         cluster.stop()
         etcd.stop()

@@ -5,8 +5,8 @@ from pathlib import Path
 from tests.system.processes.namespaces import enter
 
 
-def run_scenario(story: str, directory: Path) -> None:
-    done = enter("tests.system.security.machines", [story, str(directory)])
+def run_scenario(scenario: str, directory: Path) -> None:
+    done = enter("tests.system.security.machines", [scenario, str(directory)])
     print(done.stdout)
     assert done.returncode == 0
 

@@ -1,10 +1,10 @@
 """``waypost demo``: what Waypost promises, happening.
 
 Nothing is simulated: real registries, real providers in processes of their own, real calls, real
-SIGKILLs; every claim is checked and every number measured while it runs.  Reading order: ``story``,
-``cluster_story`` and ``apis_story`` (what happens, and what is claimed of it), ``processes``,
-``provider``, ``traffic`` (the consumer), ``ledger`` (the writer), ``api_clients``, and ``screen``
-(what is shown).
+SIGKILLs; every claim is checked and every number measured while it runs.  Reading order:
+``scenario``, ``cluster_scenario`` and ``apis_scenario`` (what happens, and what is claimed of it),
+``processes``, ``provider``, ``traffic`` (the consumer), ``ledger`` (the writer), ``api_clients``,
+and ``screen`` (what is shown).
 """
 
 import sys
@@ -33,9 +33,9 @@ def demo(context: click.Context) -> int:
     """
     if context.invoked_subcommand is not None:
         return exits.OK
-    from waypost._cli.demo.story import run_story
+    from waypost._cli.demo.scenario import run_scenario
 
-    return _play(run_story)
+    return _play(run_scenario)
 
 
 @demo.command("cluster")
@@ -47,9 +47,9 @@ def cluster() -> int:
     \b
     Exit codes: 0 every claim was checked and held, 5 one did not.
     """
-    from waypost._cli.demo.cluster_story import run_cluster_story
+    from waypost._cli.demo.cluster_scenario import run_cluster_scenario
 
-    return _play(run_cluster_story)
+    return _play(run_cluster_scenario)
 
 
 @demo.command("console")
@@ -71,17 +71,17 @@ def apis() -> int:
     Exit codes: 0 every claim was checked and held, 5 one did not,
     64 a client is not installed.
     """
-    from waypost._cli.demo.apis_story import missing_clients, run_apis_story
+    from waypost._cli.demo.apis_scenario import missing_clients, run_apis_scenario
 
     if missing := missing_clients():
         raise click.UsageError(
             f"not all clients are installed here: pip install {missing} (or, in a clone, "
             "make demo-apis)"
         )
-    return _play(run_apis_story)
+    return _play(run_apis_scenario)
 
 
-def _play(run_story: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -> int:
+def _play(run_scenario: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]]") -> int:
     import asyncio
     import logging
     import signal
@@ -98,7 +98,7 @@ def _play(run_story: "Callable[[DemoScreen, DemoProcesses, str], Awaitable[None]
         assert task is not None
         for number in (signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-        await run_story(screen, processes, directory)
+        await run_scenario(screen, processes, directory)
 
     with tempfile.TemporaryDirectory(prefix="waypost-demo-") as directory:
         processes = DemoProcesses(directory)

@@ -7,7 +7,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from tests.standing import go_on, stand_still
+from tests.process_signals import pause_process, resume_process
 
 from waypost._cli.demo.ports import free_ports
 
@@ -78,13 +78,13 @@ class EtcdServer:
         self._process.wait()
         self._process = None
 
-    def stand_still(self) -> None:
+    def pause_process(self) -> None:
         assert self._process is not None
-        stand_still(self._process.pid)
+        pause_process(self._process.pid)
 
     def go_on(self) -> None:
         assert self._process is not None
-        go_on(self._process.pid)
+        resume_process(self._process.pid)
 
     def stop(self) -> None:
         if self._process is not None:

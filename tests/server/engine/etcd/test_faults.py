@@ -90,7 +90,7 @@ async def test_without_a_majority_writes_and_linearizable_reads_fail_and_say_so(
 async def test_a_member_that_stands_still_is_left_for_another(cluster: list[EtcdServer]) -> None:
     async with writer(_settings(*cluster)) as a:
         await a.append(b"1", 1)
-        cluster[0].stand_still()
+        cluster[0].pause_process()
         try:
             for n in range(2, 10):
                 await a.append(b"%d" % n, n)

@@ -62,7 +62,7 @@ def test_python_clients(
         ttl = {"check": "ttl", "with": ["30s"]}
         where = {"address": "127.1.0.8", "port": 8008, "service_id": "p-1", "tags": ["v1"]}
         assert doer.request("agent.service.register", ["web"], {**where, "check": ttl}) is True
-        story(api, cluster, watcher, follower, Words(
+        scenario(api, cluster, watcher, follower, Words(
             report=lambda how: doer.request(f"agent.check.ttl_{how}", ["service:p-1"], {}),
             rest=lambda is_on: doer.request("agent.service.maintenance", ["p-1", is_on], {}),
             services=lambda: doer.request("catalog.services", [], {})[1],
@@ -83,7 +83,7 @@ def test_the_node_js_client(
         watcher.until([])
         service = {"name": "web", "id": "p-1", "address": "127.1.0.8", "port": 8008, "tags": ["v1"]}
         assert doer.request("agent.service.register", {**service, "check": {"ttl": "30s"}}) is None
-        story(api, cluster, watcher, follower, Words(
+        scenario(api, cluster, watcher, follower, Words(
             report=lambda how: doer.request(f"agent.check.{how}", {"id": "service:p-1"}),
             rest=lambda on: doer.request("agent.service.maintenance", {"id": "p-1", "enable": on}),
             services=lambda: doer.request("catalog.service.list", {}),
@@ -105,7 +105,7 @@ class Words:
         self.own, self.leave, self.leader = methods["own"], methods["leave"], methods["leader"]
 
 
-def story(
+def scenario(
     api: Api, cluster: ClusterProcesses, watcher: LineProgram, follower: NodeProcess, words: Words
 ) -> None:
     """What a program that registered ``p-1`` and one that watches ``web`` live through."""

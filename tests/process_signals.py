@@ -4,7 +4,7 @@ import os
 import signal
 
 
-def stand_still(pid: int) -> None:
+def pause_process(pid: int) -> None:
     """Stop a child, and return once no thread of it runs any more.
 
     A signal only asks for that: on a busy machine other threads go on for a while, and answer.
@@ -15,6 +15,6 @@ def stand_still(pid: int) -> None:
     assert state.si_code == os.CLD_STOPPED, "it has ended"
 
 
-def go_on(pid: int) -> None:
+def resume_process(pid: int) -> None:
     """Let it run again."""
     os.kill(pid, signal.SIGCONT)

@@ -40,23 +40,25 @@ Next:
   waypost doctor                                                     what is not as it should be"""
 
 
-async def run_cluster_story(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
+async def run_cluster_scenario(
+    screen: DemoScreen, processes: DemoProcesses, directory: str
+) -> None:
     """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
     began = time.monotonic()
     addresses = [f"127.0.0.1:{port}" for port in free_ports(4)]
-    story = _ClusterStory(screen, processes, dict(zip("abcd", addresses, strict=True)))
-    await story.begin()
+    scenario = _ClusterScenario(screen, processes, dict(zip("abcd", addresses, strict=True)))
+    await scenario.begin()
     server = ",".join(addresses[:3])
     async with (
         waypost.connect(server, cache_dir=Path(directory) / "cache") as registry,
         waypost.connect(server, cache_dir=None, timeout=WRITE_S_MAX) as writing,
         waypost.connect(server, cache_dir=None) as watching,
     ):
-        await story.go_on(registry, LedgerWriter(writing), LedgerWatcher(watching))
+        await scenario.go_on(registry, LedgerWriter(writing), LedgerWatcher(watching))
     screen.end(time.monotonic() - began, NEXT)
 
 
-class _ClusterStory:
+class _ClusterScenario:
     def __init__(
         self, screen: DemoScreen, processes: DemoProcesses, addresses: dict[str, str]
     ) -> None:

@@ -14,7 +14,7 @@ REPLICAS: Final = ("tools-1", "tools-2")
 PATIENCE_S: Final = 15.0
 
 
-async def run_agents_story(
+async def run_agents_scenario(
     screen: DemoScreen, processes: DemoProcesses, native: str, http_address: str
 ) -> None:
     """Raises ``DemoFailure`` or an error of httpx2 if it cannot go on."""

@@ -19,7 +19,7 @@ from typing import IO, Any, Final
 import httpx2
 import msgspec
 
-from waypost._cli.demo.agents_story import run_agents_story
+from waypost._cli.demo.agents_scenario import run_agents_scenario
 from waypost._cli.demo.api_clients import WHO
 from waypost._cli.demo.processes import DemoFailure, DemoProcess, DemoProcesses
 from waypost._cli.demo.screen import SEEN, DemoScreen, ms_since
@@ -98,15 +98,15 @@ def missing_clients(packages: Mapping[str, str] = PACKAGES) -> str:
     return " ".join(missing)
 
 
-async def run_apis_story(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:  # noqa: ARG001
+async def run_apis_scenario(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:  # noqa: ARG001
     """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
     began = time.monotonic()
-    story = _ApisStory(screen, processes)
-    await story.open_apis()
-    await story.register()
-    await story.call_by_hand()
+    scenario = _ApisScenario(screen, processes)
+    await scenario.open_apis()
+    await scenario.register()
+    await scenario.call_by_hand()
     try:
-        await story.change()
+        await scenario.change()
     except httpx2.HTTPError as error:
         raise DemoFailure(f"a request failed: {error}") from None
     screen.end(time.monotonic() - began, NEXT)
@@ -147,7 +147,7 @@ class ClientObservations:
                 raise
 
 
-class _ApisStory:
+class _ApisScenario:
     def __init__(self, screen: DemoScreen, processes: DemoProcesses) -> None:
         self._screen = screen
         self._processes = processes
@@ -241,7 +241,7 @@ class _ApisStory:
             "two that come back",
         )
         addresses = self._addresses["native"], self._addresses["http"]
-        await run_agents_story(self._screen, self._processes, *addresses)
+        await run_agents_scenario(self._screen, self._processes, *addresses)
 
     # What an act is made of
 

@@ -34,17 +34,17 @@ Next:
   waypost --help                               and everything else"""
 
 
-async def run_story(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
+async def run_scenario(screen: DemoScreen, processes: DemoProcesses, directory: str) -> None:
     """Tell the whole story.  Raises ``DemoFailure`` if it cannot go on."""
     began = time.monotonic()
-    story = _Story(screen, processes)
-    await story.begin()
-    async with connect(story.server, cache_dir=Path(directory) / "cache") as registry:
-        await story.go_on(registry)
+    scenario = _Scenario(screen, processes)
+    await scenario.begin()
+    async with connect(scenario.server, cache_dir=Path(directory) / "cache") as registry:
+        await scenario.go_on(registry)
     screen.end(time.monotonic() - began, NEXT)
 
 
-class _Story:
+class _Scenario:
     def __init__(self, screen: DemoScreen, processes: DemoProcesses) -> None:
         self._screen = screen
         self._processes = processes
