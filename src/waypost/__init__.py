@@ -45,7 +45,7 @@ _HOMES = {
     "CheckKind": "waypost._protocol.health_checks",
     "CheckState": "waypost._protocol.health_checks",
     "CheckStatus": "waypost._protocol.health_checks",
-    "Mode": "waypost._protocol.identities",
+    "AuthMode": "waypost._protocol.identities",
     "Checked": "waypost._protocol.wire",
     "Consistency": "waypost._protocol.wire",
     "Drained": "waypost._protocol.wire",

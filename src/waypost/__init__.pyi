@@ -14,7 +14,7 @@ from waypost._client.registry import Registry, ResolveResult, ServiceList
 from waypost._client.service import Service, ServiceCall
 from waypost._protocol.agents.descriptions import AgentProtocol, Description, description_of
 from waypost._protocol.health_checks import CheckKind, CheckState, CheckStatus
-from waypost._protocol.identities import Mode
+from waypost._protocol.identities import AuthMode
 from waypost._protocol.wire import (
     Checked,
     Consistency,
@@ -76,6 +76,7 @@ from waypost.simple import RequestOptions, ServiceConsumer, ServiceProvider, Ser
 __all__ = [
     "AgentProtocol",
     "AttemptReport",
+    "AuthMode",
     "Balancer",
     "BlockingCall",
     "BlockingRegistration",
@@ -104,7 +105,6 @@ __all__ = [
     "Instance",
     "Invalid",
     "LoadReport",
-    "Mode",
     "NoInstance",
     "NodeStatus",
     "Overloaded",

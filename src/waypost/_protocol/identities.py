@@ -39,7 +39,7 @@ INVITE_PREFIX: Final = "wpn_"
 WARN_OF_END_MS: Final = 7 * 86_400_000
 """So long before a token ends, its client and the registry say so."""
 
-Mode = Literal["open", "mixed", "enforced"]
+AuthMode = Literal["open", "mixed", "enforced"]
 """How far a registry is secured.  While it is mixed, nodes prove who they are, and clients may."""
 
 

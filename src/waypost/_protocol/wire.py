@@ -14,7 +14,7 @@ import msgspec
 
 from waypost._protocol.commands import ClientCommand, Outcome
 from waypost._protocol.health_checks import CheckState
-from waypost._protocol.identities import Grants, Mode
+from waypost._protocol.identities import AuthMode, Grants
 from waypost.model import (
     PLAIN_QUERY,
     Change,
@@ -368,7 +368,7 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """Why the node takes no writes now, as a sentence; empty while it does."""
     warnings: list[str] = []
     """What somebody should do soon, such as replacing a certificate that ends."""
-    mode: Mode = "open"
+    mode: AuthMode = "open"
     wall_ms: int = 0
     """The node's clock, in Unix time."""
     https_port: int = 0
@@ -499,7 +499,7 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """With ``allow``, 1 if anything changed; with ``revoke``, how many instances were removed."""
     fingerprint: str = ""
     """The registry's, for connection strings; empty if its nodes have no secret to prove it by."""
-    mode: Mode = "open"
+    mode: AuthMode = "open"
     sent_to: list[str] = []
     """The nodes to which this request has sent the cluster's secret."""
     addresses: tuple[str, ...] = ()

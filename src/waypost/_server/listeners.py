@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from waypost._protocol.host_port import join_host_port
-from waypost._protocol.identities import Mode
+from waypost._protocol.identities import AuthMode
 from waypost._server.api.native.server import NativeServer
 from waypost._server.config import NATIVE_PORT, ServerConfig
 from waypost._server.pki.client_certificates import ClientCertificates
@@ -60,7 +60,7 @@ class ListenerContext(msgspec.Struct, frozen=True):
         """Record the address that a listener has bound."""
         self.addresses[name] = join_host_port(*address)
 
-    def follow_auth_mode(self, set_mode: Callable[[Mode], None]) -> None:
+    def follow_auth_mode(self, set_mode: Callable[[AuthMode], None]) -> None:
         """Call ``set_mode`` now, and whenever the mode or an identity changes."""
 
         def notify() -> None:

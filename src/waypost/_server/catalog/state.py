@@ -6,7 +6,7 @@ import msgspec
 
 from waypost._protocol.commands import ActFor, Command, Outcome
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import Mode
+from waypost._protocol.identities import AuthMode
 from waypost._server.catalog import speedups
 from waypost._server.catalog.capture import Capture
 from waypost._server.catalog.deduplication import Origins
@@ -106,7 +106,7 @@ class Catalog:
     # Reading
 
     @property
-    def mode(self) -> Mode:
+    def mode(self) -> AuthMode:
         """How far the registry is secured."""
         if self.identities.is_enforced:
             return "enforced"

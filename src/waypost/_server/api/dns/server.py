@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from waypost._client.rng import random
-from waypost._protocol.identities import DNS, Mode
+from waypost._protocol.identities import DNS, AuthMode
 from waypost._server.api.dns.catalog_view import CatalogView
 from waypost._server.api.dns.connection import DnsConnection
 from waypost._server.api.dns.datagrams import Address, Datagrams, Send
@@ -137,7 +137,7 @@ class DnsServer:
             own = read_host(self._known.advertised_host)
         return own if isinstance(own, bytes) and any(own) else None
 
-    def set_auth_mode(self, mode: Mode) -> None:
+    def set_auth_mode(self, mode: AuthMode) -> None:
         """While grants are enforced, tell what the identity ``dns`` may see.
 
         To be called after each change of an identity, too.

@@ -8,7 +8,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.types import Message, Receive, Scope, Send
 
-from waypost._protocol.identities import Grants, Mode
+from waypost._protocol.identities import AuthMode, Grants
 from waypost._server.api.http_server.app import AtOnce, HttpApi
 from waypost._server.api.http_server.disconnects import ClientGone
 from waypost._server.api.http_server.hosts import Hosts
@@ -52,7 +52,7 @@ class ApiDispatcher:
         """Those that are not over yet, whose they are, and what he could do when they began."""
         self._seen: dict[tuple[str, AnyApi], AnyApi] = {}
         """Doors as somebody may see them, by the name of his identity."""
-        self.mode: Mode = "open"
+        self.mode: AuthMode = "open"
 
     def at_once(self, scope: Scope) -> AtOnce:
         """Answer a request without a body if that needs no task."""
@@ -167,7 +167,7 @@ class ApiDispatcher:
             seen = self._seen[key] = api.filtered_for(self._registry.view(principal))
         return seen
 
-    def set_auth_mode(self, mode: Mode) -> None:
+    def set_auth_mode(self, mode: AuthMode) -> None:
         """The mode or an identity has changed: end the requests that may not go on."""
         self.mode = mode
         self._seen.clear()

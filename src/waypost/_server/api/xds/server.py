@@ -16,7 +16,7 @@ import grpc
 import grpc.aio
 
 from waypost._protocol.host_port import join_host_port, split_host_port
-from waypost._protocol.identities import Mode
+from waypost._protocol.identities import AuthMode
 from waypost._protocol.ip import is_loopback
 from waypost._protocol.wire import Resolve
 from waypost._server.api.http_server.requests import sender_of
@@ -61,7 +61,7 @@ class XdsServer:
         self._registry = registry
         self._host = host
         self.streams = XdsStreams(registry.unfiltered)
-        self.mode: Mode = "open"
+        self.mode: AuthMode = "open"
         self._servers: list[grpc.aio.Server] = []
         self._front: TlsFront | None = None
         self._listener: TlsListener | None = None
@@ -129,7 +129,7 @@ class XdsServer:
         if self._front is not None:
             await self._front.close()
 
-    def set_auth_mode(self, mode: Mode) -> None:
+    def set_auth_mode(self, mode: AuthMode) -> None:
         """The mode or an identity has changed: end the streams that may no longer see the same."""
         self.mode = mode
         self.streams.wake_all()

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Protocol
 
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
-from waypost._protocol.identities import Mode
+from waypost._protocol.identities import AuthMode
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.catalog.tables.keys import Pair
@@ -94,7 +94,7 @@ class CatalogReader(Protocol):
     @property
     def now_ms(self) -> int: ...
     @property
-    def mode(self) -> Mode: ...
+    def mode(self) -> AuthMode: ...
     @property
     def spans_sites(self) -> bool: ...
     @property

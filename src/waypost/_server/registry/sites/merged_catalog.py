@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 
 from waypost._protocol.health_checks import CheckState, NodeName
-from waypost._protocol.identities import Mode
+from waypost._protocol.identities import AuthMode
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.tables.events import EventLog
 from waypost._server.registry.reads.catalog_reader import (
@@ -73,7 +73,7 @@ class MergedCatalog:
         return self._here().now_ms
 
     @property
-    def mode(self) -> Mode:
+    def mode(self) -> AuthMode:
         return self._here().mode
 
     @property

@@ -16,7 +16,7 @@ from msgspec import structs
 from waypost._protocol import wire
 from waypost._protocol.commands import CloseLockSession, FireEvent, ReadKey
 from waypost._protocol.health_checks import CheckState, NodeEntry, NodeName
-from waypost._protocol.identities import Identity, Mode
+from waypost._protocol.identities import AuthMode, Identity
 from waypost._server.catalog.permissions import denied, may, may_request
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.checks import States
@@ -46,7 +46,7 @@ class FilteredCatalog:
         self._last_shown = OWN_SERVICE
         """A request checks the same name several times, and matching grants is its main cost."""
         self.revision, self.now_ms = whole.revision, whole.now_ms
-        self.mode: Mode = whole.mode
+        self.mode: AuthMode = whole.mode
         self.spans_sites = whole.spans_sites
         self.services = _FilteredServices(whole.services)
         self.nodes: _FilteredNodes = _FilteredNodes(whole.nodes, self)
