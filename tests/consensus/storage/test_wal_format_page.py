@@ -56,7 +56,7 @@ def test_the_offsets_of_the_segment_head_are_those_of_the_code() -> None:
         "previous_end": 0xBB,
         "durable_end": 0xBC,
     }
-    table = PAGE.split("## A segment")[1].split("## A batch")[0]
+    table = PAGE.split("## Segments")[1].split("## Batches")[0]
     rows = {name: (int(offset), int(size)) for offset, size, name in ROW.findall(table)}
 
     for name, value in expected.items():
