@@ -1,6 +1,6 @@
-"""A consumer: calls whichever provider answers fastest, and goes on whatever happens to them.
+"""An example consumer that prefers fast providers and keeps running when a provider fails.
 
-python examples/consumer.py 100
+Usage: python examples/consumer.py [CALLS]
 """
 
 import asyncio
@@ -12,7 +12,7 @@ import waypost
 
 
 async def main(calls: int) -> None:
-    """Call the service so many times, ten times a second."""
+    """Call the service ``calls`` times, about ten times per second."""
     async with waypost.connect() as registry, httpx2.AsyncClient() as http:
         hello = registry.service("hello")
         for _ in range(calls):
@@ -23,7 +23,7 @@ async def main(calls: int) -> None:
             except waypost.NoInstance as error:
                 print(error, flush=True)
             except httpx2.HTTPError as error:
-                print(f"{instance.id}: {error}; the next call goes elsewhere", flush=True)
+                print(f"The call to {instance.id} failed: {error}", flush=True)
             await asyncio.sleep(0.1)
 
 

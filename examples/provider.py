@@ -1,6 +1,6 @@
-"""A provider: an HTTP service that registers itself, and drains before it stops.
+"""An example HTTP provider that registers itself and drains before it shuts down.
 
-python examples/provider.py 9001
+Usage: python examples/provider.py [PORT]
 """
 
 import asyncio
@@ -13,7 +13,7 @@ import waypost
 
 
 async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    """Answer any HTTP request with who we are."""
+    """Respond to any HTTP request with this process's id."""
     with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
         await reader.readuntil(b"\r\n\r\n")
         body = f"hello from process {os.getpid()}\n".encode()
@@ -24,10 +24,14 @@ async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) ->
 
 
 async def main(port: int) -> None:
-    """Listen first, then register; drain first, then stop listening."""
+    """Serve requests until SIGINT or SIGTERM.
+
+    The server listens before it registers and drains before it closes, so that consumers never
+    call a closed port.
+    """
     stop = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stop.set)
+    for signum in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(signum, stop.set)
     server = await asyncio.start_server(respond, "127.0.0.1", port)
     port = server.sockets[0].getsockname()[1]
     async with (
@@ -38,7 +42,7 @@ async def main(port: int) -> None:
         print(f"{registration.instance.id} is registered", flush=True)
         await stop.wait()
         drained = await registration.drain(deadline=10)
-        print(f"drained: {drained.watchers} consumers, {drained.unseen} unheard of", flush=True)
+        print(f"drained: {drained.watchers} consumers, {drained.unseen} unconfirmed", flush=True)
 
 
 if __name__ == "__main__":

@@ -78,12 +78,12 @@ def test_the_example_consumer_calls_the_example_provider_until_it_has_drained(
 
         provider.send_signal(signal.SIGTERM)
         assert provider.wait(10) == 0
-        assert provider.stdout.readline() == "drained: 1 consumers, 0 unheard of\n"
+        assert provider.stdout.readline() == "drained: 1 consumers, 0 unconfirmed\n"
 
         rest = consumer.communicate(timeout=20)[0]
         assert consumer.returncode == 0
         assert "no instance of hello is registered" in rest
-        assert "goes elsewhere" not in rest, "no call failed"
+        assert " failed: " not in rest
     finally:
         provider.kill()
         provider.wait(10)
