@@ -91,7 +91,7 @@ class MemberHealth(msgspec.Struct, frozen=True):
     round: int = 0
     lag: int | None = None
     """How many committed entries are not on its disk yet; None if it has not said."""
-    unready_reason: str = ""
+    unready_reason: str = msgspec.field(default="", name="trouble")
 
 
 class Overview(msgspec.Struct, frozen=True):
