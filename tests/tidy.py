@@ -1,75 +1,107 @@
-"""Habits that no linter knows: what a reader may rely on in the package and in ARCHITECTURE.md.
-
-``make check`` runs it.  A fault ends it with 1.
-"""
+"""Check the conventions that ruff does not cover. ``make check`` runs this module."""
 
 import ast
 import re
 import sys
+import tokenize
 from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
-SOURCE = ROOT / "src" / "waypost"
-BANNED_NAMES = {
-    "utils",
-    "util",
-    "helpers",
-    "helper",
-    "common",
-    "base",
-    "manager",
-    "misc",
-}
+PACKAGE = ROOT / "src" / "waypost"
+VAGUE_MODULE_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "manager", "misc"}
 FUNCTION_LINES_MAX = 70
+"""A longer function does not fit on one screen."""
+WORD_LIMITS = {
+    "he|him|his": 0,
+    "who|whoever|whom": 5,
+    "what": 20,
+    "nobody|somebody|everybody|anybody": 2,
+    "tells?|told|says?|said|hears?|heard": 15,
+    "stands?|stood": 2,
+    "anew|at once|so many": 4,
+    "doors?": 0,
+}
+"""Maximum occurrences per 10,000 words.
+
+These words replace a precise subject or verb in vague writing. Each limit is slightly above the
+highest rate in httpx, h11, websockets, temporalio and sentry-sdk. "Door" is a retired term for API.
+"""
 
 
-def faults(path: Path) -> Iterator[str]:
-    """What is wrong with one module, each as a sentence."""
-    module = ast.parse(path.read_text())
+def module_problems(module: ast.Module, name: str) -> Iterator[str]:
+    """Yield the problems with a module's docstring, name and function lengths."""
     docstring = ast.get_docstring(module)
-    if not docstring:
-        yield "it has no docstring that says what it is"
-    elif not docstring.splitlines()[0].endswith((".", ":", "?")):
-        yield "the first line of its docstring is no sentence"
-    if path.stem in BANNED_NAMES:
-        yield "its name hides what is in it"
+    if not docstring or not docstring.splitlines()[0].endswith((".", ":", "?")):
+        yield "The module has no summary. Start its docstring with a one-line sentence."
+    if name in VAGUE_MODULE_NAMES:
+        yield "The module name is vague. Name the module after its contents."
     for node in ast.walk(module):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            lines = _lines_without_docstring(node)
+            lines = _line_count(node)
+            if ast.get_docstring(node) is not None:
+                lines -= _line_count(node.body[0])
             if lines > FUNCTION_LINES_MAX:
-                yield f"{node.name} has {lines} lines, at most {FUNCTION_LINES_MAX}"
+                yield f"{node.name} has {lines} lines, over {FUNCTION_LINES_MAX}. Split it."
 
 
-def _lines_without_docstring(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    lines = (function.end_lineno or 0) - function.lineno + 1
-    if ast.get_docstring(function) is not None:
-        docstring = function.body[0]
-        lines -= (docstring.end_lineno or 0) - docstring.lineno + 1
-    return lines
+def _line_count(node: ast.stmt) -> int:
+    return (node.end_lineno or node.lineno) - node.lineno + 1
 
 
-def lost_paths() -> Iterator[str]:
-    """Files and folders that ARCHITECTURE.md names and nobody finds."""
-    for path in re.findall(
-        r"`([a-z_]+[a-z_/]*(?:/|\.py|\.md))`", (ROOT / "ARCHITECTURE.md").read_text()
-    ):
-        if not (SOURCE / path).exists() and not (ROOT / path).exists():
+def code_prose(path: Path, module: ast.Module) -> Iterator[str]:
+    """Yield a module's comments, and its strings of three or more words."""
+    for node in ast.walk(module):
+        is_string = isinstance(node, ast.Constant) and isinstance(node.value, str)
+        if is_string and node.value.count(" ") >= 2:
+            yield node.value
+    with tokenize.open(path) as file:
+        tokens = tokenize.generate_tokens(file.readline)
+        yield from (token.string for token in tokens if token.type == tokenize.COMMENT)
+
+
+def docs_prose() -> Iterator[str]:
+    """Yield the text of each English page, without its code blocks."""
+    names = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md")
+    for page in (*ROOT.glob("docs/**/*.md"), *(ROOT / name for name in names)):
+        if page.parent.name != "zh":
+            yield re.sub(r"```.*?```", " ", page.read_text(encoding="utf-8"), flags=re.DOTALL)
+
+
+def overused_words(texts: list[str]) -> Iterator[str]:
+    """Yield a message for each word limit that the texts exceed together."""
+    words = " ".join(texts).split()
+    for pattern, limit in WORD_LIMITS.items():
+        count = len(re.findall(rf"\b(?:{pattern})\b", " ".join(words), re.IGNORECASE))
+        if count * 10_000 > limit * len(words):
+            yield (
+                f"{pattern!r} occurs {count} times in {len(words)} words, but the limit is {limit} "
+                "per 10,000. Rewrite those sentences as CONTRIBUTING.md describes."
+            )
+
+
+def missing_paths() -> Iterator[str]:
+    """Yield the files and directories that ARCHITECTURE.md names but that do not exist."""
+    text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+    for path in re.findall(r"`([a-z_][a-z_/-]*(?:/|\.(?:pyi?|md|txt|c|h)))`", text):
+        if not any((base / path).exists() for base in (ROOT, PACKAGE, PACKAGE / "_server")):
             yield path
 
 
 def main() -> int:
-    """Print what is wrong."""
-    found = 0
-    for path in lost_paths():
-        print(f"ARCHITECTURE.md: there is no {path}")
-        found += 1
-    for path in sorted(SOURCE.rglob("*.py")):
-        name = path.relative_to(SOURCE).as_posix()
-        for fault in faults(path):
-            print(f"{name}: {fault}")
-            found += 1
-    return 1 if found else 0
+    """Print every problem, and return 1 if there are any."""
+    problems = [f"ARCHITECTURE.md: {path} does not exist." for path in missing_paths()]
+    prose: list[str] = []
+    for path in sorted(PACKAGE.rglob("*.py")):
+        module = ast.parse(path.read_bytes())
+        where = path.relative_to(ROOT)
+        problems += (f"{where}: {problem}" for problem in module_problems(module, path.stem))
+        prose += code_prose(path, module)
+    problems += (f"src/waypost: {problem}" for problem in overused_words(prose))
+    problems += (f"docs: {problem}" for problem in overused_words(list(docs_prose())))
+    for problem in problems:
+        print(problem)
+    return 1 if problems else 0
 
 
 if __name__ == "__main__":
