@@ -14,7 +14,7 @@ from tests.docs import runner
 from tests.docs.runner import ROOT, blocks_of, run_page
 
 ELSEWHERE = {
-    "README.md": "tests/docs/test_pages.py",  # its blocks are one program and another, below
+    "README.md": "tests/docs/test_pages.py",
     "docs/balancing.md": "tests/balance/test_page.py",
     "docs/etcd.md": "tests/server/engine/etcd/test_page.py",
     "docs/http.md": "tests/server/api/rest/test_docs.py",
@@ -89,56 +89,23 @@ def environment(tmp_path: Path) -> Iterator[dict[str, str]]:
         yield environ
 
 
-def pythons_of_the_readme() -> list[str]:
-    return [block.content for block in blocks_of("README.md") if block.language == "python"]
-
-
-def test_the_first_lines_of_the_readme_find_and_call_a_provider_in_another_process(
-    environment: dict[str, str], tmp_path: Path
-) -> None:
-    (tmp_path / "hello.txt").write_text("hello from orders")
+def test_readme_consumer_calls_readme_provider(environment: dict[str, str], tmp_path: Path) -> None:
+    provider, consumer = (b.content for b in blocks_of("README.md") if b.language == "python")
+    (tmp_path / "orders.py").write_text(provider)
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
-    provide, consume, _ = pythons_of_the_readme()
-    provide = provide.replace("9001", str(port)) + "\nimport time; time.sleep(60)"
-    consume += "\nprint(consumer.call_service(url + '/hello.txt').text)"
-    server = subprocess.Popen(
-        [sys.executable, "-m", "http.server", str(port), "--bind", "127.0.0.1"],
-        cwd=tmp_path,
-        stderr=subprocess.DEVNULL,
-    )
-    provider = subprocess.Popen([sys.executable, "-c", provide], env=environment)
-    try:
-        _wait_until_registered(environment["WAYPOST_HTTP"])
-        done = subprocess.run(
-            [sys.executable, "-c", consume],
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=30,
-            check=False,
-        )
-        assert done.returncode == 0, done.stderr
-        assert done.stdout == "hello from orders\n"
-    finally:
-        for process in (provider, server):
-            process.kill()
-            process.wait()
+    command = [sys.executable, "-m", "uvicorn", "orders:app", "--port", str(port)]
+    with subprocess.Popen(command, cwd=tmp_path, env=environment) as server:
+        try:
+            _wait_until_registered(environment["WAYPOST_HTTP"])
+            output = subprocess.check_output(
+                [sys.executable, "-W", "error", "-c", consumer], env=environment, timeout=30
+            )
+        finally:
+            server.kill()
 
-
-def test_the_asyncio_lines_of_the_readme_run(environment: dict[str, str]) -> None:
-    done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", pythons_of_the_readme()[2]],
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-    )
-
-    assert done.returncode == 0, done.stderr
-    assert "up billing" in done.stdout
+    assert output == b"{'name': 'tea'}\n"
 
 
 def _wait_until_registered(http: str) -> None:
