@@ -1,23 +1,23 @@
-# Each goal makes its own .venv; nothing but Python 3.11 or later and pip is needed.
+# Each target creates .venv if necessary, and needs only Python 3.11 or later and pip.
 
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 MINUTES ?= 60
-# Without bytecode, each worker would compile all tests anew.
+# Without cached bytecode, every worker would compile all tests again.
 unexport PYTHONDONTWRITEBYTECODE
-# Tests wait more than they compute, so there are more workers than processors.
+# The tests spend most of their time waiting, so there are more workers than cores.
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup $(ONLY)
 WORKERS ?= 4
-# Importing it takes as long as importing most of the tests, and only the clients' lane uses it.
+# Schemathesis is slow to import, and only test-clients needs it.
 LIGHT = -p no:schemathesis
 
 .PHONY: help demo demo-cluster demo-apis
 .PHONY: test test-processes test-clients test-apis test-deploy test-floors prove bench wheels format clean
 .PHONY: check check-with-pyright check-with-the-others
 
-help:  ## What can be made
+help:  ## List the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
 
 $(VENV)/.made:
@@ -39,45 +39,45 @@ $(STAMP): $(VENV)/.package
 	$(BIN)/python -m pip install --quiet --group dev
 	@touch $@
 
-demo: $(VENV)/.package  ## See the whole thing work
+demo: $(VENV)/.package  ## Kill providers and the registry while calls keep succeeding
 	$(BIN)/waypost demo
 
-demo-cluster: $(VENV)/.package  ## See three nodes survive; on a terminal, then in the console
+demo-cluster: $(VENV)/.package  ## Show a three-node cluster surviving failures, then open the console
 	$(BIN)/waypost demo cluster
 	@if [ -t 0 ] && [ -t 1 ]; then $(BIN)/waypost demo console; fi
 
-demo-apis: $(VENV)/.demo  ## See one service through every door, with real clients
+demo-apis: $(VENV)/.demo  ## Show one service through every API, with real clients
 	$(BIN)/waypost demo apis
 
-test: $(STAMP)  ## Run what needs nothing but Python, in a few minutes
+test: $(STAMP)  ## Run the tests that need only Python (a few minutes)
 	$(PYTEST) $(LIGHT) -m "not processes and not clients and not prove"
 
 test-processes: WORKERS = 6
-test-processes: $(STAMP)  ## Test real processes, clusters and an etcd
+test-processes: $(STAMP)  ## Test with real processes, clusters and etcd
 	$(PYTEST) $(LIGHT) -m "processes and not prove"
 
-test-clients: $(STAMP)  ## Test with other people's clients and servers
+test-clients: $(STAMP)  ## Test with third-party clients and servers
 	$(PYTEST) -m "clients and not prove"
 
-test-apis: $(STAMP)  ## The same, with one real client for each door: what CI has time for
+test-apis: $(STAMP)  ## Test one third-party client per API (the subset that CI runs)
 	$(PYTEST) $(LIGHT) tests/system/real_clients -m "not prove" \
 		-k "takes_it_over or obeys_their_grants or (keeps_its_fields and Spring) or test_by_tls or manifest_checks or dig_and_kdig or (test_scenario and grpcio) or (test_clients and py-consul) \
 		or what_java_registers or (follows_a_service_and_survives and java)"
 
 test-deploy: WORKERS = 3
-test-deploy: $(STAMP)  ## The same, with the servers of docs/deploy.md, deploy/ and the console
+test-deploy: $(STAMP)  ## Test the servers in docs/deploy.md, the files in deploy/ and the console
 	$(PYTEST) $(LIGHT) tests/system/deploy tests/system/console
 
 test-floors: $(STAMP)  ## Test the base install, and the oldest version of every dependency
 	$(BIN)/python -m tests.floors
 
-prove: $(STAMP)  ## Look for rare faults for MINUTES=60
+prove: $(STAMP)  ## Search for rare bugs (MINUTES=60)
 	$(BIN)/python -m tests.prove --minutes $(MINUTES)
 
-check: $(STAMP)  ## Formatting, lint, layers and types
+check: $(STAMP)  ## Check formatting, lint, import layers, prose and types
 	$(MAKE) --jobs 2 --output-sync=target check-with-pyright check-with-the-others
 
-check-with-pyright:  # takes longer than all others together
+check-with-pyright:  # Runs in parallel, because it takes longer than the other checks together.
 	$(BIN)/pyright --pythonpath $(BIN)/python
 
 check-with-the-others:
@@ -87,7 +87,7 @@ check-with-the-others:
 	$(BIN)/python -m tests.tidy
 	$(BIN)/mypy
 
-bench: $(STAMP)  ## Measure; beside etcd where it is installed
+bench: $(STAMP)  ## Run the benchmarks, compared with etcd if it is installed
 	$(BIN)/python -m benchmarks
 
 wheels: $(VENV)/.made  ## Build a pure wheel and a compiled one, in dist/
@@ -102,6 +102,6 @@ format: $(STAMP)  ## Format in place
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-clean:  ## Remove what the other goals made
+clean:  ## Remove all generated files
 	rm -rf build dist src/waypost/_server/catalog/speedups/*.so
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

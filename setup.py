@@ -1,4 +1,4 @@
-"""Builds the compiled part where there is a C compiler; pyproject.toml has everything else.
+"""Build the optional C extension. All other build settings are in pyproject.toml.
 
 If it cannot be built, or with WAYPOST_PURE=1, Waypost is installed without it.
 """
