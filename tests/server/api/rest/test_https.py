@@ -63,7 +63,9 @@ async def test_every_api_on_the_http_port_is_served_by_tls(tmp_path: Path) -> No
 async def test_another_machine_is_told_to_come_by_tls_and_its_token_is_not_used(
     tmp_path: Path,
 ) -> None:
-    (address, *_) = addresses_of_this_machine() - {"127.0.0.1"}
+    address = min(addresses_of_this_machine() - {"127.0.0.1"}, default=None)
+    if address is None:
+        pytest.skip("This machine has no address other than loopback.")
     elsewhere = httpx2.AsyncHTTPTransport(local_address=address)
 
     async with secured(tmp_path) as there, client_of(there) as by_tls:
