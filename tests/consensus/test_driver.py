@@ -177,7 +177,7 @@ def test_a_second_snapshot_is_loaded_after_the_first_and_once() -> None:
 def test_a_snapshot_that_holds_more_than_it_stands_for_is_not_taken() -> None:
     world = World()
     world.run(step(restore=5))
-    with pytest.raises(AssertionError, match="holds entry 6"):
+    with pytest.raises(AssertionError, match="contains the later entry 6"):
         world.loaded(6)
 
 

@@ -123,7 +123,7 @@ async def test_what_closes_an_idle_connection_is_that_limit(
 
 
 class Slow(LocalView):
-    request = False
+    was_requested = False
 
     async def resolve(self, request: Resolve) -> Resolved:
         self.was_requested = True
