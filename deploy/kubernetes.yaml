@@ -1,11 +1,12 @@
-# Three nodes in the namespace "waypost".  Name your image below, and make the secret first:
+# A three-node cluster in the namespace "waypost". Before you apply this file, set your image name
+# below and create the cluster secret:
 #   waypost cluster secret | kubectl -n waypost create secret generic waypost --from-file=secret=/dev/stdin
 apiVersion: v1
 kind: Service
 metadata: {name: members, namespace: waypost}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true # the members must find each other in order to become ready
+  publishNotReadyAddresses: true # Members must reach each other before they can become ready.
   selector: {app: waypost}
   ports: [{name: native, port: 8300}]
 ---
@@ -33,7 +34,7 @@ metadata: {name: waypost, namespace: waypost}
 spec:
   serviceName: members
   replicas: 3
-  podManagementPolicy: Parallel # a new cluster waits for all of its members
+  podManagementPolicy: Parallel # A new cluster needs all members running to bootstrap.
   selector: {matchLabels: {app: waypost}}
   template:
     metadata: {labels: {app: waypost}}
@@ -57,7 +58,7 @@ spec:
                 waypost-0=waypost-0.members.waypost.svc:8300,
                 waypost-1=waypost-1.members.waypost.svc:8300,
                 waypost-2=waypost-2.members.waypost.svc:8300
-          # A node that holds nothing yet opens only this port, while it waits for the others.
+          # Probe port 8300, because a new node opens no other port until the cluster has formed.
           startupProbe: {tcpSocket: {port: 8300}, periodSeconds: 2, failureThreshold: 300}
           livenessProbe: {tcpSocket: {port: 8300}, timeoutSeconds: 5, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /readyz, port: 8500}, periodSeconds: 2}

@@ -1,11 +1,13 @@
-# Scrapes a secured cluster.  "waypost ca" prints the certificate, and the token (wpt_...) is in
-# the line that "waypost allow prometheus --resolve '*'" prints.
+# Prometheus configuration for scraping a secured cluster. It needs two files:
+#   waypost-ca.pem  The CA certificate printed by "waypost ca".
+#   waypost.token   The token (wpt_...) from the connection string printed by
+#                   "waypost allow prometheus --resolve '*'".
 rule_files: [alerts.yml]
 scrape_configs:
   - job_name: waypost
     scheme: https
     authorization: {credentials_file: waypost.token}
-    # In Kubernetes, add server_name: waypost.waypost.svc
+    # In Kubernetes, add "server_name: waypost.waypost.svc" to tls_config.
     tls_config: {ca_file: waypost-ca.pem}
     static_configs:
       - targets: ["10.0.0.1:8501", "10.0.0.2:8501", "10.0.0.3:8501"]
