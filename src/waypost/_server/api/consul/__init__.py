@@ -1,10 +1,11 @@
-"""The Consul HTTP API (``/v1/…``): what Consul's clients ask and are told, over the same verbs.
+"""The Consul HTTP API (``/v1/…``), implemented on top of the registry's operations.
 
-Reading order: ``routes`` (what is served), ``app`` and ``call`` (from a request to its handler,
-and back), then a chapter of Consul's documentation: ``agent``, ``catalog``, ``health``, ``kv``,
-``sessions``, ``txn``, ``events``.  ``bodies`` and ``names`` read what clients write,
-``catalog_view`` writes what they read, and ``blocking_queries`` has those who wait.  ``state``
-holds the caches and topics that the handlers share.
+Start with ``routes``, which lists the endpoints, and with ``app`` and ``call``, which dispatch a
+request to its handler. The handlers are grouped like the chapters of Consul's documentation:
+``agent``, ``catalog``, ``health``, ``kv``, ``sessions``, ``txn`` and ``events``. ``bodies`` and
+``names`` parse requests, ``catalog_view`` renders responses, and ``blocking_queries`` implements
+long polling. ``state`` holds the caches and topics that the handlers share.
 
-Behaviour is that of Consul 1.16: its documentation of the HTTP API, and its source (MPL 2.0).
+The behavior follows Consul 1.16, as defined by its HTTP API documentation and its source code (MPL
+2.0). Error messages that Consul also sends are copied verbatim, because clients match on them.
 """

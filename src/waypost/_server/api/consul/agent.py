@@ -1,15 +1,15 @@
-"""``/v1/agent`` and ``/v1/status``: what is on a node, how it is, and how that changes.
+"""Handlers for ``/v1/agent`` and ``/v1/status``.
 
-Every node of Waypost answers for the agents of all who call it.  In Consul an agent runs beside its
-services, and a service's id is unique only there.  Here the *node* of a call to ``/v1/agent`` is,
-in this order:
+In Consul, an agent runs on each machine, and a service id is unique only within that agent. Waypost
+has no agents, so every server acts as the agent for all of its clients. The Consul node that a
+request to ``/v1/agent`` refers to is the first of these that applies:
 
-1. the header ``X-Waypost-Node`` or the parameter ``node``, if given;
-2. this server's own name, for a caller on loopback: the usual agent beside its services;
-3. the caller's address.
+1. The ``X-Waypost-Node`` header or the ``node`` parameter.
+2. The name of this server, if the client connects over loopback, as it would to a local agent.
+3. The client's IP address.
 
-Each caller sees and changes what is on its node, and no more.  What belongs together is one log
-entry: the node, the service and its checks come at once.
+A request can only read and change the services and checks on its own node. A service is written in
+a single log entry together with its node and its checks.
 """
 
 import hashlib
@@ -59,7 +59,7 @@ from waypost.model import Instance, Record
 
 HEADER = "x-waypost-node"
 CONSUL_VERSION: Final = "1.16.4"
-"""The version of Consul that this door behaves like: clients read it to know what they may ask."""
+"""The Consul version that this API emulates. Clients use it to detect supported features."""
 _EPOCH: Final = "1970-01-01T00:00:00Z"
 _CODES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
 _MAINTENANCES: Final = ("_node_maintenance", "_service_maintenance:")
@@ -71,7 +71,7 @@ _NO_REASON = (
 
 
 class Agent:
-    """The agent that a call means, and what is on its node."""
+    """The emulated Consul agent for the node that a request refers to."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -83,7 +83,7 @@ class Agent:
 
     @property
     def is_server(self) -> bool:
-        """Whether it is one of the registry's own nodes."""
+        """Whether the node is one of the registry's own servers."""
         return self.node in dict(self._call.state.servers())
 
     @property
@@ -93,7 +93,7 @@ class Agent:
 
     @property
     def address(self) -> str:
-        """The node's address: as known, or else that of the caller."""
+        """The node's known address, falling back to the client's address."""
         client_address, nodes = self._call.client_address, self.nodes
         here = nodes.servers.get(self._call.reads.name, "")
         return nodes.address(
@@ -101,7 +101,7 @@ class Agent:
         )
 
     def records(self) -> list[Record]:
-        """What is on the node, by id."""
+        """Return the services on the node, ordered by service id."""
         catalog = self._call.reads.catalog
         found = [
             (catalog.service(service) or {})[instance_id]
@@ -110,16 +110,19 @@ class Agent:
         return sorted(found, key=lambda record: service_id_of(record.instance))
 
     def find(self, service_id: str) -> Record | None:
-        """The instance on the node whose service has that id."""
+        """Return the instance with this Consul service id on the node, or None."""
         found = services_on(self._call.reads.catalog, self.node, service_id)
         return found[0] if found else None
 
     def find_check(self, check_id: str) -> CheckState | None:
-        """The check with that id, of the node or of what is on it."""
+        """Return the node check or service check with this id on the node, or None."""
         return self._call.reads.catalog.check_on(self.node, check_id)
 
     def named(self, name: str) -> list[Record]:
-        """The instances of a service on the node: found by whichever of the two has fewer."""
+        """Return the instances of a service that run on the node.
+
+        This scans either the node's instances or the service's instances, whichever are fewer.
+        """
         catalog, service = self._call.reads.catalog, service_of(name)
         records = (catalog.service(service) if catalog.shows(service) else None) or {}
         keys = list(islice(catalog.nodes.each_on(self.node), len(records) + 1))
@@ -129,7 +132,7 @@ class Agent:
         return sorted(found, key=lambda record: service_id_of(record.instance))
 
     def instance_id(self, service: str, service_id: str) -> str:
-        """The id of a service's instance in the registry: see ``names``."""
+        """Return the registry's instance id for a Consul service id. See ``names`` for the rule."""
         state = self._call.state
         return instance_id(
             self._call.reads.catalog.service(service) or {},
@@ -142,7 +145,7 @@ class Agent:
 def instance_id(
     records: Mapping[str, Record], service_id: str, node: str, *, is_alone: bool
 ) -> str:
-    """The id that a service's instance on a node has, or will get."""
+    """Return the existing or new instance id for a Consul service id on a node."""
     qualified = qualified_id(service_id, node)
     if qualified in records or not is_plain_id(service_id):
         return qualified
@@ -163,11 +166,11 @@ def _node_of_call(call: Call) -> str:
     return call.reads.name if is_here(call.client_address) else call.client_address
 
 
-# What is read
+# Read endpoints
 
 
 async def self_(call: Call) -> BufferedResponse:
-    """Describe the agent: its node, and this server."""
+    """Return the agent's configuration, built from its node and this server."""
     agent, state = Agent(call), call.state
     shown = agent.nodes.shown(agent.node, agent.address)
     leader = dict(state.servers()).get(call.reads.leader, "")
@@ -212,12 +215,12 @@ async def members(call: Call) -> BufferedResponse:
 
 
 async def version(call: Call) -> BufferedResponse:
-    """Tell the version of Consul that this door behaves like."""
+    """Return the Consul version that this API emulates."""
     return call.plain({"SHA": "", "BuildDate": _EPOCH, "HumanVersion": CONSUL_VERSION, "FIPS": ""})
 
 
 async def services(call: Call) -> BufferedResponse:
-    """What is on the node, by id."""
+    """Return the services on the node, ordered by service id."""
     test = call.filter(SERVICE_FIELDS)
     view = call.view()
     found = [view.agent_service(record) for record in Agent(call).records()]
@@ -225,7 +228,7 @@ async def services(call: Call) -> BufferedResponse:
 
 
 async def checks(call: Call) -> BufferedResponse:
-    """The checks of what is on the node, and of the node, by id."""
+    """Return the node's own checks and those of its services, keyed by check id."""
     test = call.filter(CHECK_FIELDS)
     agent, view = Agent(call), call.view()
     found = list(view.stored_node_checks(agent.node))
@@ -236,7 +239,7 @@ async def checks(call: Call) -> BufferedResponse:
 
 
 async def service(call: Call) -> BufferedResponse:
-    """Show one service of the node; with ``hash``, wait until it differs from that."""
+    """Return one service on the node. With ``hash``, block until its content hash differs."""
     agent = Agent(call)
     record = agent.find(call.rest)
     if record is None:
@@ -257,7 +260,7 @@ async def service(call: Call) -> BufferedResponse:
 
 
 async def health_by_id(call: Call) -> BufferedResponse:
-    """Tell the health of a service on the node: as a status, a word or JSON."""
+    """Return the health of the service with this id on the node, as JSON or plain text."""
     record = Agent(call).find(call.rest)
     if record is None:
         nobody = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
@@ -268,7 +271,7 @@ async def health_by_id(call: Call) -> BufferedResponse:
 
 
 async def health_by_name(call: Call) -> BufferedResponse:
-    """Tell the health of a service on the node by its worst instance there."""
+    """Return the worst health status among a service's instances on the node."""
     records = Agent(call).named(call.rest)
     if not records:
         return _health_response(call, 404, f"ServiceName {call.rest[:200]} Not Found", [])
@@ -325,20 +328,20 @@ def _health_response(call: Call, code: int, reason: str, shown: Any) -> Buffered
 
 
 async def leader(call: Call) -> BufferedResponse:
-    """The address of the leader; empty while there is none."""
+    """Return the leader's address, or an empty string if there is no leader."""
     return call.plain(dict(call.state.servers()).get(call.reads.leader, ""))
 
 
 async def peers(call: Call) -> BufferedResponse:
-    """The addresses of all servers."""
+    """Return the addresses of all servers."""
     return call.plain([address for _, address in call.state.servers()])
 
 
-# What changes a service or the node
+# Endpoints that change a service or the node
 
 
 async def register_service(call: Call) -> BufferedResponse:
-    """Register a service on the node, or replace it; its checks keep their status."""
+    """Register or replace a service on the node. Existing checks keep their status."""
     want = wanted(await call.body(ServiceForm))
     agent = Agent(call)
     address = agent.address
@@ -355,7 +358,7 @@ async def register_service(call: Call) -> BufferedResponse:
         held = known.get(check.id)
         if held is None and (
             form.checkid or form.id
-        ):  # another service may have a check with this id
+        ):  # An explicit check id may already belong to another service on the node.
             held = agent.find_check(check.id)
         commands += put_check(held, (want.service, instance_id, ""), check, form)
         given.add(check.id)
@@ -372,7 +375,7 @@ async def register_service(call: Call) -> BufferedResponse:
 
 
 async def deregister_service(call: Call) -> BufferedResponse:
-    """Remove a service from the node, and its checks with it."""
+    """Remove a service and its checks from the node."""
     agent = Agent(call)
     record = await _certain_record(call, agent, call.rest)
     instance = record.instance
@@ -384,7 +387,7 @@ async def deregister_service(call: Call) -> BufferedResponse:
 
 
 async def service_maintenance(call: Call) -> BufferedResponse:
-    """Take a service out of use, or back into it."""
+    """Enable or disable maintenance mode for a service."""
     is_on, reason = _enable(call, "service")
     if not call.rest:
         raise ConsulError(400, "Missing service ID")
@@ -399,14 +402,15 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     held = call.reads.catalog.checks.own((instance.service, instance.id))
     if any(state.check.id == check_id for state in held):
         commands.append(DropCheck(instance.service, instance.id, "", check_id))
-    if record.health == "draining":  # draining is shown as maintenance, so this ends it
+    # Clients see a drain as maintenance mode, so disabling maintenance also ends the drain.
+    if record.health == "draining":
         commands.append(SetHealth(instance.service, instance.id, "passing"))
     await call.write(commands)
     return BufferedResponse.of()
 
 
 async def node_maintenance(call: Call) -> BufferedResponse:
-    """Take all that is on the node out of use, or back into it."""
+    """Enable or disable maintenance mode for the node and all of its services."""
     is_on, reason = _enable(call, "node")
     agent = Agent(call)
     if is_on:
@@ -423,7 +427,10 @@ async def node_maintenance(call: Call) -> BufferedResponse:
 
 
 async def _certain_record(call: Call, agent: Agent, service_id: str) -> Record:
-    """Find a service on the node; before it is called unknown, this node catches up."""
+    """Return a service on the node, or raise a 404 error.
+
+    If the service is missing, catch up with the leader first, in case this server is lagging.
+    """
     record = agent.find(service_id)
     if record is None:
         await call.make_certain()
@@ -438,7 +445,10 @@ async def _certain_record(call: Call, agent: Agent, service_id: str) -> Record:
 
 
 def is_last(catalog: CatalogReader, node: str, going: int) -> bool:
-    """Whether a node was registered only with its services, and the last of them leaves."""
+    """Return True if removing ``going`` services leaves the node with no reason to exist.
+
+    That is the case if the node has no other services, no checks and no data besides its address.
+    """
     entry = catalog.nodes.entries.get(node)
     return (
         entry is not None
@@ -449,9 +459,10 @@ def is_last(catalog: CatalogReader, node: str, going: int) -> bool:
 
 
 def alias_target(agent: Agent, form: CheckForm) -> str:
-    """The instance whose health an alias check repeats.
+    """Return the ``service/instance`` whose health an alias check mirrors.
 
-    One that is not registered yet is assumed to have the name of its service as its id, as most do.
+    If the target is not registered yet, assume that its service name equals its id, which is
+    Consul's default.
     """
     service_id = form.aliasservice
     if not service_id:
@@ -465,13 +476,15 @@ def alias_target(agent: Agent, form: CheckForm) -> str:
 def put_check(
     held: CheckState | None, owner: tuple[str, str, str], check: Check, form: CheckForm
 ) -> list[Command]:
-    """Give a check to its owner: a service and an instance, or a node.
+    """Return the commands that attach a check to an instance or a node.
 
-    ``held`` is the one that has its id on the agent.  In Consul there is one for each id: so it
-    leaves whom it belonged to, and what is known of it stays, whatever the definition says.
+    ``owner`` is a (service, instance id, node) tuple, and ``held`` is the existing check with the
+    same id on the agent, if any. Consul allows one check per id, so the check is removed from its
+    previous owner. It keeps its current status and output, regardless of the new definition.
     """
     status = read_status(form.status, "critical") if form.status else ""
-    is_known = held is not None and check.kind != "manual"  # a manual check is never probed
+    # A manual check is never probed, so it takes its status from the request.
+    is_known = held is not None and check.kind != "manual"
     if held is None or (held.service, held.id, held.node) == owner:
         return [PutCheck(*owner, check, "" if is_known else status, form.output)]
     return [
@@ -486,7 +499,7 @@ def put_check(
 
 
 def _node_commands(agent: Agent, address: str) -> list[Command]:
-    """Register a node that has a name of its own: else its address would not be known."""
+    """Return the command that registers a new named node, so that its address is recorded."""
     if agent.is_server or address == agent.node or agent.is_registered:
         return []
     command = PutNode(NodeEntry(agent.node, address))
@@ -503,7 +516,7 @@ def _check_of_service(
 
 
 def _probed_check(call: Call, agent: Agent, form: CheckForm, check_id: str, name: str) -> Check:
-    """Read a check that this registry runs itself."""
+    """Build a check that the registry runs itself, and verify that the client may add it."""
     check = read_check(form, check_id, name, alias_target(agent, form), call.scripts_on)
     (check,) = call.registry.checks_from(call.sender, (check,))
     return check
@@ -518,18 +531,18 @@ def _enable(call: Call, what: str) -> tuple[bool, str]:
     return call.query.is_set("enable"), call.query.one("reason") or _NO_REASON.format(what)
 
 
-# What changes a check
+# Endpoints that change a check
 
 
 class UpdateForm(msgspec.Struct):
-    """The body of ``update``: a new status for a check."""
+    """The request body of ``agent/check/update``."""
 
     status: str = ""
     output: str = ""
 
 
 async def register_check(call: Call) -> BufferedResponse:
-    """Give a check to a service of the node, or to the node."""
+    """Add a check to the node or to one of its services."""
     form = await call.body(CheckForm)
     if not form.name:
         raise ConsulError(400, "Missing check name")
@@ -572,7 +585,7 @@ async def fail_check(call: Call) -> BufferedResponse:
 
 
 async def update_check(call: Call) -> BufferedResponse:
-    """Set the status of a check."""
+    """Set the status and output of a TTL check."""
     form = await call.body(UpdateForm)
     if form.status not in ("passing", "warning", "critical"):
         raise ConsulError(400, f"Invalid check status: '{form.status[:40]}'")
@@ -594,7 +607,8 @@ async def _certain_check(call: Call, agent: Agent) -> CheckState:
 
 
 async def _report(call: Call, status: CheckStatus, output: str) -> BufferedResponse:
-    await call.registry.require_majority()  # otherwise a new check might be unknown here
+    # A server without quorum may not have received a recently added check.
+    await call.registry.require_majority()
     state = await _certain_check(call, Agent(call))
     if state.check.kind != "ttl":
         raise ConsulError(500, f'CheckID "{call.rest[:200]}" does not have associated TTL')

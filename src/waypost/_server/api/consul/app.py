@@ -1,6 +1,6 @@
-"""The door: from a request of Consul's clients to its handler, and back.
+"""Dispatch Consul API requests to their handlers.
 
-It answers all that comes under ``/v1/``; errors are plain text, as Consul's are.
+This API serves every path under ``/v1/``. Errors are sent as plain text, as in Consul.
 """
 
 import copy
@@ -37,12 +37,12 @@ _PLAIN: Final = {
 
 
 class ConsulApi(HttpApi[Route[Handler]]):
-    """The application of one node."""
+    """The Consul HTTP API of one server."""
 
     name = "consul"
 
     def __init__(self, registry: NodeRegistry, address: str, datacenter: str = DATACENTER) -> None:
-        """``address``: of the node's native port."""
+        """Create the API. ``address`` is the host and port of this node's native listener."""
         super().__init__(Router(ROUTES, {"rest": ".*"}), registry.unfiltered)
         self._registry = registry
         self.state = ConsulState(self.reads, address, datacenter)
@@ -55,7 +55,10 @@ class ConsulApi(HttpApi[Route[Handler]]):
         return seen
 
     def at_once(self, scope: Scope) -> BufferedResponse | None:
-        """Answer what is asked most: a known service, without further conditions."""
+        """Serve the most common request, an unfiltered health query, without starting a task.
+
+        Return None if the request needs the regular handler.
+        """
         path: str = scope["path"]
         if (
             scope["method"] != "GET"
@@ -73,23 +76,23 @@ class ConsulApi(HttpApi[Route[Handler]]):
         return BufferedResponse(200, [*headers, (b"content-type", JSON)], body)
 
     def close(self) -> None:
-        """Answer every blocking query now."""
+        """Release all blocking queries, so that they respond immediately."""
         for state in (self.state, *self.state.sites.values()):
             state.waits.close()
 
     def path_of(self, scope: Scope) -> str:
-        """The path without ``/v1/``."""
+        """Return the request path without the ``/v1/`` prefix."""
         path: str = scope["path"]
         return path.removeprefix(PREFIX)
 
     async def perform(self, request: Request) -> AsgiResponse:
-        """Send a client to the clean form of its path, or answer it."""
+        """Handle a request, or redirect it if its path is not canonical."""
         return redirected(request.scope) or await super().perform(request)
 
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
     ) -> AsgiResponse:
-        """Call the handler of an operation."""
+        """Parse the query string and call the route's handler."""
         scope = request.scope
         headers = {
             name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]
@@ -105,30 +108,34 @@ class ConsulApi(HttpApi[Route[Handler]]):
         )
 
     def _state_for(self, route: Route[Handler], datacenter: str) -> ConsulState:
-        """Only services are read from another site.  Consul's agent ignores the datacenter."""
+        """Return the state of the requested datacenter.
+
+        Only the service catalog can be read from another site. Agent endpoints ignore the
+        datacenter, as in Consul.
+        """
         is_ours = route.path.startswith(("agent/", "status/", "catalog/datacenters"))
         if is_ours or datacenter not in self.state.sites:
             return self.state
         if route.method != "GET" or not route.path.startswith(("catalog/", "health/")):
             raise ConsulError(
                 500,
-                f"No path to datacenter: this node has only a read-only copy of the services of "
-                f"{datacenter}: send this request to a node there",
+                "No path to datacenter: This node only has a read-only copy of the services in "
+                f"{datacenter}. Send the request to a node in that datacenter.",
             )
         self.state.sites[datacenter].reads.require_fresh()
         return self.state.sites[datacenter]
 
     def other_method(self, method: str, allowed: Iterable[str]) -> AsgiResponse:
-        """Answer OPTIONS with the methods of a path, and refuse any other method."""
+        """List the allowed methods in response to OPTIONS, and reject any other method."""
         allow = ",".join(("OPTIONS", *allowed))
         if method == "OPTIONS":
             return BufferedResponse.of(headers=[(b"allow", allow.encode())])
         raise MethodNotAllowed(method, allow)
 
     def unknown_route(self, path: str) -> ConsulError:
-        """Say why it is not served."""
+        """Return the error for an unknown or unsupported path."""
         return why_absent(path)
 
     def error_response(self, error: Exception) -> AsgiResponse:
-        """Tell an error in Consul's words."""
+        """Convert an error to a response in Consul's format."""
         return error_response(error)

@@ -1,21 +1,22 @@
-"""Blocking queries: an answer that waits until what it reads has changed.
+"""Blocking queries, which delay a response until the requested data changes.
 
-A query reads a ``Topic``.  A client that gives the index of its last answer waits until the topic
-has changed since; when its time is up it is told what it knows already.  The index is a revision of
-the registry, and these hold:
+Each query reads a ``Topic``. A client that sends the index of its last response is blocked until
+the topic changes after that index. If the wait times out, the client receives the unchanged data.
+The index is a registry revision, and these invariants hold:
 
-- an index that was told is not above the revision of the state that was told with it;
-- whatever changes a topic later has a higher one;
-- so a client that is told nothing has missed nothing, on whichever node it asks next, and is told
-  an index that is not lower than the one it came with.
+- A response's index is never higher than the revision of the data in that response.
+- Every later change to the topic has a higher index.
+- Therefore a client never misses a change and never sees its index decrease, even if it sends its
+  next query to another node.
 
-A client with an index that this node has yet to reach waits until it has; if that takes longer than
-it would wait, or than a majority may take to answer, it is told so by an error, and asks elsewhere.
-Only where a majority knows of nothing so new the index is from another life of the data: then the
-lower one, ``AHEAD_S`` later, tells the client to begin anew.
+If the client's index is ahead of this node, the query waits for the node to catch up. If that takes
+longer than the client's wait time or the quorum timeout, the query fails, so that the client tries
+another node. If a quorum confirms that no such revision exists, the index predates a restore or a
+loss of data. The query then returns the lower, current index after ``AHEAD_S``, which makes the
+client start over.
 
-An answer that found nothing has the index of the moment, which is not below that of whatever it
-did not find; so what was deleted needs no memory of its own.
+An empty result carries the current revision as its index. That is at least the revision of any
+deletion, so no tombstones are needed.
 
 Source: Consul's documentation of blocking queries, and ``agent/blockingquery``.
 """
@@ -37,38 +38,46 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
 TIMED: Final = 1 << 50
-"""An index from here on is no revision: see ``spill_over``.  JavaScript counts up to 2**53."""
+"""Indexes from this value up are based on time instead of a revision (see ``spill_over``).
+
+The value leaves room below 2**53, the limit for exact integers in JavaScript.
+"""
 AHEAD_S: Final = 2.0
+"""The longest wait for a query whose index is from the future.
+
+It is short so that the client resets soon, but keeps a client that never resets from spinning.
+"""
 JITTER: Final = 16
-"""A wait is extended by up to this fraction of it, so that clients do not return all at once."""
+"""Each wait is extended by up to 1/16, as in Consul, so that clients don't time out together."""
 WAITING_MAX: Final = 20_000
-"""On one node; further queries wait no longer than ``CROWDED_WAIT_S``."""
+"""The number of queries per node that get their full wait time, which bounds memory use."""
 CROWDED_WAIT_S: Final = 1.0
+"""The wait time for queries beyond ``WAITING_MAX``. Those clients poll once per second."""
 
 Wake = Callable[[], None]
 LOOK_S: Final = 0.01
-"""Changes within this time are examined together."""
+"""The delay before a table is checked for changes, so that a burst is handled in one pass."""
 Digest = Callable[[CatalogReader, ServiceName], Hashable]
 
 
 class Topic(Protocol):
-    """What a query reads."""
+    """The data that a blocking query reads and waits on."""
 
     def index(self) -> Revision:
-        """The index of the present answer: at most the registry's revision."""
+        """Return the index of the current data, which is at most the registry's revision."""
         ...
 
     def has_changed(self, since: Revision) -> bool:
-        """Whether the answer may differ from the one at ``since``, which is not in the future."""
+        """Return True if the data may have changed after ``since``, a past or current revision."""
         ...
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` at each change from now on; returns a function that ends this."""
+        """Call ``wake`` on every future change. Return a function that cancels the watch."""
         ...
 
 
 class Waits:
-    """All blocking queries that wait at this door."""
+    """The set of blocking queries that are currently waiting."""
 
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
@@ -79,16 +88,20 @@ class Waits:
         return len(self._wakes)
 
     def close(self) -> None:
-        """Answer all of them now; later queries do not wait."""
+        """Release all waiting queries, and stop new queries from blocking."""
         self.is_closing = True
         for wake in list(self._wakes):
             wake()
 
     async def hold(self, topic: Topic, since: Revision, wait_s: float, receive: Receive) -> int:
-        """Wait as asked, and return the index to answer with; raises ``ClientGone``.
+        """Wait until the topic changes or ``wait_s`` elapses, and return the response's index.
 
-        Raises ``TooStale`` where the answer might be older than what the client knows.  The answer
-        is to be made before anything else is awaited.
+        The caller must build the response before it awaits anything else, so that the data matches
+        the index.
+
+        Raises:
+            ClientGone: The client disconnected while waiting.
+            TooStale: This node may be behind the index that the client has already seen.
         """
         is_known_revision = _is_timed(topic, since) or await self._reads.has_reached(since, wait_s)
         if not is_known_revision:
@@ -120,7 +133,7 @@ class Waits:
         self._wakes.add(wake)
         gone = asyncio.ensure_future(disconnected(receive))
         timer = loop.call_later(wait_s, time_up)
-        # Nothing is awaited between looking at the topic and watching it, so no change is missed.
+        # There is no await between checking the topic and watching it, so no change can be missed.
         unwatch = topic.watch(wake)
         try:
             await asyncio.wait((over, gone), return_when=asyncio.FIRST_COMPLETED)
@@ -138,14 +151,14 @@ def _is_timed(topic: Topic, since: Revision) -> bool:
 
 
 def remaining(wait_s: float) -> Callable[[], float]:
-    """Start a countdown; returns a function that tells how many seconds are left."""
+    """Start a countdown and return a function that reports the remaining seconds."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + wait_s
     return lambda: deadline - loop.time()
 
 
 class ServiceTopics:
-    """The topics of single services, and the queries that changes of their checks wake."""
+    """Creates per-service topics and wakes their queries when a check changes."""
 
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
@@ -156,7 +169,7 @@ class ServiceTopics:
         return ServiceTopic(self, self._reads, name)
 
     def watch_checks(self, name: ServiceName, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` at each change of a check or of a node that affects a service."""
+        """Call ``wake`` whenever a check or node that affects the service changes."""
         if self._stop is None:
             self._stop = self._reads.on_checks(self._rechecked)
         self._wakes.setdefault(name, {})[wake] = None
@@ -179,7 +192,7 @@ class ServiceTopics:
 
 
 class ServiceTopic:
-    """The instances of one service, their checks, and those of their nodes."""
+    """A topic for one service's instances, their checks and the checks of their nodes."""
 
     __slots__ = ("_name", "_reads", "_services")
 
@@ -189,11 +202,11 @@ class ServiceTopic:
         self._name = name
 
     def index(self) -> Revision:
-        """The revision of its latest change; the present revision if there is no such service."""
+        """Return the revision of the service's last change. See ``service_index``."""
         return service_index(self._reads.catalog, self._name)
 
     def has_changed(self, since: Revision) -> bool:
-        """Whether it changed; of a removed service, whether it may have been removed since."""
+        """Return True if the service changed, or may have been removed, after ``since``."""
         catalog = self._reads.catalog
         if catalog.service(self._name) is not None:
             return service_index(catalog, self._name) > since
@@ -201,7 +214,7 @@ class ServiceTopic:
         return changes is None or bool(changes)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` at its changes, as a watch: a drain waits for these queries, too."""
+        """Call ``wake`` on changes. This counts as a watch, so a drain also waits for the query."""
         stop = self._reads.listen(self._name, WakingReader(wake))
         unwatch = self._services.watch_checks(self._name, wake)
 
@@ -213,7 +226,7 @@ class ServiceTopic:
 
 
 def service_index(catalog: CatalogReader, name: ServiceName) -> Revision:
-    """The revision of a service's latest change; the present one if there is no such service."""
+    """Return the revision of a service's last change, or the current one if it does not exist."""
     revision = catalog.service_revision(name)
     if revision is None:
         return catalog.revision
@@ -221,7 +234,7 @@ def service_index(catalog: CatalogReader, name: ServiceName) -> Revision:
 
 
 class Constant:
-    """A topic that does not change while this server runs."""
+    """A topic that never changes while the server is running."""
 
     __slots__ = ()
 
@@ -239,7 +252,7 @@ CONSTANT: Final = Constant()
 
 
 class WakingReader:
-    """A reader of a watch that only wakes a query."""
+    """A watch reader that discards the changes and only wakes a blocking query."""
 
     __slots__ = ("_wake",)
     is_slow = False
@@ -261,20 +274,20 @@ def _nothing() -> None:
     pass
 
 
-# Keys, lock sessions and events
+# Topics for keys, lock sessions and events
 
 
 class KeyTopic:
-    """One key.
+    """A topic for a single key.
 
-    A key or a prefix that is not there has the index of all keys, as in Consul: whatever makes it
-    appear has a higher one, and whoever comes with a lower one is answered at once.  Clients count
-    on that which ask for several in turn, such as Spring's for its configuration: they must not
-    sleep on one that is not there while another changes.  So an empty prefix also wakes for what is
-    beside it.
+    As in Consul, a missing key or an empty prefix has the index of the whole key store. Creating
+    the key produces a higher index, and a query with a lower index returns immediately. Clients
+    that poll several prefixes in turn, such as Spring Cloud Consul Config, rely on this: they must
+    not block on a missing prefix while another prefix changes. For the same reason, a query on an
+    empty prefix is also woken by changes to neighboring keys.
 
-    A topic that was woken has changed: only what it reads wakes it, so that a large prefix is not
-    read again for each of those who wait.
+    A topic is only woken by relevant changes, so a wakeup counts as a change. This avoids
+    rescanning a large prefix for every waiting query.
     """
 
     __slots__ = ("_key", "_reads", "_was_woken")
@@ -285,12 +298,12 @@ class KeyTopic:
         self._was_woken = False
 
     def index(self) -> Revision:
-        """The revision of the key; that of all keys if it does not exist."""
+        """Return the key's revision, or the key store's revision if the key does not exist."""
         found = self._reads.catalog.keys.find(self._key)
         return self._reads.catalog.keys.revision if found is None else found.revision
 
     def has_changed(self, since: Revision) -> bool:
-        """Whether it was set or removed; if it does not exist, whether any key was."""
+        """Return True if the key was set or deleted. For a missing key, any key's change counts."""
         return self._was_woken or self.index() > since
 
     def watch(self, wake: Wake) -> Callable[[], None]:
@@ -302,7 +315,7 @@ class KeyTopic:
 
 
 class PrefixTopic:
-    """All keys that begin with a prefix."""
+    """A topic for all keys with a given prefix."""
 
     __slots__ = ("_prefix", "_reads", "_was_woken")
 
@@ -312,15 +325,15 @@ class PrefixTopic:
         self._was_woken = False
 
     def index(self) -> Revision:
-        """The revision of the latest change under it; that of all keys if it has none."""
+        """Return the revision of the last change under the prefix, or the key store's if empty."""
         return self._reads.catalog.keys.revision_under(self._prefix)
 
     def has_changed(self, since: Revision) -> bool:
-        """Whether anything under it was set or removed."""
+        """Return True if a key under the prefix was set or deleted after ``since``."""
         return self._was_woken or self._reads.catalog.keys.has_changed_under(self._prefix, since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` at changes under it; while it has no key, also at changes beside it."""
+        """Call ``wake`` on changes under the prefix, or near it if the prefix has no keys."""
 
         def woken() -> None:
             self._was_woken = True
@@ -332,7 +345,7 @@ class PrefixTopic:
 
 
 class LockSessionsTopic:
-    """All lock sessions."""
+    """A topic for all lock sessions."""
 
     __slots__ = ("_reads",)
 
@@ -340,7 +353,7 @@ class LockSessionsTopic:
         self._reads = reads
 
     def index(self) -> Revision:
-        """The revision at which the latest of them was created or ended."""
+        """Return the revision at which a lock session was last created or destroyed."""
         return self._reads.catalog.lock_sessions.revision
 
     def has_changed(self, since: Revision) -> bool:
@@ -351,7 +364,7 @@ class LockSessionsTopic:
 
 
 class EventsTopic:
-    """The latest events, all or those of one name."""
+    """A topic for recent events, optionally restricted to one event name."""
 
     __slots__ = ("_name", "_reads")
 
@@ -360,7 +373,7 @@ class EventsTopic:
         self._name = name
 
     def index(self) -> Revision:
-        """The revision of the latest event of that name; of any name if there is none."""
+        """Return the revision of the last matching event, or of the last event if none matches."""
         events = self._reads.catalog.events.latest
         latest = events[-1].revision if events else 0
         return next(
@@ -368,7 +381,10 @@ class EventsTopic:
         )
 
     def has_changed(self, since: Revision) -> bool:
-        """Whether there was one since; a forgotten event may have had that name."""
+        """Return True if a matching event was fired, or may have been, after ``since``.
+
+        Only recent events are retained, so a discarded event must be assumed to match.
+        """
         events = self._reads.catalog.events.latest
         if len(events) == events.maxlen and events[0].revision > since:
             return True
@@ -379,24 +395,24 @@ class EventsTopic:
 
 
 class Table:
-    """All services: a topic that any change of an instance changes."""
+    """A topic for all services, which changes whenever any instance changes."""
 
     is_slow = False
 
     def __init__(self, reads: ReadView, others: Callable[[], Revision]) -> None:
-        """``others`` tells the revision of what the query reads beside services."""
+        """Create the topic. ``others`` returns the revision of any other data the query reads."""
         self._reads = reads
         self._others = others
         self._notified_revision: Revision = -1
-        """The index for which waiting queries were last woken."""
+        """The index at which the waiting queries were last woken."""
         self._wakes: dict[Wake, None] = {}
         self._stops: list[Callable[[], None]] = []
         self._look: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
-        """Bring the index up to the catalog's revision."""
+        """Bring the index up to date. Only subclasses that derive data need to do anything."""
 
-    # As a topic
+    # The Topic interface
 
     def index(self) -> Revision:
         return max(self._reads.catalog.history.revision, self._others())
@@ -410,7 +426,7 @@ class Table:
                 self._reads.listen("", self),
                 self._reads.on_checks(lambda revision, services: self._soon()),  # noqa: ARG005
             ]
-            self._soon()  # something may have changed since the last refresh
+            self._soon()  # The catalog may have changed since the last refresh.
         self._wakes[wake] = None
 
         def unwatch() -> None:
@@ -425,7 +441,7 @@ class Table:
 
         return unwatch
 
-    # As the reader of a watch of everything
+    # The watch reader interface, which receives changes to all services
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._soon()
@@ -434,7 +450,7 @@ class Table:
         self._soon()
 
     def send_bookmark(self, revision: int) -> None:
-        """Nothing changed."""
+        """Ignore the bookmark, because it carries no change."""
 
     def _soon(self) -> None:
         if self._look is None:
@@ -454,25 +470,28 @@ class Table:
 
 
 class DigestTable(Table):
-    """One property of all services: their tags, or their nodes.
+    """A topic for one property of all services, such as their tags or their nodes.
 
-    It keeps a digest of each service and the revision at which that last changed.  It is brought up
-    to date when somebody asks, and, while somebody waits, a moment after each change; so changes
-    that a query does not read wake nobody, and a table that nobody reads costs nothing.
+    The table stores a digest of each service and the revision at which a digest last changed. It is
+    refreshed on each request, and shortly after each change while queries are waiting. As a result,
+    changes to other properties wake no queries, and an unused table costs nothing.
 
-    The removal of a service moves the index to the present revision.
+    Removing a service advances the index to the current revision.
     """
 
     def __init__(self, reads: ReadView, digest: Digest, others: Callable[[], Revision]) -> None:
         super().__init__(reads, others)
         self._digest = digest
         self.rows: dict[ServiceName, Hashable] = {}
-        """The digest of each service; up to date after ``refresh``."""
+        """The digest of each service, as of the last ``refresh``."""
         self._revisions: dict[ServiceName, Revision] = {}
         self._changed: Revision = 0
-        """Of the latest change of a digest that was found."""
+        """The revision of the most recent digest change found so far."""
         self._seen: Revision = -1
-        """Every change up to here was found.  A refresh takes a while, and may find later ones."""
+        """The revision up to which all changes have been processed.
+
+        A refresh yields to other tasks, so it may also pick up some later changes.
+        """
         self._refreshing = asyncio.Lock()
 
     def index(self) -> Revision:
@@ -485,7 +504,8 @@ class DigestTable(Table):
                 return
             catalog = self._reads.catalog
             began = catalog.revision
-            if self._seen < 0:  # a service may have been removed at any revision up to now
+            # On the first refresh, a service may have been removed at any earlier revision.
+            if self._seen < 0:
                 self._changed = began
             async for name in cooperatively({*catalog.service_names(), *self.rows}):
                 self._refresh_one(catalog, name)
@@ -507,13 +527,13 @@ class DigestTable(Table):
 
 
 def tags_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
-    """The name of a service and all its tags, sorted."""
+    """Return the service's listed name and the sorted tags of all its instances."""
     records = (catalog.service(name) or {}).values()
     tags = sorted({tag for record in records for tag in record.instance.tags})
     return listed_name(name, records), tuple(tags)
 
 
 def nodes_digest(catalog: CatalogReader, name: ServiceName) -> Hashable:
-    """A hash of a service's nodes, each with the address that it would have without an entry."""
+    """Return a hash of the service's nodes and of the hosts used as their default addresses."""
     records = catalog.records(name)
     return hash(frozenset((node_of(record.instance), record.instance.host) for record in records))

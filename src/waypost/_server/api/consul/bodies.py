@@ -1,8 +1,9 @@
-"""The bodies: services and checks as Consul's clients send them, and what Waypost makes of them.
+"""Parse the service and check definitions in Consul request bodies.
 
-JSON is read as Go would: names in any case, snake case too, null for "not given".  A body's form is
-a msgspec struct whose fields are the folded names (lower case, no underscores); ``ALIASES`` holds
-the few further names.  Unknown fields are ignored, wrong types refused.
+JSON is decoded as leniently as in Consul: field names may use any case or snake_case, and null
+means that a field is absent. Each body is described by a *form*, a msgspec struct whose field names
+are *folded* (lowercase, without underscores). ``ALIASES`` lists alternative names. Unknown fields
+are ignored, and values of the wrong type are rejected.
 """
 
 from collections.abc import Callable
@@ -39,7 +40,9 @@ UINT64_MAX: Final = 2**64 - 1
 ALIASES: Final = {"args": "scriptargs"}
 Span = str | int | float
 REAP_MS_MIN: Final = 60_000
+"""The lower bound for ``DeregisterCriticalServiceAfter``, which is one minute in Consul."""
 _SCRIPT_TIMEOUT_MS: Final = 30_000
+"""Consul's default timeout for script checks."""
 _AT_INTERVALS: Final = ("script", "http", "tcp", "grpc")
 _DEFINED: Final = (
     "HTTP", "Header", "Method", "Body", "TLSServerName", "TLSSkipVerify", "DisableRedirects", "TCP",
@@ -57,24 +60,24 @@ _NOWHERE: Final = ("0.0.0.0", "::", "[::]")
 _KINDS: Final = ("", "typical")
 
 
-def decode(content: bytes, form: type[_T]) -> _T:
-    """Read a body; nothing at all is an empty object."""
+def decode(content: bytes, form: type[_T], prefix: str = "Request decode failed") -> _T:
+    """Decode a JSON body into ``form``, or raise a 400 error that starts with ``prefix``."""
     if not content.strip():
-        raise ConsulError(400, "Request decode failed: EOF")
+        raise ConsulError(400, f"{prefix}: EOF")
     try:
         raw = msgspec.json.decode(content)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise ConsulError(400, f"Request decode failed: {error}") from None
+        raise ConsulError(400, f"{prefix}: {error}") from None
     try:
         return msgspec.convert(_folder_of(cast("Any", form))(raw), form)
     except msgspec.ValidationError as error:
-        raise ConsulError(400, f"Request decode failed: json: {error}") from None
+        raise ConsulError(400, f"{prefix}: json: {error}") from None
 
 
-# Every ``Any`` here is a value of JSON, of which the forms say more than a type checker knows.
-@cache  # to read the types of a form takes a hundred times as long as to fold a body
+# Below, ``Any`` is a JSON value whose shape depends on the form and is only known at run time.
+@cache  # Inspecting a form's types takes about 100 times as long as folding a body.
 def _folder_of(form: Any) -> Callable[[Any], Any]:
-    """What gives a value the names that the structs of ``form`` have, and drops its nulls."""
+    """Return a function that folds a JSON value's names to match ``form`` and drops nulls."""
     if get_origin(form) is list:
         return partial(_folded_list, _folder_of(get_args(form)[0]))
     if get_origin(form) is dict:
@@ -123,12 +126,12 @@ def _is_struct(form: Any) -> bool:
 
 
 class CheckForm(msgspec.Struct):
-    """A check as a client registers it.
+    """A check definition as sent by a client.
 
-    Consul says what a check is by which of its fields is given: ``TTL``, ``HTTP``, ``TCP``,
-    ``GRPC``, ``Args``, ``AliasService``.  A check with none of them is one that only reports
-    change.  What cannot be watched for (UDP, H2PING, Docker, aliases of nodes) is refused, and
-    never taken for passing.
+    In Consul, the check's type depends on which field is set: ``TTL``, ``HTTP``, ``TCP``, ``GRPC``,
+    ``Args`` or ``AliasService``. A catalog check needs none of them, because its status only
+    changes when a client reports it. Types that Waypost cannot run (UDP, H2PING, Docker and node
+    aliases) are rejected instead of being treated as passing.
     """
 
     id: str = ""
@@ -168,18 +171,18 @@ class CheckForm(msgspec.Struct):
     type: str = ""
     exposedport: int = 0
     definition: dict[str, Any] = {}
-    """In the catalog: what an external monitor should probe (Consul's ESM)."""
+    """For catalog checks, the probe that an external monitor such as Consul ESM should run."""
 
     @property
     def is_empty(self) -> bool:
-        """Whether it says nothing, as some clients send for "no check"."""
+        """Whether no field is set. Some clients send an empty check to mean "no check"."""
         spans = [name.lower() for name in _SPANS]
         no_time = {name: "" for name in spans if getattr(self, name) in (0, "0", "0s")}
         return msgspec.structs.replace(self, **no_time) == CheckForm()
 
 
 def read_status(text: str, otherwise: CheckStatus) -> CheckStatus:
-    """Read a status; an empty one is ``otherwise``."""
+    """Parse a check status, or return ``otherwise`` if the text is empty."""
     if not text:
         return otherwise
     if text not in _STATUSES:
@@ -190,9 +193,10 @@ def read_status(text: str, otherwise: CheckStatus) -> CheckStatus:
 def read_check(
     form: CheckForm, check_id: str, name: str, alias: str = "", scripts_on: NodeName = ""
 ) -> Check:
-    """Make a check; ``alias`` names the instance whose health an alias check repeats.
+    """Build a check from its definition.
 
-    A script is refused unless ``scripts_on`` names the node that runs it for the caller.
+    ``alias`` is the instance whose health an alias check mirrors. A script check is rejected unless
+    ``scripts_on`` names the node that may run scripts for this client.
     """
     try:
         reap_ms = min(_ms(form.deregistercriticalserviceafter), DEREGISTER_AFTER_MS_MAX)
@@ -218,7 +222,7 @@ def read_check(
             headers={
                 key: ", ".join(values)
                 for key, values in form.header.items()
-                if key.lower() not in FRAMING  # Consul's agent sets these itself, too
+                if key.lower() not in FRAMING  # Consul's agent also overrides the framing headers.
             },
             body=form.body,
             tls_skip_verify=form.tlsskipverify,
@@ -239,7 +243,8 @@ def read_check(
     except Invalid as error:
         if error.field != "check.target":
             raise ConsulError(400, f"Invalid check: {error.message}") from None
-        # As in Consul, its service is registered all the same, and the check shows what is wrong.
+        # As in Consul, a bad target does not fail the registration. The check becomes critical and
+        # shows the error as its output.
         form.status, form.output, form.type = "critical", error.message, kind
         form.definition = definition_of(check)
         hopeless = reported_check(form, check_id)
@@ -248,7 +253,7 @@ def read_check(
 
 
 def reported_check(form: CheckForm, check_id: str) -> Check:
-    """Make a check of the catalog: it is not probed here, and its definition is kept as given."""
+    """Build a catalog check, which stores its definition but is never probed by the registry."""
     fields = {
         "Type": form.type,
         "Interval": form.interval,
@@ -267,7 +272,7 @@ def reported_check(form: CheckForm, check_id: str) -> Check:
 
 
 def _written(definition: dict[str, Any]) -> dict[str, Any]:
-    """A definition with names and times as Consul writes them, however they were given."""
+    """Normalize a check definition's field names and durations to Consul's spelling."""
     names = {name.lower(): name for name in _DEFINED}
     found = {names.get(name.lower(), name): value for name, value in definition.items()}
     for name in _SPANS:
@@ -280,7 +285,7 @@ def _written(definition: dict[str, Any]) -> dict[str, Any]:
 
 
 def external_of(check: Check) -> dict[str, Any]:
-    """The definition that a check of the catalog came with."""
+    """Return the original definition of a catalog check."""
     return msgspec.json.decode(check.external) if check.external else {}
 
 
@@ -290,14 +295,16 @@ def _kind_and_target(form: CheckForm, alias: str, *, is_ttl: bool) -> tuple[Chec
         ("H2PING", form.h2ping),
         ("OSService", form.osservice),
         ("DockerContainerID", form.dockercontainerid),
-        ("Script (use Args)", form.script),
+        ("Script", form.script),
     ):
         if given:
             raise ConsulError(
-                400, f"Invalid check: {name} is not supported: use TTL, HTTP, TCP or GRPC"
+                400, f"Invalid check: {name} is not supported. Use TTL, HTTP, TCP, GRPC or Args."
             )
     if form.aliasnode and not form.aliasservice:
-        raise ConsulError(400, "Invalid check: AliasNode is not supported: alias a service")
+        raise ConsulError(
+            400, "Invalid check: AliasNode is not supported on its own. Set AliasService."
+        )
     if is_ttl:
         return "ttl", ""
     if form.args or form.scriptargs:
@@ -314,7 +321,7 @@ def _kind_and_target(form: CheckForm, alias: str, *, is_ttl: bool) -> tuple[Chec
 
 
 def _ms(span: Span) -> int:
-    """Whole milliseconds, rounded up."""
+    """Convert a JSON duration to milliseconds, rounding up."""
     return -(-read_ns(span) // 1_000_000)
 
 
@@ -323,7 +330,10 @@ def _bounded(ms: int, least_ms: int, most_ms: int) -> int:
 
 
 def _timeout_ms(given_ms: int, kind: CheckKind, interval_ms: int) -> int:
-    """Consul's timeout, which may exceed the interval; 0 where Waypost's default is the same."""
+    """Return the timeout that Consul would use, or 0 if Waypost's default is the same.
+
+    Unlike Waypost's default, Consul's timeout may be longer than the interval.
+    """
     if given_ms > 0:
         return min(given_ms, INTERVAL_MS_MAX)
     if kind == "script":
@@ -332,22 +342,25 @@ def _timeout_ms(given_ms: int, kind: CheckKind, interval_ms: int) -> int:
 
 
 def _in_a_row(count: int) -> int:
-    """Consul's count of probes; one more here, where the second probe comes early."""
+    """Convert Consul's threshold of consecutive probe results to Waypost's.
+
+    Thresholds above 1 are increased by one, because Waypost runs the second probe early.
+    """
     return min(count + 1, IN_A_ROW_MAX) if count > 1 else 1
 
 
 def interval_of(check: Check) -> str:
-    """The interval of a check, as Consul shows it."""
+    """Format a check's interval as Consul does."""
     return _shown(check.interval_ms) if check.kind in _AT_INTERVALS else ""
 
 
 def timeout_of(check: Check) -> str:
-    """The timeout of a check, as Consul shows it."""
+    """Format a check's timeout as Consul does."""
     return _shown(check.timeout_ms) if check.timeout_ms else ""
 
 
 def definition_of(check: Check) -> dict[str, Any]:
-    """The definition of a check in Consul's fields."""
+    """Return a check's ``Definition`` object in Consul's format."""
     definition: dict[str, Any] = {}
     match check.kind:
         case "http":
@@ -369,7 +382,7 @@ def definition_of(check: Check) -> dict[str, Any]:
         case "ttl":
             definition["TTL"] = _shown(check.ttl_ms)
         case "manual" | "script":
-            pass  # Consul's definition has no field for what a script runs
+            pass  # Consul's Definition object has no field for a script's command.
     if check.tls_skip_verify:
         definition["TLSSkipVerify"] = True
     if check.kind in _AT_INTERVALS:
@@ -382,7 +395,7 @@ def definition_of(check: Check) -> dict[str, Any]:
 
 
 def read_ns(value: str | int | float | None) -> int:
-    """Return the nanoseconds in a JSON duration: Go's text, a number, or nothing for zero."""
+    """Convert a JSON duration (a Go duration string, a number or null) to nanoseconds."""
     if value is None or value == "":
         return 0
     return parse_go_duration(value) if isinstance(value, str) else int(value)
@@ -396,14 +409,14 @@ def _shown(ms: int) -> str:
 
 
 class AddressForm(msgspec.Struct):
-    """An address of a service."""
+    """One of a service's tagged addresses."""
 
     address: str = ""
     port: int = 0
 
 
 class PortForm(msgspec.Struct):
-    """One of the named ports that a service has since Consul 1.22."""
+    """One of a service's named ports, which were added in Consul 1.22."""
 
     name: str = ""
     port: int = 0
@@ -411,33 +424,33 @@ class PortForm(msgspec.Struct):
 
 
 class LocalityForm(msgspec.Struct):
-    """Where a service runs, as Consul says it since 1.17."""
+    """The region and zone of a service, which were added in Consul 1.17."""
 
     region: str = ""
     zone: str = ""
 
 
 class ConnectForm(msgspec.Struct):
-    """The part of a service in a service mesh."""
+    """The service mesh settings of a service."""
 
     native: bool = False
     sidecarservice: Any = None
 
 
 class WeightsForm(msgspec.Struct):
-    """The weights of a service, by its state."""
+    """A service's load balancing weight in each health state."""
 
     passing: int = 1
     warning: int = 0
 
 
 class ServiceForm(msgspec.Struct):
-    """A service as a client registers it; the names are folded (see ``bodies``)."""
+    """A service definition as sent by a client, with folded field names."""
 
     id: str = ""
     name: str = ""
     service: str = ""
-    """The name of the service in ``catalog/register``."""
+    """The service name, in the field that ``catalog/register`` uses for it."""
     kind: str = ""
     tags: list[str] = []
     address: str = ""
@@ -456,23 +469,23 @@ class ServiceForm(msgspec.Struct):
 
 
 class WantedService(msgspec.Struct, frozen=True):
-    """A service to register, its form checked as far as that needs no registry."""
+    """A service definition that has passed all validation that does not need the catalog."""
 
     name: str
-    """The name of the service, as given."""
+    """The service name as spelled by the client."""
     service: ServiceName
     service_id: str
     form: ServiceForm
 
     @property
     def port(self) -> int:
-        """The port that it listens on: of several, the default one."""
+        """The service's port, or its default port if it has several."""
         if not self.form.ports:
             return self.form.port
         return next((each.port for each in self.form.ports if each.default), self.form.port)
 
     def instance(self, instance_id: str, node: str, node_address: str) -> Instance:
-        """Make the instance; raises ``ConsulError`` if a field is out of bounds."""
+        """Build the instance to register, or raise ``ConsulError`` if a field is invalid."""
         form = self.form
         weights, locality = form.weights, form.locality or LocalityForm()
         port = self.port
@@ -511,9 +524,9 @@ class WantedService(msgspec.Struct, frozen=True):
 
 
 def without_odd_weights(form: ServiceForm) -> ServiceForm:
-    """Leave out invalid weights: the catalog then takes 1, as in Consul.
+    """Drop invalid weights, so that the default of 1 applies, as in Consul's catalog.
 
-    Consul's own client in Go always sends some, and they are 0 where its caller gave none.
+    Consul's Go client always sends weights, and they are 0 if the application did not set them.
     """
     return form if _are_weights(form) else msgspec.structs.replace(form, weights=None)
 
@@ -523,7 +536,7 @@ def _are_weights(form: ServiceForm) -> bool:
 
 
 def wanted(form: ServiceForm) -> WantedService:
-    """Check the form of a service, in Consul's words."""
+    """Validate a service definition, raising the same errors as Consul where possible."""
     name = form.name or form.service
     if not name:
         raise ConsulError(400, "Missing service name")
@@ -533,22 +546,29 @@ def wanted(form: ServiceForm) -> WantedService:
     is_in_mesh = _has_value(form.proxy) or connect.native or connect.sidecarservice is not None
     if form.kind not in _KINDS or is_in_mesh:
         raise ConsulError(
-            400, "Invalid service: Waypost has no service mesh: no proxies, gateways and sidecars"
+            400,
+            "Invalid service: Waypost has no service mesh. Proxies, gateways and "
+            "sidecars cannot be registered.",
         )
     if not _are_weights(form):
-        raise ConsulError(400, "Invalid Weights: passing must be at least 1, warning at least 0")
+        raise ConsulError(
+            400, "Invalid Weights: Passing must be at least 1, and Warning must be at least 0."
+        )
     if not 0 <= form.port <= 65_535:
-        raise ConsulError(400, f"Invalid service: Port {form.port} is outside 0 to 65535")
+        raise ConsulError(400, f"Invalid service: Port {form.port} is not between 0 and 65535.")
     _check_ports(form)
     try:
         service = validate_service(name)
     except Invalid as error:
-        raise ConsulError(400, f"Invalid {error.message}") from None
+        raise ConsulError(400, f"Invalid service: {error.message}") from None
     return WantedService(name, service, form.id or name, form)
 
 
 def _has_value(value: object) -> bool:
-    """Whether anything is set in it: Consul shows a ``Proxy`` with every service, an empty one."""
+    """Return True if a JSON value contains anything other than empty values.
+
+    Consul returns an empty ``Proxy`` object with every service, and clients may send it back.
+    """
     if isinstance(value, dict):
         return any(map(_has_value, cast("dict[str, object]", value).values()))
     if isinstance(value, list):
@@ -564,6 +584,6 @@ def _check_ports(form: ServiceForm) -> None:
     if len(names) < len(form.ports) or defaults > 1 or not (defaults or form.port):
         raise ConsulError(
             400,
-            "Invalid service: Ports need a Name of their own and a Port each, and one of them must "
-            "be marked as Default",
+            "Invalid service: Each entry in Ports needs a unique Name and a Port, and one entry "
+            "must be marked as Default.",
         )

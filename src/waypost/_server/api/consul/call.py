@@ -1,7 +1,7 @@
-"""One call: what a request to Consul's API asks, waits for and writes, and what it is answered.
+"""The context of one Consul API request, with helpers to read, write and respond.
 
-Numbers are JSON numbers, lists are never null, and an index is never 0: clients take that for
-"nothing changed", or refuse it.
+In responses, numbers are JSON numbers, lists are never null, and the index is never 0. Clients
+either reject an index of 0 or interpret it as "nothing changed".
 """
 
 import contextlib
@@ -47,9 +47,12 @@ from waypost.model import PLAIN_QUERY, Revision
 
 JSON: Final = b"application/json"
 LEADER_AGE_MS_MAX: Final = 500
-"""A leader without contact to a majority for longer may have been replaced; Consul's steps down."""
+"""How long after its last contact with a quorum a leader still reports itself as leader.
+
+After that it may have been replaced, and a Consul leader would have stepped down.
+"""
 AGE_S_MAX: Final = 365 * 24 * 3600
-"""Clients hold an age as nanoseconds in 64 bits: an unknown age must not overflow them."""
+"""The cap on reported ages. Clients store them as 64-bit nanoseconds, which must not overflow."""
 _GONE: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
 _T = TypeVar("_T")
@@ -57,7 +60,7 @@ encode_json: Final = msgspec.json.Encoder().encode
 
 
 class Call:
-    """One request, as its handler sees it."""
+    """One request, as passed to its handler."""
 
     __slots__ = (
         "_age_ms",
@@ -83,23 +86,26 @@ class Call:
         self.registry = registry
         self.reads = state.reads
         self.rest = rest
-        """The part of the path that the operation leaves open, percent-decoded."""
+        """The percent-decoded part of the path that matched the route's ``{rest}`` parameter."""
         self.query = query
         self.client_address = client_address
-        """The address of the client."""
+        """The client's IP address."""
         self._request = request
         self._age_ms = 0
-        """Of what the answer has from other sites."""
+        """The age of the data in the response that was copied from other sites."""
 
     @property
     def scripts_on(self) -> NodeName:
-        """This node, if the caller may have it run scripts: a program on its machine; else ""."""
+        """This node's name if the client may add script checks, otherwise an empty string.
+
+        Only clients on the same machine may add them.
+        """
         sender = self.sender
         return self.registry.scripts_on if sender and is_loopback(sender) else ""
 
     @property
     def sender(self) -> str:
-        """The caller's address; empty if it sent the request on behalf of somebody else."""
+        """The client's address, or an empty string if a proxy forwarded the request."""
         return sender_of(self.client_address, self.query.headers)
 
     async def content(self) -> bytes:
@@ -109,9 +115,10 @@ class Call:
         return decode(await self.content(), form)
 
     async def read(self, topic: Topic) -> Revision:
-        """Wait until the answer can be as consistent and as new as the request demands.
+        """Wait until the request's consistency mode and blocking index are satisfied.
 
-        Returns its index; make the answer before anything else is awaited.
+        Return the index for the response. The caller must build the response before it awaits
+        anything else.
         """
         query = self.query
         self.check_datacenter()
@@ -119,16 +126,21 @@ class Call:
         since, wait_s = query.index, query.wait_s
         await self._make_fresh()
         if self.reads.revision == 0:
-            # No index may be 0, and a client that got 1 instead would miss the first change.
+            # The index must not be 0, and reporting 1 instead would make the client miss the first
+            # change. Commit a harmless entry to advance the revision.
             with contextlib.suppress(Unavailable):
                 await self.registry.write([Sweep()])
         index = await self.hold(topic, since, wait_s)
-        if since and query.consistency != "default":  # the wait took time: make it fresh again
+        # Time has passed while blocking, so check freshness again.
+        if since and query.consistency != "default":
             await self._make_fresh()
         return max(index, topic.index())
 
     async def read_service(self, name: str) -> tuple[Revision, str, list[ConsulState]]:
-        """The same for a name.  Also returns its service, and the states of its sites."""
+        """Wait for a service name like ``read`` does, following spill-over to other sites.
+
+        Return the index, the resolved service name, and the states of the sites to read from.
+        """
         state, query = self.state, self.query
         if not self.reads.site_names or query.datacenter or name == OWN_SERVICE:
             return await self.read(state.topic_at_site(name, query.index)), name, [state]
@@ -146,7 +158,7 @@ class Call:
         return index, found.service, states if found.instances else []
 
     async def read_digests(self, table: DigestTable) -> Revision:
-        """The same for a table that takes a while to bring up to date."""
+        """Refresh a digest table, wait for it like ``read`` does, and return the index."""
         if self.query.index:
             await table.refresh()
         index = await self.read(table)
@@ -154,7 +166,7 @@ class Call:
         return max(index, table.index())
 
     async def hold(self, topic: Topic, since: Revision, wait_s: float) -> Revision:
-        """Wait until a topic has changed since that revision, or the time is up."""
+        """Wait until the topic changes after ``since`` or ``wait_s`` elapses. Return its index."""
         return await self.state.waits.hold(topic, since, wait_s, self._request.receive)
 
     async def _make_fresh(self) -> None:
@@ -166,7 +178,7 @@ class Call:
                 max_stale_ms = self.query.max_stale_ms
                 try:
                     await reads.make_fresh(Resolve("", PLAIN_QUERY, "default", max_stale_ms))
-                except TooStale:  # then Consul asks the leader
+                except TooStale:  # Consul falls back to the leader when max_stale is exceeded.
                     await reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
         except Unavailable as error:
             if not reads.leader:
@@ -174,13 +186,14 @@ class Call:
             raise
 
     async def make_certain(self) -> None:
-        """Catch up with every write that any node has acknowledged."""
+        """Wait until this node has applied every write acknowledged by any node."""
         await self.reads.make_fresh(Resolve("", PLAIN_QUERY, "linearizable"))
 
     async def write(self, commands: list[Command], *, may_be_gone: bool = False) -> Revision:
-        """Commit commands in one entry, and wait until this node has applied it.
+        """Commit the commands as one log entry, and wait until this node has applied it.
 
-        Raises the first error; with ``may_be_gone``, what no longer exists is not an error.
+        Raise the error of the first command that failed. If ``may_be_gone`` is true, ignore errors
+        about services, instances, checks and nodes that no longer exist.
         """
         if not commands:
             return self.reads.revision
@@ -196,34 +209,34 @@ class Call:
         return done.revision
 
     async def written(self, revision: Revision) -> None:
-        """Wait until this node has applied a write, so that its client can read it here."""
+        """Wait until this node has applied ``revision``, so that the client can read its write."""
         if revision > self.reads.revision:
             with contextlib.suppress(TooStale):
                 await self.reads.make_fresh(Resolve("", PLAIN_QUERY, min_revision=revision))
 
     def check_datacenter(self, name: str = "") -> None:
-        """Refuse any datacenter but this one."""
+        """Raise an error if ``name`` or the query string names a different datacenter."""
         for each in (name, self.query.datacenter):
             if each and each.lower() != self.state.datacenter.lower():
                 raise ConsulError(500, "No path to datacenter")
 
     def view(self) -> CatalogView:
-        """The catalog as it is now, in Consul's JSON."""
+        """Return a view that renders the current catalog in Consul's JSON format."""
         return self.state.view()
 
     def filter(self, fields: Mapping[str, Any]) -> Test | None:
-        """Compile the request's filter for data with these fields."""
+        """Compile the ``filter`` parameter for objects with these fields, if it is present."""
         expression = self.query.one("filter")
         return parse(expression, fields) if expression.strip() else None
 
     def reply(self, value: Any, index: Revision) -> BufferedResponse:
-        """Answer a read."""
+        """Build the JSON response to a read, including the index headers."""
         return self.plain(value, headers=self.headers(index))
 
     async def reply_cached(
         self, name: str, table: Table, index: Revision, make: Callable[[], Awaitable[list[bytes]]]
     ) -> AsgiResponse:
-        """Answer a read of a whole table; ``make`` makes its JSON if none is cached."""
+        """Respond with a whole table, calling ``make`` to encode it if it is not cached."""
         is_own = self.query.is_narrowed or "filter" in self.query
         parts = await (make() if is_own else self.state.cached(name, table, make))
         if self.query.is_pretty:
@@ -231,13 +244,13 @@ class Call:
         return ChunkedResponse(parts, JSON, self.headers(index))
 
     def headers(self, index: Revision) -> Headers:
-        """What a read says of itself."""
+        """Return the ``X-Consul-*`` headers for a read."""
         return read_headers(self.reads, index, self.query, self._age_ms)
 
     def plain(
         self, value: Any, status: int = 200, headers: Iterable[Header] = ()
     ) -> BufferedResponse:
-        """Answer with a value that has no index: of the agent, of the node, or of a write."""
+        """Build a JSON response without index headers, as used by agent endpoints and writes."""
         body = encode_json(value)
         if self.query.is_pretty:
             body = msgspec.json.format(body, indent=4) + b"\n"
@@ -247,7 +260,7 @@ class Call:
 def read_headers(
     reads: ReadView, index: Revision, query: ConsulQuery | None = None, age_ms: int = 0
 ) -> Headers:
-    """The headers of a read: its index, how old it may be, and how consistent."""
+    """Return the headers that report a read's index, staleness and consistency mode."""
     age_ms = age_ms or reads.age_ms
     is_leader = reads.source == "leader" and age_ms <= LEADER_AGE_MS_MAX
     effective = b"leader" if is_leader else b"stale"
@@ -276,5 +289,5 @@ Handler = Callable[[Call], Awaitable[AsgiResponse]]
 
 
 def is_here(client_address: str) -> bool:
-    """Whether a caller is on this machine; one without an address is."""
+    """Return True if the client is on this machine. A client without an address is local."""
     return not client_address or is_loopback(client_address)

@@ -1,6 +1,7 @@
-"""``/v1/catalog``: services, nodes, and what runs where; read, and written without an agent.
+"""Handlers for ``/v1/catalog``, which reads and writes nodes and services without an agent.
 
-What is said of a check here is all that is known of it: nobody probes it.
+Checks registered through these endpoints are never probed. They keep the status that the client
+last reported.
 """
 
 import re
@@ -53,7 +54,7 @@ async def datacenters(call: Call) -> BufferedResponse:
 
 
 async def services(call: Call) -> AsgiResponse:
-    """All services, each with all its tags."""
+    """List all services with their tags."""
     test = call.filter(FLAT_FIELDS)
     meta = wanted_meta(call.query)
     if test is None and not meta:
@@ -78,7 +79,7 @@ async def services(call: Call) -> AsgiResponse:
 
 
 async def service(call: Call) -> BufferedResponse:
-    """The instances of a service, each in one with its node."""
+    """List the instances of a service, each merged with its node into one flat object."""
     if not call.rest:
         raise ConsulError(400, "Missing service name")
     name = service_of(call.rest)
@@ -105,7 +106,7 @@ async def nodes(call: Call) -> AsgiResponse:
 
 
 async def node(call: Call) -> BufferedResponse:
-    """One node and the services on it, by id; null for an unknown one."""
+    """Return a node and its services keyed by id, or null if the node is unknown."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)
     found = await _on_node(call)
@@ -116,7 +117,7 @@ async def node(call: Call) -> BufferedResponse:
 
 
 async def node_services(call: Call) -> BufferedResponse:
-    """One node and the services on it, as a list."""
+    """Return a node and a list of its services."""
     test = call.filter(SERVICE_FIELDS)
     index = await call.read(call.state.checks)
     found = await _on_node(call)
@@ -127,7 +128,7 @@ async def node_services(call: Call) -> BufferedResponse:
 
 
 async def _on_node(call: Call) -> tuple[dict[str, Any], list[dict[str, Any]]] | None:
-    """A node and the services on it, by id; None for an unknown one."""
+    """Return the requested node and its services sorted by id, or None if it is unknown."""
     name, view = call.rest, call.view()
     if not name:
         raise ConsulError(400, "Missing node name")
@@ -143,7 +144,7 @@ async def _on_node(call: Call) -> tuple[dict[str, Any], list[dict[str, Any]]] | 
 
 
 class RegisterForm(msgspec.Struct):
-    """A node, and what is on it; the names are folded (see ``bodies``)."""
+    """The request body of ``catalog/register``, with folded field names (see ``bodies``)."""
 
     datacenter: str = ""
     id: str = ""
@@ -158,7 +159,7 @@ class RegisterForm(msgspec.Struct):
 
 
 class DeregisterForm(msgspec.Struct):
-    """A node, or one service or check of it."""
+    """The request body of ``catalog/deregister``, which names a node, a service or a check."""
 
     datacenter: str = ""
     node: str = ""
@@ -167,12 +168,12 @@ class DeregisterForm(msgspec.Struct):
 
 
 def is_uuid(text: str) -> bool:
-    """Whether it may be the id of a node."""
+    """Return True if the text is a UUID, as Consul requires for node ids."""
     return _UUID.fullmatch(text) is not None
 
 
 async def register(call: Call) -> BufferedResponse:
-    """Register a node, and with it a service and checks."""
+    """Register a node, optionally with a service and checks."""
     form = await call.body(RegisterForm)
     call.check_datacenter(form.datacenter)
     if not form.node:
@@ -188,7 +189,9 @@ async def register(call: Call) -> BufferedResponse:
             validate_node(entry)
         except Invalid as error:
             raise ConsulError(500, error.message) from None
-        if form.service is None or is_allowed(PutNode(entry)):  # it has an address without that
+        # A service carries its own address, so it can be registered without permission to write the
+        # node.
+        if form.service is None or is_allowed(PutNode(entry)):
             commands.append(PutNode(entry))
     placed = dict[str, tuple[str, str]]()
     if form.service is not None:
@@ -201,7 +204,7 @@ async def register(call: Call) -> BufferedResponse:
 
 
 async def deregister(call: Call) -> BufferedResponse:
-    """Remove a service, a check, or a node with all that is on it; repeating it is no error."""
+    """Remove a service, a check, or a node with everything on it. This is idempotent."""
     form = await call.body(DeregisterForm)
     call.check_datacenter(form.datacenter)
     if not form.node:
@@ -247,17 +250,20 @@ def _service_commands(
 async def _check_commands(
     call: Call, node: str, form: CheckForm, placed: dict[str, tuple[str, str]]
 ) -> list[Command]:
-    """Give a check to its owner; ids are unique on a node, so a previous owner loses it."""
+    """Return the commands that attach a check to a service or node.
+
+    Check ids are unique per node, so the check is removed from any previous owner.
+    """
     check_id = form.checkid or form.id or form.name
     if not check_id:
-        raise ConsulError(500, "Must provide CheckID or Name of a check")
+        raise ConsulError(500, "Must provide CheckID or Name for the check")
     service, instance, of_node = "", "", node
     if form.serviceid:
         if form.serviceid not in placed:
             held = await call.state.on_node(node, form.serviceid)
             if not held:
                 raise ConsulError(
-                    500, f'ServiceID "{form.serviceid[:200]}" is not registered on the node'
+                    500, f'ServiceID "{form.serviceid[:200]}" is not registered on the node.'
                 )
             placed[form.serviceid] = held[0].instance.service, held[0].instance.id
         service, instance = placed[form.serviceid]

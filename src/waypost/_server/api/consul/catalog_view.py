@@ -1,15 +1,17 @@
-"""The catalog as clients see it: nodes, services and checks in Consul's JSON.
+"""Render nodes, services and checks in Consul's JSON format.
 
-Every instance is on a node: the one that it names, or else one that is called as its host.  A
-server is a node too, with the service ``consul`` on it; and every node has the check
-``serfHealth``, which Consul's clients expect to find.  It passes, unless somebody who watches the
-machine sets it: an instance whose connection broke says so in a check of its own, and a lost member
-of the registry must not take the services beside it out of use.
+Every instance belongs to a Consul node: the node that it names, or else a node named after its
+host. Each registry server is also a node, and runs the service ``consul``.
 
-Every instance is shown with the checks that count for it: its node's, its own, and, where it is not
-passing by its provider's word or by the registry's doubt, one that says so.  ``draining`` is shown
-as Consul's maintenance mode.  So ``?passing`` is what ``model.resolvable`` gives, without what
-warns.
+Every node has a ``serfHealth`` check, because Consul clients expect one. It always passes unless an
+external monitor sets its status. A broken client connection is reported by a check on the instance
+instead, and losing a registry server must not take the services on the same machine out of
+rotation.
+
+An instance is shown with its node's checks and its own checks. If its provider reports it as
+unhealthy or the registry suspects it, a synthetic check gives the reason. Draining is shown as
+Consul's maintenance mode. As a result, ``?passing`` returns the same instances as
+``model.resolvable``, except for those in the warning state.
 """
 
 import ipaddress
@@ -39,13 +41,14 @@ from waypost.model import Instance, InstanceId, Record, Revision, ServiceName, r
 
 SERF: Final = "serfHealth"
 _KNOWN_MAX: Final = 4_096
+"""The size of the node and address caches, which bounds their memory in a large catalog."""
 _NAMESPACE: Final = uuid.UUID("6f1ad3c3-5a0b-4b4e-9d8e-3f6f0f5b3a10")
 MAINTENANCE: Final = "_service_maintenance:"
 _PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
 
 
 class NodesView:
-    """The nodes of one moment."""
+    """Renders Consul nodes. It caches its results, so create a new view for each request."""
 
     __slots__ = ("_catalog", "_known", "datacenter", "servers")
 
@@ -58,18 +61,18 @@ class NodesView:
         self._known: dict[tuple[str, str], dict[str, Any]] = {}
 
     def address(self, name: str, otherwise: str = "") -> str:
-        """The address of a node: as registered, or that of a server, ``otherwise``, or its name."""
+        """Return a node's registered or server address, else ``otherwise``, else its name."""
         entry = self._catalog.nodes.entries.get(name)
         if entry is not None and entry.address:
             return entry.address
         return self.servers.get(name) or otherwise or name
 
     def of(self, instance: Instance) -> dict[str, Any]:
-        """The node that an instance is on."""
+        """Render the node that an instance runs on."""
         return self.shown(node_of(instance), instance.host)
 
     def shown(self, name: str, otherwise: str = "") -> dict[str, Any]:
-        """A node; ``otherwise`` is its address if none was registered."""
+        """Render a node by name, using ``otherwise`` if it has no registered address."""
         key = name, otherwise
         found = self._known.get(key)
         if found is None:
@@ -80,7 +83,7 @@ class NodesView:
         return found
 
     def entry(self, entry: NodeEntry, otherwise: str = "") -> dict[str, Any]:
-        """A node with an entry, which may be an older one."""
+        """Render a node from the given entry, which need not be the current one."""
         name = entry.name
         address = entry.address or self.address(name, otherwise)
         return {
@@ -95,7 +98,7 @@ class NodesView:
         }
 
     async def all(self) -> Iterable[tuple[str, str]]:
-        """The names of all nodes, in order, each with what its address would be otherwise."""
+        """Return a sorted (name, fallback address) pair for every node."""
         catalog = self._catalog
         found = dict.fromkeys((*self.servers, *catalog.nodes.entries), "")
         records = chain.from_iterable(map(catalog.records, catalog.service_names()))
@@ -104,14 +107,14 @@ class NodesView:
         return await sorted_cooperatively(found.items())
 
     def has_meta(self, name: str, wanted: Mapping[str, str]) -> bool:
-        """Whether a node has all these pairs."""
+        """Return True if the node's metadata contains all the given pairs."""
         entry = self._catalog.nodes.entries.get(name)
         meta = {} if entry is None else entry.meta
         return all(meta.get(key) == value for key, value in wanted.items())
 
 
 def services_on(catalog: CatalogReader, node: NodeName, service_id: str) -> list[Record]:
-    """The instances that name a node and whose service has that id there: one, as a rule."""
+    """Return the instances with this Consul service id on a node. There is usually just one."""
     found = [
         (catalog.service(service) or {})[instance_id]
         for instance_id in (qualified_id(service_id, node), service_id)
@@ -121,7 +124,7 @@ def services_on(catalog: CatalogReader, node: NodeName, service_id: str) -> list
 
 
 def tagged(address: str) -> dict[str, str]:
-    """The tagged addresses that Consul gives a node with one address."""
+    """Return the tagged addresses that Consul derives from a node's address."""
     kind = family(address)
     addresses = {"lan": address, "wan": address}
     if kind:
@@ -131,7 +134,7 @@ def tagged(address: str) -> dict[str, str]:
 
 @lru_cache(_KNOWN_MAX)
 def family(address: str) -> str:
-    """``ipv4``, ``ipv6``, or nothing for a name."""
+    """Return ``ipv4`` or ``ipv6`` for an IP address, or an empty string for a hostname."""
     try:
         return f"ipv{ipaddress.ip_address(address).version}"
     except ValueError:
@@ -139,9 +142,9 @@ def family(address: str) -> str:
 
 
 class CatalogView:
-    """The catalog as clients of this door see it.
+    """Renders services and checks in Consul's format. Nodes are rendered by ``nodes``.
 
-    Services and checks of one moment; ``nodes`` has the nodes.
+    The view caches its results, so create a new one for each request.
     """
 
     __slots__ = ("_catalog", "_servers", "_usable", "has_last_resort", "nodes")
@@ -154,19 +157,20 @@ class CatalogView:
         self.nodes = NodesView(catalog, servers, datacenter)
         self._usable: dict[ServiceName, set[InstanceId]] = {}
         self.has_last_resort = True
-        """Whether suspects pass when nothing better is left."""
+        """Whether suspect instances are shown as passing when the service has no healthy instance.
+        """
 
-    # Which
+    # Selecting instances
 
     def records(self, service: str) -> list[Record]:
-        """The instances of a service, by node and id."""
+        """Return the instances of a service, sorted by node and service id."""
         found = self._catalog.service(service) or {}
         return sorted(
             found.values(), key=lambda each: (node_of(each.instance), service_id_of(each.instance))
         )
 
     def _is_usable(self, instance: Instance) -> bool:
-        """Whether a consumer should use it, considering the health of its siblings."""
+        """Return True if the instance is resolvable, given the health of the rest of its service."""
         service = instance.service
         usable = self._usable.get(service)
         if usable is None:
@@ -177,7 +181,7 @@ class CatalogView:
     # Services
 
     def health_entries(self, service: str) -> list[dict[str, Any]]:
-        """A service as ``health/service`` shows it: each instance, its node and its checks."""
+        """Render a service for ``health/service``, with the node and checks of each instance."""
         if service == OWN_SERVICE:
             return [self._server_entry(name, address) for name, address in self._servers]
         return [
@@ -190,7 +194,7 @@ class CatalogView:
         ]
 
     def catalog_entries(self, service: str) -> list[dict[str, Any]]:
-        """A service as ``catalog/service`` shows it: flat."""
+        """Render a service for ``catalog/service``, with one flat object per instance."""
         if service == OWN_SERVICE:
             return [
                 flat(self.nodes.shown(name), self._server(address))
@@ -202,11 +206,11 @@ class CatalogView:
         ]
 
     def service(self, record: Record) -> dict[str, Any]:
-        """One instance, as the catalog has it."""
+        """Render an instance in the format of the catalog endpoints."""
         return _in_catalog(self._service(record), _created_at(record), record.revision)
 
     def agent_service(self, record: Record) -> dict[str, Any]:
-        """One instance, as its agent has it."""
+        """Render an instance in the format of the agent endpoints."""
         return {**self._service(record), "Datacenter": self.nodes.datacenter}
 
     def _service(self, record: Record) -> dict[str, Any]:
@@ -248,7 +252,7 @@ class CatalogView:
         return shown
 
     def service_address(self, record: Record) -> str:
-        """The address of a service; empty if it is that of its node."""
+        """Return an instance's address, or an empty string if it uses its node's address."""
         instance = record.instance
         extras = extras_of(instance)
         if extras.address:
@@ -280,11 +284,11 @@ class CatalogView:
     # Checks
 
     def checks(self, record: Record) -> list[dict[str, Any]]:
-        """All that count for an instance: its node's, then its own."""
+        """Render all checks that affect an instance, starting with those of its node."""
         return [*self.node_checks(node_of(record.instance)), *self.own_checks(record)]
 
     def node_checks(self, node: str) -> list[dict[str, Any]]:
-        """Those of a node."""
+        """Render a node's checks, adding ``serfHealth`` if it was not registered."""
         shown = self.stored_node_checks(node)
         if any(each["CheckID"] == SERF for each in shown):
             return shown
@@ -292,11 +296,11 @@ class CatalogView:
         return [*shown, _synthetic_check(node, SERF, "Serf Health Status", "passing", "", alive)]
 
     def stored_node_checks(self, node: str) -> list[dict[str, Any]]:
-        """Those that were registered for a node."""
+        """Render the checks that were registered for a node."""
         return [check(state, node) for state in self._catalog.checks.of_node(node)]
 
     def own_checks(self, record: Record) -> list[dict[str, Any]]:
-        """Those of an instance itself, and one that says why the registry doubts it, if it does."""
+        """Render an instance's checks, plus a synthetic check if it is unhealthy or suspect."""
         instance = record.instance
         node = node_of(instance)
         shown = [check(state, node, record) for state in self.stored(record)]
@@ -306,7 +310,7 @@ class CatalogView:
         return shown
 
     def stored(self, record: Record) -> tuple[CheckState, ...]:
-        """The checks that were registered for an instance."""
+        """Return the checks that were registered for an instance."""
         return self._catalog.checks.own((record.instance.service, record.instance.id))
 
     def _doubt(self, record: Record) -> dict[str, Any] | None:
@@ -316,7 +320,11 @@ class CatalogView:
         is_doubted = record.suspect or instance.weight == 0
         if is_doubted and not (self.has_last_resort and self._is_usable(instance)):
             status = "critical"
-            why = record.why or ("its weight is 0" if instance.weight == 0 else "probably gone")
+            why = record.why or (
+                "The instance's weight is 0."
+                if instance.weight == 0
+                else "The instance may be down."
+            )
         if status == "passing":
             return None
         service_id = service_id_of(instance)
@@ -337,7 +345,7 @@ class CatalogView:
 
 
 def check(state: CheckState, node: str, record: Record | None = None) -> dict[str, Any]:
-    """A check of a node, or of the instance of ``record``."""
+    """Render a check. ``record`` is the instance it belongs to, or None for a node check."""
     stored = state.check
     return {
         **_synthetic_check(
@@ -362,7 +370,7 @@ def _synthetic_check(
     output: str,
     record: Record | None = None,
 ) -> dict[str, Any]:
-    """A check that was not registered: the registry adds it."""
+    """Render a check without a definition, such as one that the registry adds by itself."""
     instance = None if record is None else record.instance
     return {
         "Node": node,
@@ -385,12 +393,12 @@ def _synthetic_check(
 
 
 def _created_at(record: Record) -> Revision:
-    """The revision at which an instance was registered, as far as that is known."""
+    """Return the best available estimate of the revision at which an instance was registered."""
     return min(record.instance.incarnation, record.revision)
 
 
 def flat(node: dict[str, Any], service: dict[str, Any]) -> dict[str, Any]:
-    """A service and its node in one: ``ServiceNode``."""
+    """Merge a rendered node and service into Consul's flat ``ServiceNode`` object."""
     shown = {
         "ID": node["ID"],
         "Node": node["Node"],
@@ -441,7 +449,7 @@ def _weights(weight: float | None, extras: Extras) -> dict[str, int]:
 
 
 def only_passing(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The entries of ``health/service`` of which every check passes."""
+    """Return the ``health/service`` entries whose checks are all passing."""
     return [
         each for each in entries if all(check["Status"] == "passing" for check in each["Checks"])
     ]

@@ -1,6 +1,6 @@
-"""The errors: in Consul's words, a status and a line of plain text.
+"""Convert errors to Consul's format, an HTTP status with one line of plain text.
 
-Clients read both: the status for what to do, and some the text for why.
+Clients act on the status, and some of them also match on the text.
 """
 
 from typing import Final
@@ -48,11 +48,15 @@ _STATUSES: Final[dict[type[WaypostError], int]] = {
     CutOff: 503,
     Unavailable: 500,
 }
-"""Consul's Go client gives up a lock if a read fails with anything but 500."""
+"""The HTTP status for each error class.
+
+Temporary errors generally map to 500, because Consul's Go client gives up a lock if a read fails
+with any other status.
+"""
 
 
 class ConsulError(WaypostError):
-    """A request that Consul would refuse, with the status and the words that it would use."""
+    """An error with the exact status and message to send to a Consul client."""
 
     code = "refused"
 
@@ -62,7 +66,7 @@ class ConsulError(WaypostError):
 
 
 class MethodNotAllowed(ConsulError):
-    """The path is served, and not with that method."""
+    """The path exists but does not support the request's method."""
 
     def __init__(self, method: str, allowed: str) -> None:
         super().__init__(405, f"method {method[:20]} not allowed")
@@ -70,11 +74,11 @@ class MethodNotAllowed(ConsulError):
 
 
 class NoLeader(Unavailable):
-    """There is no leader, and the read demanded one: ``?stale`` would have been answered."""
+    """The read requires a leader, but there is none. A ``?stale`` read would succeed."""
 
 
 def error_response(error: Exception) -> BufferedResponse:
-    """Answer with an error."""
+    """Build the plain-text response for an error."""
     if isinstance(error, ConsulError):
         headers = (
             [(b"allow", error.allowed.encode())] if isinstance(error, MethodNotAllowed) else []
@@ -84,4 +88,4 @@ def error_response(error: Exception) -> BufferedResponse:
         status = next((_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES), 500)
         headers = [(name.encode(), value.encode()) for name, value in headers_of(error).items()]
         return BufferedResponse.of(error.message.encode(), status, PLAIN, headers)
-    return BufferedResponse.of(b"internal error: the log of this node says more", 500, PLAIN)
+    return BufferedResponse.of(b"Internal server error. See this node's log for details.", 500, PLAIN)

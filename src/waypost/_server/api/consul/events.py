@@ -1,10 +1,10 @@
-"""``/v1/event``: the latest events, which every server keeps.
+"""Handlers for ``/v1/event``, which fires user events and lists the recent ones.
 
-In Consul an event is gossiped, and each agent keeps what reached it and what its filters let in.
-Here an event is an entry of the log: every server has the same latest ones, in the same order, and
-filters are told and not applied.
+Consul spreads events by gossip, and each agent retains those that reach it and match its filters.
+In Waypost, an event is a log entry, so every server has the same recent events in the same order.
+Filters are stored and returned, but not applied.
 
-Source: Consul's documentation of events, and ``agent/event_endpoint`` of 1.16.
+Source: Consul's documentation of events, and ``agent/event_endpoint`` in Consul 1.16.
 """
 
 import uuid
@@ -20,7 +20,7 @@ from waypost._server.catalog.tables.events import UserEvent
 
 
 class EventView(msgspec.Struct, rename="pascal", frozen=True):
-    """An event as Consul shows it."""
+    """An event in Consul's JSON format."""
 
     id: str = msgspec.field(name="ID")
     name: str
@@ -61,7 +61,7 @@ async def fire(call: Call) -> BufferedResponse:
 
 
 async def listing(call: Call) -> BufferedResponse:
-    """Show the latest, with ``name`` those of that name."""
+    """List the recent events, optionally filtered by the ``name`` parameter."""
     name = call.query.one("name")
     index = await call.read(EventsTopic(call.reads, name))
     events = call.reads.catalog.events.latest

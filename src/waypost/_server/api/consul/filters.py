@@ -1,15 +1,15 @@
-"""Which of what is listed is asked for: by ``filter``, ``tag`` and ``node-meta``.
+"""Filter list responses by the ``filter``, ``tag`` and ``node-meta`` parameters.
 
-A filter is an expression: ``Service.Meta.zone == "a" and not (ServiceTags contains "old")``.  A
-selector names a field of what is listed; one that goes through a list holds if it holds for any of
-its members.  A key that a map does not have equals nothing and contains nothing.  ``matches`` takes
-RE2 expressions only, whose time is linear: Python's own engine would let one request hold the node
-for minutes.
+A filter is an expression such as ``Service.Meta.zone == "a" and not (ServiceTags contains "old")``.
+A selector names a field of the listed objects. If its path passes through a list, the term is true
+if it is true for any element. A missing map key never equals or contains a value. ``matches`` uses
+RE2, which runs in linear time. With Python's backtracking engine, a single request could block the
+node for minutes.
 
-``near`` changes nothing: nobody measures the distances between nodes, and Consul keeps the order
-then too.
+The ``near`` parameter is ignored, because Waypost does not measure distances between nodes. Consul
+also leaves the order unchanged when it has no coordinates.
 
-Source: hashicorp/go-bexpr, its grammar and its README.
+Source: the grammar and README of hashicorp/go-bexpr.
 """
 
 import importlib
@@ -24,8 +24,11 @@ Datum = Mapping[str, Any]
 Test = Callable[[Datum], bool]
 
 CHARS_MAX: Final = 4096
+"""The maximum length of a filter. It bounds parsing time and far exceeds typical filters."""
 DEPTH_MAX: Final = 32
+"""The maximum nesting depth, which keeps the parser well below Python's recursion limit."""
 TERMS_MAX: Final = 256
+"""The maximum number of comparisons, which bounds the work done for each listed object."""
 
 _TOKEN: Final = re.compile(
     r"""\s*(?:
@@ -41,7 +44,7 @@ _ESCAPE: Final = re.compile(r"\\(.)")
 _KEYWORDS: Final = frozenset(("and", "or", "not", "in", "is", "empty", "contains", "matches"))
 
 ANY: Final = "any key"
-"""In the fields that a filter knows: a map whose keys are the user's."""
+"""In the field tables below, marks a map that accepts arbitrary keys."""
 NODE_FIELDS: Final[dict[str, Any]] = {
     "ID": None,
     "Node": None,
@@ -123,9 +126,9 @@ FLAT_FIELDS: Final[dict[str, Any]] = {
 
 
 def parse(expression: str, fields: Mapping[str, Any]) -> Test:
-    """Compile an expression over data that have these fields; raises ``ConsulError``."""
+    """Compile a filter for objects with these fields, or raise ``ConsulError`` if it is invalid."""
     if len(expression) > CHARS_MAX:
-        raise _wrong(f"{len(expression)} characters, at most {CHARS_MAX}")
+        raise _wrong(f"The filter has {len(expression)} characters, but the limit is {CHARS_MAX}.")
     parser = _Parser(_tokens(expression), fields)
     test = parser.either(0)
     parser.expect_end()
@@ -147,7 +150,9 @@ def _tokens(expression: str) -> list[_Token]:
     while position < len(expression):
         match = _TOKEN.match(expression, position)
         if match is None:
-            raise _wrong(f"cannot read {expression[position : position + 20]!r}")
+            raise _wrong(
+                f"The filter has a syntax error at {expression[position : position + 20]!r}."
+            )
         kind = match.lastgroup
         assert kind is not None
         found.append(_Token(kind, match[kind]))
@@ -156,7 +161,7 @@ def _tokens(expression: str) -> list[_Token]:
 
 
 class _Parser:
-    """Recursive descent, over a bounded number of tokens and a bounded depth."""
+    """A recursive descent parser that limits the number of terms and the nesting depth."""
 
     def __init__(self, tokens: list[_Token], fields: Mapping[str, Any]) -> None:
         self._tokens = tokens
@@ -165,16 +170,19 @@ class _Parser:
         self._terms = 0
 
     def either(self, depth: int) -> Test:
-        """One or more terms, joined by ``or``."""
+        """Parse one or more terms joined by ``or``."""
         tests = [self._both(depth)]
         while self._take_word("or"):
             tests.append(self._both(depth))
         return tests[0] if len(tests) == 1 else lambda datum: any(test(datum) for test in tests)
 
     def expect_end(self) -> None:
-        """Refuse whatever follows."""
+        """Raise an error if any tokens remain."""
         if self._position < len(self._tokens):
-            raise _wrong(f"{self._tokens[self._position].text[:40]!r} is not expected there")
+            raise _wrong(
+                f"Unexpected {self._tokens[self._position].text[:40]!r} after the end of the "
+                "expression."
+            )
 
     def _both(self, depth: int) -> Test:
         tests = [self._one(depth)]
@@ -184,17 +192,17 @@ class _Parser:
 
     def _one(self, depth: int) -> Test:
         if depth > DEPTH_MAX:
-            raise _wrong(f"nested deeper than {DEPTH_MAX}")
+            raise _wrong(f"The filter is nested more than {DEPTH_MAX} levels deep.")
         if self._take_word("not"):
             return _negated(self._one(depth + 1))
         if self._take_mark("("):
             test = self.either(depth + 1)
             if not self._take_mark(")"):
-                raise _wrong("a ')' is missing")
+                raise _wrong("A closing ')' is missing.")
             return test
         self._terms += 1
         if self._terms > TERMS_MAX:
-            raise _wrong(f"more than {TERMS_MAX} terms")
+            raise _wrong(f"The filter has more than {TERMS_MAX} terms.")
         return self._term()
 
     def _term(self) -> Test:
@@ -209,7 +217,7 @@ class _Parser:
                 return _negated(_has(path, _value(self._next())))
             if self._take_word("matches"):
                 return _negated(_matches(path, _value(self._next())))
-            raise _wrong("after 'not' comes 'in', 'contains' or 'matches'")
+            raise _wrong("Expected 'in', 'contains' or 'matches' after 'not'.")
         path = self._selector(first)
         if self._take_mark("=="):
             return _equals(path, _value(self._next()))
@@ -222,13 +230,13 @@ class _Parser:
         if self._take_word("is"):
             is_negated = self._take_word("not")
             if not self._take_word("empty"):
-                raise _wrong("after 'is' comes 'empty' or 'not empty'")
+                raise _wrong("Expected 'empty' or 'not empty' after 'is'.")
             return _negated(_empty(path)) if is_negated else _empty(path)
-        raise _wrong(f"{first.text[:40]!r} is followed by no operator")
+        raise _wrong(f"Expected an operator after {first.text[:40]!r}.")
 
     def _selector(self, token: _Token) -> tuple[str, ...]:
         if token.kind != "word" or not _SELECTOR.fullmatch(token.text):
-            raise _wrong(f"{token.text[:40]!r} is not a selector")
+            raise _wrong(f"{token.text[:40]!r} is not a selector.")
         path = tuple(
             _unescaped(quoted) if quoted else plain
             for quoted, plain in _SEGMENT.findall(token.text)
@@ -244,7 +252,7 @@ class _Parser:
 
     def _next(self) -> _Token:
         if self._position == len(self._tokens):
-            raise _wrong("it ends too early")
+            raise _wrong("The filter ends unexpectedly.")
         self._position += 1
         return self._tokens[self._position - 1]
 
@@ -269,7 +277,7 @@ def _value(token: _Token) -> str:
         return _unescaped(inner) if token.text[0] == '"' else inner
     if token.kind == "word" and token.text not in _KEYWORDS:
         return token.text
-    raise _wrong(f"{token.text[:40]!r} is not a value")
+    raise _wrong(f"{token.text[:40]!r} is not a value.")
 
 
 def _unescaped(text: str) -> str:
@@ -277,7 +285,7 @@ def _unescaped(text: str) -> str:
 
 
 def _found(datum: Any, path: tuple[str, ...]) -> list[Any]:
-    """All values at a path: one, or one for each member of the lists on the way."""
+    """Return all values at a path, descending into every element of the lists along the way."""
     values = [datum]
     for segment in path:
         reached: list[Any] = []
@@ -301,18 +309,18 @@ def _equals(path: tuple[str, ...], wanted: str) -> Test:
 def _is(value: Any, wanted: str) -> bool:
     if isinstance(value, bool):
         if wanted not in TRUE and wanted not in FALSE:
-            raise _wrong(f"{wanted[:40]!r} is not a boolean")
+            raise _wrong(f"{wanted[:40]!r} is not a boolean.")
         return value is (wanted in TRUE)
     if isinstance(value, int | float):
         try:
             return value == float(wanted)
         except ValueError:
-            raise _wrong(f"{wanted[:40]!r} is not a number") from None
+            raise _wrong(f"{wanted[:40]!r} is not a number.") from None
     return bool(value == wanted)
 
 
 def _has(path: tuple[str, ...], wanted: str) -> Test:
-    """A substring of a text, a member of a list, or a key of a map."""
+    """Build a test for a substring of a string, an element of a list or a key of a map."""
     return lambda datum: any(
         value is not None and not isinstance(value, int | float) and wanted in value
         for value in _found(datum, path)
@@ -333,8 +341,8 @@ def _matches(path: tuple[str, ...], pattern: str) -> Test:
     except ImportError:
         raise ConsulError(
             400,
-            "filter: 'matches' needs the RE2 library on the server: pip install google-re2; "
-            "'==', 'in' and 'contains' do without",
+            "The 'matches' operator requires RE2 on the server. Run 'pip install google-re2' "
+            "there, or use '==', 'in' or 'contains'.",
         ) from None
     options = re2.Options()
     options.log_errors = False
@@ -342,7 +350,7 @@ def _matches(path: tuple[str, ...], pattern: str) -> Test:
     try:
         search = re2.compile(pattern, options).search
     except re2.error as error:
-        raise _wrong(f"{pattern[:80]!r} is no expression of RE2: {error}") from None
+        raise _wrong(f"{pattern[:80]!r} is not a valid RE2 expression: {error}") from None
     return lambda datum: any(
         isinstance(value, str) and search(value) is not None for value in _found(datum, path)
     )
@@ -355,14 +363,14 @@ def _wrong(why: str) -> ConsulError:
 def chosen_entries(
     query: ConsulQuery, entries: list[dict[str, Any]], test: Test | None
 ) -> list[dict[str, Any]]:
-    """Those of ``health/service`` with all the tags and node meta that are asked for."""
+    """Return the ``health/service`` entries that match the tags, node metadata and filter."""
     return _chosen(query, entries, test, lambda e: (e["Service"]["Tags"], e["Node"]["Meta"]))
 
 
 def chosen_flat(
     query: ConsulQuery, entries: list[dict[str, Any]], test: Test | None
 ) -> list[dict[str, Any]]:
-    """Those of ``catalog/service``, likewise."""
+    """Return the ``catalog/service`` entries that match the tags, node metadata and filter."""
     return _chosen(query, entries, test, lambda e: (e["ServiceTags"], e["NodeMeta"]))
 
 
@@ -372,7 +380,7 @@ def _chosen(
     test: Test | None,
     tags_and_meta: Callable[[dict[str, Any]], tuple[Iterable[str], Mapping[str, str]]],
 ) -> list[dict[str, Any]]:
-    if query.one("peer"):  # there are none
+    if query.one("peer"):  # Waypost has no cluster peers.
         return []
     tags = {tag.lower() for tag in query.all("tag") if tag}
     meta = wanted_meta(query)
@@ -387,16 +395,16 @@ def _chosen(
 
 
 def wanted_meta(query: ConsulQuery) -> dict[str, str]:
-    """Pairs, all of which a node must have."""
+    """Parse the ``node-meta`` parameters into the pairs that a node must have."""
     pairs = (each.partition(":") for each in query.all("node-meta"))
     return {key: value for key, _, value in pairs}
 
 
 def has_pairs(meta: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
-    """Whether all of them are there."""
+    """Return True if ``meta`` contains every pair in ``wanted``."""
     return all(meta.get(key) == value for key, value in wanted.items())
 
 
 def by_check(check: dict[str, Any]) -> tuple[str, str]:
-    """The order of checks."""
+    """Return the sort key of a rendered check."""
     return check["Node"], check["CheckID"]

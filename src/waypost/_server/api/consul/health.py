@@ -1,4 +1,4 @@
-"""``/v1/health``: services with their nodes and checks, and checks by node, service and state."""
+"""Handlers for ``/v1/health``, which lists service health and individual checks."""
 
 from itertools import chain
 from typing import Any, Final
@@ -23,7 +23,7 @@ _STATES: Final = ("any", "passing", "warning", "critical")
 
 
 async def service(call: Call) -> BufferedResponse:
-    """The instances of a service, each with its node and its checks."""
+    """List the instances of a service, each with its node and its checks."""
     name = _name(call)
     test = call.filter(ENTRY_FIELDS)
     is_passing = call.query.is_set("passing")
@@ -39,7 +39,7 @@ async def service(call: Call) -> BufferedResponse:
 
 
 async def node(call: Call) -> BufferedResponse:
-    """All checks of a node, and of what runs on it."""
+    """List the checks of a node and of the services on it."""
     test = call.filter(CHECK_FIELDS)
     index = await call.read(call.state.checks)
     view = call.view()
@@ -53,7 +53,7 @@ async def node(call: Call) -> BufferedResponse:
 
 
 async def checks(call: Call) -> BufferedResponse:
-    """The checks of a service's instances."""
+    """List the checks of a service's instances."""
     name = _name(call)
     test = call.filter(CHECK_FIELDS)
     index, name, sites = await call.read_service(name)
@@ -62,13 +62,13 @@ async def checks(call: Call) -> BufferedResponse:
 
 
 async def state(call: Call) -> AsgiResponse:
-    """All checks that are in a state."""
+    """List all checks with the requested status."""
     wanted = call.rest
     if not wanted:
         raise ConsulError(400, "Missing check state")
     test = call.filter(CHECK_FIELDS)
     index = await call.read(call.state.checks)
-    if wanted not in _STATES:  # no check is in it
+    if wanted not in _STATES:  # An unknown status matches no check.
         return call.reply([], index)
 
     def encoded(checks: list[dict[str, Any]]) -> list[tuple[str, str, bytes]]:
@@ -98,7 +98,7 @@ async def state(call: Call) -> AsgiResponse:
 
 
 def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list[dict[str, Any]]:
-    """Those of nodes with the meta that is asked for."""
+    """Return the checks that match the ``node-meta`` parameters and the filter."""
     if meta := wanted_meta(call.query):
         nodes = call.view().nodes
         checks = [each for each in checks if nodes.has_meta(each["Node"], meta)]
@@ -106,7 +106,10 @@ def _chosen(call: Call, checks: list[dict[str, Any]], test: Test | None) -> list
 
 
 def _views(sites: list[ConsulState]) -> list[CatalogView]:
-    """A service has spilled over because nothing here is to be used, not even a suspect."""
+    """Return a catalog view for each site that a service resolves to.
+
+    If the service has spilled over to other sites, local suspects must not be shown as passing.
+    """
     views = [site.view() for site in sites]
     for site, view in zip(sites, views, strict=True):
         view.has_last_resort = len(sites) == 1 or not site.sites

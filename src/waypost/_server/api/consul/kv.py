@@ -1,6 +1,6 @@
-"""``/v1/kv``: keys.  A key is all of the path that follows, slashes included.
+"""Handlers for ``/v1/kv``. The key is the rest of the path, including any slashes.
 
-Source: Consul's documentation of the KV store, and ``agent/kvs_endpoint`` of 1.16.
+Source: Consul's documentation of the KV store, and ``agent/kvs_endpoint`` in Consul 1.16.
 """
 
 import re
@@ -24,7 +24,7 @@ _UINT64_MAX: Final = 2**64 - 1
 
 
 class PairView(msgspec.Struct, rename="pascal", omit_defaults=True, frozen=True):
-    """A pair as Consul shows it."""
+    """A key-value pair in Consul's JSON format."""
 
     lock_index: int
     key: str
@@ -48,7 +48,7 @@ def pair_view(pair: Pair) -> PairView:
 
 
 async def get(call: Call) -> BufferedResponse:
-    """Read a key; with ``recurse`` all that begin with it, with ``keys`` only their names."""
+    """Read one key, all pairs under a prefix (``recurse``), or only their names (``keys``)."""
     query, prefix = call.query, call.rest
     call.registry.note_read(prefix)
     if "keys" in query:
@@ -71,7 +71,7 @@ async def get(call: Call) -> BufferedResponse:
 
 
 async def put(call: Call) -> BufferedResponse:
-    """Set a key, if it is as ``cas`` says; acquire or release it."""
+    """Set a key, optionally with compare-and-swap or while acquiring or releasing its lock."""
     query = call.query
     key = _key_of(call)
     call.check_datacenter()
@@ -97,7 +97,7 @@ async def put(call: Call) -> BufferedResponse:
 
 
 async def delete(call: Call) -> BufferedResponse:
-    """Remove a key, if it is as ``cas`` says, or with ``recurse`` all that begin with it."""
+    """Delete a key, optionally with compare-and-swap, or a whole prefix (``recurse``)."""
     query = call.query
     call.check_datacenter()
     _check_conflict(query, "recurse", "cas")
@@ -120,7 +120,7 @@ def _missing(call: Call, index: Revision) -> BufferedResponse:
 
 
 def _names(call: Call, prefix: str, separator: str) -> list[str]:
-    """The keys under a prefix, each only up to the first separator that follows it."""
+    """List the keys under a prefix, truncating each after the next separator."""
     pairs = call.reads.catalog.keys.under(prefix)
     if not separator:
         return [pair.key for pair in pairs]

@@ -1,14 +1,14 @@
-"""The names: what Consul calls services, nodes and ids, and what Waypost does.
+"""Map Consul's service names, nodes and ids to Waypost's.
 
-A service in a namespace, ``team-a/orders``, is ``orders.team-a``.
-In Consul a service's id is unique only on its agent, so on another node it may stand for another
-service.  Here an id is unique within a service.  So an instance that was registered through this
-door is ``ID@NODE``; only while a registry has a single server, that one's own services keep their
-ids as they are (there is nobody whose they could be).  What does not fit into an id is hashed, and
-kept beside it, in ``Extras``.
+A namespaced service such as ``team-a/orders`` is called ``orders.team-a`` in Consul.
 
-The rule looks at nothing but the id and the node, so two servers that register the same id at the
-same moment never overwrite each other.
+A Consul service id is unique only within its agent, but a Waypost instance id must be unique within
+its service. An instance registered through this API therefore gets the id ``ID@NODE``. The
+exception is a single-server registry, where services on the server's own node keep their plain ids.
+An id that is not a valid instance id is hashed, and the original is stored in ``Extras``.
+
+The qualified id depends only on the service id and the node. Two nodes can therefore register the
+same service id concurrently without overwriting each other.
 """
 
 import functools
@@ -36,33 +36,33 @@ _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 
 
 class ServiceAddress(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One of a service's further addresses."""
+    """One of a service's tagged addresses."""
 
     address: str = msgspec.field(default="", name="Address")
     port: int = msgspec.field(default=0, name="Port")
 
 
 class Extras(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What Consul knows of a service and Waypost has no field for: kept in its meta, as JSON.
+    """Consul service fields that have no equivalent in a Waypost instance.
 
-    Only what differs from what the other fields say, so most instances have none; and only under
-    ``KEY``, which Consul's clients do not see.
+    They are stored as JSON in the instance's metadata under ``KEY``, which is hidden from Consul
+    clients. Default values are omitted, so most instances have no extras.
     """
 
     id: str = ""
-    """The service's id, where the instance's does not tell it."""
+    """The Consul service id, if it cannot be derived from the instance id."""
     address: str = ""
-    """The address given, where it is that of the node."""
+    """The service address, if it was set explicitly and equals the node's address."""
     no_port: bool = False
-    """Whether no port was given; the instance's is then ``NO_PORT``."""
+    """Whether the service has no port. The instance's port is then ``NO_PORT``."""
     warning: int = 1
-    """Its weight in DNS while it warns."""
+    """The service's DNS weight while it is in the warning state."""
     enable_tag_override: bool = False
     kind: str = ""
     tagged: dict[str, ServiceAddress] = {}
-    """Its tagged addresses."""
+    """The service's tagged addresses."""
     region: str = ""
-    """Of its locality, whose zone is the instance's."""
+    """The region of the service's locality. The zone is stored in the instance itself."""
     socket_path: str = ""
 
 
@@ -70,20 +70,20 @@ NONE: Final = Extras()
 
 
 def extras_of(instance: Instance) -> Extras:
-    """Read them from an instance."""
+    """Return the Consul-specific fields stored in an instance's metadata."""
     stored = instance.meta.get(KEY)
     return NONE if stored is None else _decoded(stored)
 
 
 def with_extras(meta: dict[str, str], extras: Extras) -> dict[str, str]:
-    """Add them to an instance's meta."""
+    """Return the metadata with the extras added, unless they all have default values."""
     if extras == NONE:
         return meta
     return {**meta, KEY: _encode(extras).decode()}
 
 
 def without_extras(meta: dict[str, str]) -> dict[str, str]:
-    """Meta as its user gave it."""
+    """Return the metadata without the key that stores the extras."""
     return {key: value for key, value in meta.items() if key != KEY} if KEY in meta else meta
 
 
@@ -92,21 +92,21 @@ def _decoded(stored: str) -> Extras:
     try:
         return msgspec.json.decode(stored, type=Extras)
     except (msgspec.DecodeError, msgspec.ValidationError):
-        return NONE  # a user's own key has the same name
+        return NONE  # A user has stored an unrelated value under the same key.
 
 
 def shown_name(instance: Instance) -> str:
-    """The name of an instance's service as Consul's clients see it: as it was registered."""
+    """Return an instance's service name in Consul's dotted form, with its original case."""
     return dotted_name(instance.shown_service)
 
 
 def listed_name(service: ServiceName, records: Iterable[Record]) -> str:
-    """The one name that a service is listed by, however its instances write it."""
+    """Return the name to list a service under, even if its instances spell it differently."""
     return dotted_name(registered_name(records) or service)
 
 
 def service_of(text: str) -> ServiceName:
-    """The service that a client means, even if there can be none of that name."""
+    """Return the canonical form of a service name, or the text unchanged if it is invalid."""
     try:
         return validate_service(text)
     except Invalid:
@@ -114,23 +114,24 @@ def service_of(text: str) -> ServiceName:
 
 
 def node_of(instance: Instance) -> str:
-    """The node that an instance is on: the one it names, or else its host."""
+    """Return the name of an instance's node, which defaults to its host."""
     return instance.node or instance.host
 
 
 def service_id_of(instance: Instance) -> str:
-    """The id that the service has on its node."""
+    """Return an instance's Consul service id, which is unique on its node."""
     return extras_of(instance).id or instance.id.removesuffix(f"@{instance.node}")
 
 
 def qualified_id(service_id: str, node: str) -> str:
-    """The id of an instance on a node, unique within the service."""
+    """Combine a Consul service id and a node into an id that is unique within the service."""
     qualified = f"{service_id}@{node}"
-    if _ID.fullmatch(qualified) and "@" not in node:  # otherwise two ids could become the same
+    # An "@" in the node name could make two different ids collide.
+    if _ID.fullmatch(qualified) and "@" not in node:
         return qualified
     return f"id-{hashlib.blake2b(qualified.encode(), digest_size=12).hexdigest()}"
 
 
 def is_plain_id(service_id: str) -> bool:
-    """Whether it may be an instance's id as it is, and is no other's with its node."""
+    """Return True if a service id is a valid instance id that cannot collide with ``ID@NODE``."""
     return _ID.fullmatch(service_id) is not None and "@" not in service_id

@@ -1,7 +1,7 @@
-"""What a request's URL and headers say: flags, values, the index to wait for, the consistency.
+"""Parse the query parameters and headers of a Consul request.
 
-Parameters that are not known are ignored, as Consul does; those that are known and wrong are
-refused in its words.  A flag is given by its presence: ``?stale`` and ``?stale=`` are the same.
+As in Consul, unknown parameters are ignored, and invalid values are rejected with Consul's error
+messages. A flag is set by its presence, so ``?stale`` and ``?stale=`` are equivalent.
 """
 
 import re
@@ -15,8 +15,11 @@ from waypost.errors import Invalid
 Consistency = Literal["default", "stale", "consistent"]
 
 WAIT_S_DEFAULT: Final = 300.0
+"""Consul's default wait time for a blocking query."""
 WAIT_S_MAX: Final = 600.0
+"""Consul's maximum wait time for a blocking query."""
 INDEX_MAX: Final = 2**63 - 1
+"""The largest accepted index, so that it fits in a signed 64-bit revision."""
 
 _INDEX: Final = re.compile(r"[0-9]{1,20}")
 TRUE: Final = frozenset(("1", "t", "T", "TRUE", "true", "True"))
@@ -30,7 +33,7 @@ _CACHE_DIRECTIVES: Final = ("max-age", "stale-if-error")
 
 
 class ConsulQuery:
-    """The parameters of one request."""
+    """The query parameters and headers of one request."""
 
     __slots__ = ("_values", "headers")
 
@@ -42,7 +45,7 @@ class ConsulQuery:
         try:
             pairs = query_pairs(query)
         except Invalid:
-            raise ConsulError(400, "Invalid query: it is not UTF-8, percent-encoded") from None
+            raise ConsulError(400, "The query string is not valid percent-encoded UTF-8.") from None
         for name, value in pairs:
             self._values.setdefault(name, []).append(value)
 
@@ -50,16 +53,16 @@ class ConsulQuery:
         return name in self._values
 
     def one(self, name: str, default: str = "") -> str:
-        """The first value given under a name."""
+        """Return the first value of a parameter, or ``default`` if it is absent."""
         values = self._values.get(name)
         return values[0] if values else default
 
     def all(self, name: str) -> list[str]:
-        """Every value given under a name."""
+        """Return all values of a parameter."""
         return self._values.get(name, [])
 
     def is_set(self, name: str) -> bool:
-        """Whether a flag is given, be it alone or as a boolean."""
+        """Return True if a flag is present, either without a value or with a true value."""
         if name not in self._values:
             return False
         value = self.one(name)
@@ -71,22 +74,22 @@ class ConsulQuery:
 
     @property
     def is_pretty(self) -> bool:
-        """Whether JSON is to be indented."""
+        """Whether the client requested indented JSON."""
         return "pretty" in self._values
 
     @property
     def is_narrowed(self) -> bool:
-        """Whether less than all is asked for, or in another form, beside a filter."""
+        """Whether a parameter other than ``filter`` changes the response's content or format."""
         return not self._values.keys().isdisjoint(_NARROWING)
 
     @property
     def datacenter(self) -> str:
-        """The datacenter that is asked for; empty for this one."""
+        """The requested datacenter, or an empty string for the local one."""
         return self.one("datacenter") or self.one("dc")
 
     @property
     def index(self) -> int:
-        """The index that the client has; 0 for none."""
+        """The last index that the client has seen, or 0 if the query does not block."""
         given = self.one("index")
         if not given:
             return 0
@@ -96,7 +99,7 @@ class ConsulQuery:
 
     @property
     def wait_s(self) -> float:
-        """How long the client would wait for a higher index."""
+        """The maximum time to block, in seconds."""
         given = self.one("wait")
         if not given:
             return WAIT_S_DEFAULT
@@ -110,7 +113,7 @@ class ConsulQuery:
 
     @property
     def max_stale_ms(self) -> int:
-        """How old a stale answer may be; -1 for any age."""
+        """The maximum age of a stale response in milliseconds, or -1 for no limit."""
         given = self.one("max_stale")
         if not given:
             return -1
@@ -121,12 +124,12 @@ class ConsulQuery:
 
     @property
     def is_cached(self) -> bool:
-        """Whether an answer from an agent's cache would do; here that is this node's state."""
+        """Whether the client accepts a cached response. This node's replica serves as the cache."""
         return "cached" in self._values
 
     @property
     def consistency(self) -> Consistency:
-        """The consistency mode."""
+        """The requested consistency mode."""
         is_stale = "stale" in self._values
         if "consistent" in self._values:
             if is_stale:
@@ -141,7 +144,7 @@ class ConsulQuery:
         return "stale" if is_stale or "max_stale" in self._values else "default"
 
     def check_enterprise(self) -> None:
-        """Refuse what only Consul's enterprise edition has, in its words."""
+        """Reject namespaces and partitions, as the community edition of Consul does."""
         for parameter, header, feature in _ENTERPRISE:
             if self.headers.get(header.lower()):
                 raise ConsulError(400, f'Invalid header: "{header}" - {feature}')
@@ -149,10 +152,10 @@ class ConsulQuery:
                 raise ConsulError(400, f'Invalid query parameter: "{parameter}" - {feature}')
 
     def check_cache_control(self) -> None:
-        """Refuse a ``Cache-Control`` that does not say how long, as Consul does."""
+        """Reject ``Cache-Control`` directives that lack a valid duration, as Consul does."""
         for part in self.headers.get("cache-control", "").split(","):
             name, _, value = part.strip().partition("=")
             if name.lower() in _CACHE_DIRECTIVES and not re.fullmatch(r"[0-9]{1,9}", value):
                 raise ConsulError(
-                    400, f"Invalid cache-control header: {name} must be whole seconds"
+                    400, f"Invalid cache-control header: {name} must be a whole number of seconds."
                 )

@@ -1,6 +1,7 @@
-"""The routes: which handler answers a method at a path of Consul's API, without ``/v1/``.
+"""The routing table of the Consul API. Paths are relative to ``/v1/``.
 
-Where a path ends with ``{rest}``, all that follows, slashes included, is ``call.rest``.
+A trailing ``{rest}`` matches the remainder of the path, including slashes, and is available to the
+handler as ``call.rest``.
 """
 
 import posixpath
@@ -79,7 +80,10 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
 
 
 def redirected(scope: Scope) -> BufferedResponse | None:
-    """The way to a path without empty parts and dots, as Go's server has it: no key has them."""
+    """Return a redirect if the path has empty or dot segments, otherwise None.
+
+    Go's HTTP server does the same, so Consul keys never contain such segments.
+    """
     path: str = scope["path"]
     if "//" not in path and "/." not in path:
         return None

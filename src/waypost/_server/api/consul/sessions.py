@@ -1,6 +1,6 @@
-"""``/v1/session``: what Consul calls a session is a lock session here.
+"""Handlers for ``/v1/session``. A Consul session corresponds to a Waypost lock session.
 
-Source: Consul's documentation of sessions, and ``agent/consul/session_endpoint`` of 1.16.
+Source: Consul's documentation of sessions, and ``agent/consul/session_endpoint`` in Consul 1.16.
 """
 
 from typing import Final, Literal
@@ -21,10 +21,16 @@ from waypost._server.catalog.tables.lock_sessions import LockSession
 from waypost.errors import Invalid, UnknownLockSession
 
 _LOCK_DELAY_NS: Final = 15 * 10**9
+"""Consul's default lock delay."""
 _SMALL: Final = 1_000
-"""A smaller number means seconds, as many clients assume; others are Go's nanoseconds."""
+"""A numeric lock delay below this value is in seconds, as many clients assume.
+
+Larger values are in nanoseconds, like a Go duration.
+"""
 _TTL_NS_MIN: Final = 10 * 10**9
+"""Consul's minimum session TTL."""
 _TTL_NS_MAX: Final = 24 * 3600 * 10**9
+"""Consul's maximum session TTL."""
 
 
 class _ServiceCheck(msgspec.Struct):
@@ -43,14 +49,14 @@ class _Create(msgspec.Struct):
 
 
 class ServiceCheckView(msgspec.Struct, rename="pascal", frozen=True):
-    """A check of a service, as Consul shows it."""
+    """A session's reference to a service check, in Consul's JSON format."""
 
     id: str = msgspec.field(name="ID")
     namespace: str = ""
 
 
 class SessionView(msgspec.Struct, rename="pascal", frozen=True):
-    """A lock session as Consul shows it."""
+    """A lock session in Consul's JSON format."""
 
     id: str = msgspec.field(name="ID")
     name: str
@@ -81,7 +87,7 @@ def session_view(lock_session: LockSession) -> SessionView:
 
 
 async def create(call: Call) -> BufferedResponse:
-    """Create a lock session, and tell its id."""
+    """Create a lock session and return its id."""
     call.check_datacenter()
     content = await call.content()
     body = decode(content, _Create) if content.strip() else _Create()
@@ -113,14 +119,14 @@ async def create(call: Call) -> BufferedResponse:
 
 
 async def destroy(call: Call) -> BufferedResponse:
-    """End a lock session; that of an unknown one is no error."""
+    """Destroy a lock session. This also succeeds if the session does not exist."""
     call.check_datacenter()
     await call.written(await call.registry.keys.close(_id_of(call)))
     return call.plain(True)
 
 
 async def renew(call: Call) -> BufferedResponse:
-    """Renew the lease of a lock session."""
+    """Renew a lock session's lease."""
     call.check_datacenter()
     lock_session_id = _id_of(call)
     try:
@@ -131,7 +137,7 @@ async def renew(call: Call) -> BufferedResponse:
 
 
 async def info(call: Call) -> BufferedResponse:
-    """Show a lock session in a list, which is empty if there is none."""
+    """Return a list with the requested lock session, or an empty list if it does not exist."""
     lock_session_id = _id_of(call)
     index = await call.read(LockSessionsTopic(call.reads))
     lock_session = call.reads.catalog.lock_sessions.find(lock_session_id)

@@ -1,9 +1,10 @@
-"""Answers for one service that may have instances of other sites in them.
+"""Blocking-query indexes for a service that may include instances from other sites.
 
-Until a service spills over, its index is a revision as everywhere else.  From then on no single log
-orders its changes, so the index is made of the time of the change and, in its last bits, a checksum
-of the instances.  The time makes it grow.  The checksum lets any node tell whether a client is up
-to date, whatever the clock of the node that it asked before.
+Normally a service's index is a revision. Once the service spills over to another site, no single
+log orders its changes. The index then consists of the time of the change in the high bits and a
+checksum of the instances in the low bits. The time makes the index increase. The checksum lets any
+node decide whether a client is up to date, regardless of the clock of the node that served the
+client before.
 """
 
 import time
@@ -15,14 +16,16 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
 _CHECKSUMS: Final = 1 << 20
+"""The number of distinct checksums. With 20 bits, time and checksum together stay below 2**53."""
 _CACHE_MAX: Final = 100_000
+"""The number of cached indexes at which the cache is cleared, to bound its memory."""
 
 TimedIndexes = dict[ServiceName, tuple[object, Revision]]
-"""For each service that has spilled over, its last returned state and the index of that state."""
+"""Maps each spilled-over service to its last returned state and that state's index."""
 
 
 class SpillTopic:
-    """What one query reads: the instances that a name stands for, at whichever sites."""
+    """A topic for the instances that a service name resolves to, at any site."""
 
     def __init__(
         self,
@@ -57,7 +60,8 @@ class SpillTopic:
                 cached.clear()
             cached[self._name] = state, index
         if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
-            return self._since  # another node has told the same, at another time
+            # The client received the same state from another node, with a different timestamp.
+            return self._since
         return _next_with(index, max(index, self._since))
 
     def has_changed(self, since: Revision) -> bool:
@@ -75,5 +79,5 @@ class SpillTopic:
 
 
 def _next_with(checksum: int, lowest: Revision) -> Revision:
-    """The first index from ``lowest`` on that ends with the checksum."""
+    """Return the smallest index that is at least ``lowest`` and has the checksum in its low bits."""
     return lowest + (checksum - lowest) % _CHECKSUMS

@@ -29,7 +29,10 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 
 _SPARE: Final = 64
-"""The size of the list cache, and the service cache's headroom beyond two responses per service."""
+"""The size of the list cache, and the spare capacity of the service cache.
+
+It keeps the caches useful in a catalog with few services, at little cost in memory.
+"""
 
 
 class ConsulState:
@@ -39,23 +42,23 @@ class ConsulState:
         self.reads = reads
         self.datacenter = datacenter
         self.address = address
-        """The address of this node's native port."""
+        """The address of this node's native listener."""
         self.waits = Waits(reads)
         self._services = ServiceTopics(reads)
         self._entries = Cache[bytes](lambda: 2 * len(reads.catalog.services) + _SPARE)
         self._lists = Cache[tuple[Revision, list[bytes]]](lambda: _SPARE)
         self.tags = DigestTable(reads, tags_digest, lambda: 0)
-        """Which services there are, and their tags."""
+        """The topic for the list of services and their tags."""
         self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)
-        """Which nodes there are."""
+        """The topic for the list of nodes."""
         self.checks = Table(
             reads,
             lambda: max(reads.catalog.nodes.revision, reads.catalog.checks.revision),
         )
-        """All services, nodes and checks."""
+        """The topic for any change to services, nodes or checks."""
         self._hosts = InstanceIndex(reads, _host_without_node)
         self.by_failing = InstanceIndex(reads, _failing_of)
-        """Finds, under True, the instances of which a check may not pass."""
+        """An index whose key True maps to the instances that may have a failing check."""
         self._making: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         others = reads.site_names[1:]
         self._is_elsewhere = datacenter in others
@@ -63,7 +66,7 @@ class ConsulState:
             name: ConsulState(reads.at_site(name), address, name)
             for name in (() if self._is_elsewhere else others)
         }
-        """The state of each other datacenter."""
+        """The state of every other datacenter, by name."""
         self.timed_indexes: TimedIndexes = {}
 
     def filtered_for(self, reads: ReadView) -> "ConsulState":
@@ -81,19 +84,19 @@ class ConsulState:
         return seen
 
     def servers(self) -> list[tuple[str, str]]:
-        """The nodes of this registry and their native addresses, by name."""
+        """Return the name and native address of each registry server, sorted by name."""
         if self._is_elsewhere:
             return []
         return self.reads.servers() or [(self.reads.name, self.address)]
 
     def view(self) -> CatalogView:
-        """The catalog as it is now, in Consul's JSON."""
+        """Return a view that renders the current catalog in Consul's JSON format."""
         return CatalogView(self.reads.catalog, self.servers(), self.datacenter)
 
     async def on_node(self, name: NodeName, service_id: str = "") -> list[Record]:
-        """What is on a node: all of it, or what has that id there.
+        """Return the instances on a node, optionally only those with the given service id.
 
-        It names the node, or it names none and has the node's name for a host.
+        An instance without a node name belongs to the node that is named after its host.
         """
         if service_id and (found := services_on(self.reads.catalog, name, service_id)):
             return found
@@ -106,15 +109,16 @@ class ConsulState:
         return [(catalog.service(service) or {})[each] for service, each in keys] + nameless
 
     def has_node(self, name: NodeName) -> bool:
-        """Whether there is such a node even if nothing is on it."""
+        """Return True if the node is explicitly registered or is a registry server."""
         return name in self.reads.catalog.nodes.entries or name in dict(self.servers())
 
     async def cached(
         self, name: str, table: Table, make: Callable[[], Awaitable[list[bytes]]]
     ) -> list[bytes]:
-        """What ``make`` makes of a table: made again only when the table changes."""
+        """Return the result of ``make``, cached under ``name`` until the table changes."""
         needed = table.index()
-        async with self._making[name]:  # those who waited here get what was made meanwhile
+        # Concurrent requests wait here and then reuse the first request's result.
+        async with self._making[name]:
             servers = self.servers()
             cached = self._lists.get(name, servers)
             if cached is None or cached[0] < needed:
@@ -122,9 +126,9 @@ class ConsulState:
             return cached[1]
 
     def entries(self, service: ServiceName, *, is_passing: bool) -> bytes:
-        """A service as ``health/service`` shows it: encoded again only when it changes.
+        """Return the encoded ``health/service`` response, cached until the service changes.
 
-        All entries, or those of which every check passes.
+        If ``is_passing`` is true, include only the instances whose checks are all passing.
         """
         catalog = self.reads.catalog
         key = service, is_passing, catalog.shows_checks(service), catalog.shows_checks("")
@@ -133,14 +137,15 @@ class ConsulState:
         if body is None:
             entries = self.view().health_entries(service)
             body = msgspec.json.encode(only_passing(entries) if is_passing else entries)
-            if catalog.service(service) is not None:  # there is no limit to unknown names
+            # Don't cache unknown names, because clients can request any number of them.
+            if catalog.service(service) is not None:
                 self._entries.put(key, state, body)
         return body
 
     def topic(self, service: str) -> Topic:
-        """The topic of one service; that of the servers does not change.
+        """Return the topic of a service. The built-in ``consul`` service has a constant topic.
 
-        Raises ``Denied`` at once, and not after the wait.
+        If the principal may not read the service, raise ``Denied`` now instead of after the wait.
         """
         if service == OWN_SERVICE:
             return CONSTANT
@@ -150,7 +155,8 @@ class ConsulState:
     def topic_at_site(self, service: ServiceName, since: Revision) -> Topic:
         """Return the topic of a service, which may be a copy from another site.
 
-        Nodes number their copies differently once that site was restored or has lost its data.
+        Copies use time-based indexes, because nodes assign different revisions to their copies
+        after the other site has been restored or has lost its data.
         """
         topic = self.topic(service)
         if not self._is_elsewhere or service == OWN_SERVICE:
@@ -159,13 +165,13 @@ class ConsulState:
         return SpillTopic(self.reads, self.timed_indexes, name, topic, since)
 
     def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
-        """The same for a name that may stand for instances of other sites."""
-        self.reads.locate(name)  # raises Denied now, and not after the wait
+        """Return the topic of a name that may resolve to instances at other sites."""
+        self.reads.locate(name)  # Raise Denied now instead of after the wait.
         return SpillTopic(self.reads, self.timed_indexes, name, self._services.topic(name), since)
 
 
 def _host_without_node(record: Record) -> list[str]:
-    """The host of an instance that names no node: for Consul's clients, that is its node."""
+    """Return the host of an instance without a node. Consul clients see it as the node name."""
     return [] if record.instance.node else [record.instance.host]
 
 

@@ -1,11 +1,11 @@
-"""``/v1/txn``: operations on keys, nodes, services and checks, all of them or none.
+"""The handler for ``/v1/txn``, which atomically operates on keys, nodes, services and checks.
 
-One that only reads is answered from this node, as fresh as its flags ask; any other goes through
-the log, as one command.  Whether an operation goes through is decided in the catalog.  Only the
-address of a service that gives none is looked up here: it is that of its node, as set before in the
-transaction or as known.
+A read-only transaction is served by this node with the requested consistency. Any other transaction
+is committed to the log as a single command, and the catalog decides whether each operation
+succeeds. The only lookup done here is for a service without an address. It inherits its node's
+address, taken from an earlier operation in the transaction or from the catalog.
 
-Source: Consul's documentation of transactions, and ``agent/consul/state/txn`` of 1.16.
+Source: Consul's documentation of transactions, and ``agent/consul/state/txn`` in Consul 1.16.
 """
 
 import base64
@@ -71,7 +71,7 @@ _VERBS: Final[dict[str, _Verb]] = {
 }
 
 
-# Nodes, services and checks
+# Operations on nodes, services and checks
 
 
 class _NodeForm(msgspec.Struct):
@@ -93,14 +93,14 @@ class _CheckForm(CheckForm):
 
 
 class NodeStep(msgspec.Struct):
-    """``Node``; the names are folded (see ``bodies``), here and below."""
+    """A ``Node`` operation. Like the structs below, it has folded field names (see ``bodies``)."""
 
     verb: str = ""
     node: _NodeForm = msgspec.field(default_factory=_NodeForm)
 
 
 class ServiceStep(msgspec.Struct):
-    """``Service``."""
+    """A ``Service`` operation."""
 
     verb: str = ""
     node: str = ""
@@ -108,33 +108,33 @@ class ServiceStep(msgspec.Struct):
 
 
 class CheckStep(msgspec.Struct):
-    """``Check``."""
+    """A ``Check`` operation."""
 
     verb: str = ""
     check: _CheckForm = msgspec.field(default_factory=_CheckForm)
 
 
 class NodeAddresses:
-    """Where nodes are, while the operations of one transaction are read in their order."""
+    """Tracks node addresses while a transaction's operations are parsed in order."""
 
     def __init__(self, address: Callable[[str], str], servers: dict[str, str]) -> None:
-        """``address``: of a node, as far as known; ``servers``: the registry's own nodes."""
+        """Start from the catalog's ``address`` lookup and the registry's own ``servers``."""
         self.servers = servers
         self._address = address
         self._set: dict[str, str] = {}
 
     def put(self, entry: NodeEntry) -> None:
-        """The transaction sets this node."""
+        """Record the address of a node that the transaction sets."""
         if entry.address:
             self._set[entry.name] = entry.address
 
     def address(self, node: str) -> str:
-        """Where a node is."""
+        """Return a node's address, preferring one set earlier in the transaction."""
         return self._set.get(node) or self._address(node)
 
 
 def _needs_address(step: Any) -> bool:
-    """Whether it takes the address of a node."""
+    """Return True if the step sets a service that inherits its node's address."""
     if not isinstance(step, ServiceStep):
         return False
     return _VERBS.get(step.verb) == "set" and not step.service.address
@@ -143,7 +143,7 @@ def _needs_address(step: Any) -> bool:
 def _catalog_operation(
     step: NodeStep | ServiceStep | CheckStep, places: NodeAddresses
 ) -> OnNode | OnService | OnCheck | str:
-    """The operation, or what is wrong with it."""
+    """Convert a step to an operation, or return an error message if the step is invalid."""
     try:
         match step:
             case NodeStep():
@@ -198,7 +198,7 @@ def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
     if not node:
         raise Invalid("Must provide node")
     if not check_id:
-        raise Invalid("Must provide CheckID or Name of a check")
+        raise Invalid("Must provide CheckID or Name for the check")
     validate_node_name(node)
     validate_check_id(check_id)
     what = reported_check(form, check_id)
@@ -217,23 +217,23 @@ def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
 
 
 def _verb(given: str, of: str, index: int) -> tuple[_Verb, int]:
-    """What is to be done, and to which revision only; -1 stands for any."""
+    """Parse a verb and return it with the expected revision, which is -1 if unconditional."""
     verb = _VERBS.get(given)
     if verb is None:
         raise Invalid(f'unknown {of} verb "{given[:80]}"')
     if not 0 <= index <= UINT64_MAX:
-        raise Invalid("ModifyIndex must be an unsigned number of 64 bits")
+        raise Invalid("ModifyIndex must be an unsigned 64-bit integer.")
     return verb, index if given in ("cas", "delete-cas") else -1
 
 
 def _ids(service_id: str, node: str) -> tuple[str, ...]:
-    """What the instance of a service on a node may be called: see ``names``."""
+    """Return the instance ids that a service id on a node may map to. See ``names``."""
     qualified = qualified_id(service_id, node)
     return (qualified,) if service_id.endswith(f"@{node}") else (qualified, service_id)
 
 
 def _catalog_error(step: NodeStep | ServiceStep | CheckStep, miss: Miss) -> str:
-    """Why, in Consul's words."""
+    """Return Consul's error message for a failed operation."""
     match miss.kind:
         case "no-node":
             return "Missing node registration"
@@ -261,18 +261,20 @@ def _named(step: NodeStep | ServiceStep | CheckStep) -> str:
 
 
 def _shown(found: TransactionEntry, view: CatalogView) -> dict[str, Any]:
-    """What a transaction read or set, as a result of Consul's."""
+    """Render a node, service or check as an element of the transaction's ``Results``."""
     record = found.record
     if found.check is not None:
         node = found.check.node if record is None else node_of(record.instance)
         return {"Check": check(found.check, node, record)}
     if record is not None:
         return {"Service": view.service(record)}
-    assert found.entry is not None, "something was found"
+    assert found.entry is not None, (
+        "A transaction result must contain a check, a service or a node."
+    )
     return {"Node": view.nodes.entry(found.entry)}
 
 
-# Keys, and all of them together
+# Operations on keys, and the transaction as a whole
 
 
 class _Kv(msgspec.Struct):
@@ -292,7 +294,7 @@ class _Given(msgspec.Struct):
 
 
 _Step = _Kv | NodeStep | ServiceStep | CheckStep | None
-"""None says nothing."""
+"""One operation in the request. None represents an object that specifies no operation."""
 
 
 class _Error(msgspec.Struct, rename="pascal", frozen=True):
@@ -328,11 +330,7 @@ async def transact(call: Call) -> BufferedResponse:
 
 
 def _given(content: bytes) -> list[_Given]:
-    try:
-        given = decode(content, list[_Given])
-    except ConsulError as error:
-        why = error.message.removeprefix("Request decode failed: ")
-        raise ConsulError(400, f"Failed to parse body: {why}") from None
+    given = decode(content, list[_Given], "Failed to parse body")
     if len(given) > OPERATIONS_MAX:
         raise ConsulError(
             413,
@@ -342,14 +340,14 @@ def _given(content: bytes) -> list[_Given]:
 
 
 def _part(step: _Step, places: NodeAddresses) -> Part | str:
-    """The operation, or what is wrong with it."""
+    """Convert a step to an operation, or return an error message if the step is invalid."""
     if step is None:
-        return "no operation specified: give one of KV, Node, Service and Check"
+        return "No operation was specified. Set one of KV, Node, Service or Check."
     return _key_operation(step) if isinstance(step, _Kv) else _catalog_operation(step, places)
 
 
 def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
-    """What was read and set, in order."""
+    """Render the transaction's results in the order of its operations."""
     view = call.view()
     results: list[dict[str, Any]] = [{"KV": pair_view(pair)} for pair in done.pairs]
     for found in reversed(done.found):
@@ -358,12 +356,12 @@ def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
 
 
 def _key_operation(step: _Kv) -> KeyOperation | str:
-    """The operation, or what is wrong with it."""
+    """Convert a step to an operation, or return an error message if the step is invalid."""
     key, index = step.key, step.index
     if not key and step.verb not in ("delete-tree", "get-tree"):
         return "Must provide key"
     if not (0 <= index <= UINT64_MAX and 0 <= step.flags <= UINT64_MAX):
-        return "Index and Flags must be unsigned numbers of 64 bits"
+        return "Index and Flags must be unsigned 64-bit integers."
     match step.verb:
         case "set" | "cas" | "lock" | "unlock":
             return _put(step)
@@ -423,7 +421,7 @@ def _conflict(call: Call, errors: list[_Error]) -> BufferedResponse:
 
 
 async def _all_errors(call: Call, steps: list[_Step], made: list[Part | str]) -> list[_Error]:
-    """What is wrong with some operations, and why others would not go through."""
+    """Return the errors of invalid steps, plus those found by a dry run of the valid steps."""
     await call.make_certain()
     errors = {number: each for number, each in enumerate(made) if isinstance(each, str)}
     others = {number: each for number, each in enumerate(made) if not isinstance(each, str)}
@@ -437,12 +435,12 @@ def _errors(steps: list[_Step], done: Transacted) -> list[_Error]:
 
 
 def _error_of(step: _Step, miss: Miss) -> str:
-    assert step is not None, "what says nothing is never done"
+    assert step is not None, "An empty step must never be executed."
     return _key_error(step, miss) if isinstance(step, _Kv) else _catalog_error(step, miss)
 
 
 def _key_error(step: _Kv, miss: Miss) -> str:
-    """Why, in Consul's words."""
+    """Return Consul's error message for a failed operation."""
     key = step.key
     match miss.kind:
         case "stale":
@@ -474,8 +472,8 @@ def _key_error(step: _Kv, miss: Miss) -> str:
                 f'"{step.session}"'
             )
         case "too-large":
-            return "what the transaction reads is larger than 1 MiB: read less at once"
+            return "The transaction reads more than 1 MiB. Split it into smaller transactions."
         case "no-node" | "no-service" | "full":
-            raise AssertionError("a key needs no node")
+            raise AssertionError("A key operation cannot fail with a catalog error.")
         case _:
             assert_never(miss.kind)

@@ -1,7 +1,9 @@
-"""What Consul has and Waypost has not: told as that, and never as a success.
+"""Responses for Consul features that Waypost does not support.
 
-A list of such things is empty, as in a Consul where nobody made any: clients that ask for it by
-habit go on.  Who waits for a change of it waits, and is not answered again and again.
+Unsupported requests fail with an explanation and never pretend to succeed. List endpoints return an
+empty list, like a Consul cluster that does not use the feature, so clients that poll them routinely
+keep working. Blocking queries on these lists wait for their full timeout, so that clients don't
+spin.
 """
 
 from typing import Final
@@ -25,55 +27,55 @@ EMPTY: Final = (
 
 _ACL: Final = "ACL support disabled"
 _REASONS: Final = {
-    "config": "Waypost has no service mesh, and so no config entries",
-    "connect": "Waypost has no service mesh: there is nothing to intend and no certificate",
-    "discovery-chain": "Waypost has no service mesh",
-    "exported-services": "Waypost has one partition and no peers",
-    "imported-services": "Waypost has one partition and no peers",
-    "internal": "Waypost has no interior of Consul's",
-    "namespace": "Waypost has no namespaces of Consul's",
-    "namespaces": "Waypost has no namespaces of Consul's",
-    "operator": "Waypost's members are shown and changed by 'waypost cluster'",
-    "partition": "Waypost has no partitions",
-    "partitions": "Waypost has no partitions",
-    "peering": "Waypost does not peer with other clusters",
-    "peerings": "Waypost does not peer with other clusters",
-    "query": "Waypost has no prepared queries: ask health/service with a filter",
-    "snapshot": "Waypost's snapshots are at /api/v1/snapshot",
-    "coordinate": "Waypost keeps no network coordinates",
-    "agent/connect": "Waypost has no service mesh",
-    "agent/host": "what a Waypost node takes of its machine is at /metrics",
-    "agent/metrics": "Waypost's metrics are at /metrics",
-    "agent/monitor": "Waypost's log is on its standard error",
-    "agent/join": "a Waypost node joins when it starts, with --join",
-    "agent/force-leave": "a Waypost node is removed by 'waypost cluster remove'",
-    "agent/leave": "a Waypost node is stopped by SIGTERM, and removed by 'waypost cluster remove'",
-    "agent/reload": "Waypost has no configuration to reload",
-    "catalog/connect": "Waypost has no service mesh",
-    "catalog/gateway-services": "Waypost has no gateways",
-    "health/connect": "Waypost has no service mesh",
-    "health/ingress": "Waypost has no gateways",
+    "config": "Waypost has no service mesh, so it has no config entries.",
+    "connect": "Waypost has no service mesh, so it has no intentions or Connect certificates.",
+    "discovery-chain": "Waypost has no service mesh.",
+    "exported-services": "Waypost has no partitions or cluster peers.",
+    "imported-services": "Waypost has no partitions or cluster peers.",
+    "internal": "Waypost does not implement Consul's internal endpoints.",
+    "namespace": "Waypost does not implement Consul namespaces.",
+    "namespaces": "Waypost does not implement Consul namespaces.",
+    "operator": "Use 'waypost cluster' to view and change the cluster's members.",
+    "partition": "Waypost has no partitions.",
+    "partitions": "Waypost has no partitions.",
+    "peering": "Waypost does not support cluster peering.",
+    "peerings": "Waypost does not support cluster peering.",
+    "query": "Waypost has no prepared queries. Use /v1/health/service with a filter.",
+    "snapshot": "Use /api/v1/snapshot to take a snapshot.",
+    "coordinate": "Waypost does not compute network coordinates.",
+    "agent/connect": "Waypost has no service mesh.",
+    "agent/host": "See /metrics for the node's resource usage.",
+    "agent/metrics": "See /metrics for Waypost's metrics.",
+    "agent/monitor": "Waypost writes its log to standard error.",
+    "agent/join": "Start the node with --join to add it to a cluster.",
+    "agent/force-leave": "Use 'waypost cluster remove' to remove a node.",
+    "agent/leave": "Send SIGTERM to stop a node, and use 'waypost cluster remove' to remove it.",
+    "agent/reload": "Waypost has no configuration to reload.",
+    "catalog/connect": "Waypost has no service mesh.",
+    "catalog/gateway-services": "Waypost has no gateways.",
+    "health/connect": "Waypost has no service mesh.",
+    "health/ingress": "Waypost has no gateways.",
 }
 
 
 def why_absent(path: str) -> ConsulError:
-    """The error for a path that is not served; ``path`` is without ``/v1/``."""
+    """Return the error for an unknown or unsupported path, which is relative to ``/v1/``."""
     parts = path.split("/")
     if parts[0] == "acl" or parts[:2] == ["agent", "token"]:
         return ConsulError(401, _ACL)
     reason = _REASONS.get("/".join(parts[:2])) or _REASONS.get(parts[0])
     if reason is not None:
-        return ConsulError(404, f"Not supported: /v1/{path[:200]}: {reason}")
+        return ConsulError(404, f"/v1/{path[:200]} is not supported. {reason}")
     return ConsulError(404, f"Invalid URL path: /v1/{path[:200]}")
 
 
 async def nothing(call: Call) -> BufferedResponse:
-    """An empty list."""
+    """Respond with an empty list."""
     return call.reply([], await call.read(CONSTANT))
 
 
 async def config_entries(call: Call) -> BufferedResponse:
-    """An empty list of config entries; one that is named is unknown."""
+    """Respond with an empty list of config entries, or with 404 if an entry is named."""
     kind, slash, name = call.rest.partition("/")
     if slash:
         raise ConsulError(404, f'Config entry not found for "{kind[:80]}" / "{name[:80]}"')
@@ -81,7 +83,7 @@ async def config_entries(call: Call) -> BufferedResponse:
 
 
 def refusing(path: str) -> Handler:
-    """Make a handler that says why a path is not served."""
+    """Return a handler that explains why the path is not supported."""
 
     async def refuse(call: Call) -> BufferedResponse:
         raise why_absent(path.replace("{rest}", call.rest))
