@@ -1,1 +1,4 @@
-"""Doors: each translates a protocol into the verbs of ``node.registry``, and decides nothing."""
+"""The server's APIs, each of which translates one protocol into registry operations.
+
+An API only parses requests and renders responses. All decisions are made by the registry.
+"""

@@ -1,1 +1,1 @@
-"""Formats and clients of other systems, shared by the APIs, the sync and the engines."""
+"""Data formats and clients for other systems, shared by the APIs, sync and the engines."""

@@ -1,8 +1,8 @@
-"""The wire format of Protocol Buffers, as much of it as Waypost's gRPC messages need.
+"""The subset of the Protocol Buffers wire format that Waypost's gRPC messages need.
 
-A message is fields in any order: a varint ``number << 3 | type``, then a varint (type 0) or a
-length and so many bytes (type 2).  Fields that hold their default are left out, and fields that a
-reader does not know are skipped.
+A message is a sequence of fields in any order. Each field starts with the varint ``number << 3 |
+type``, followed by a varint (type 0) or by length-prefixed bytes (type 2). Fields with default
+values are omitted, and unknown fields are skipped.
 
 Source: protobuf.dev/programming-guides/encoding.
 """
@@ -16,7 +16,7 @@ _FIXED32 = 5
 
 
 def varint(value: int) -> bytes:
-    """Encode an integer; a negative one as its 64-bit two's complement."""
+    """Encode a varint. Negative integers use their 64-bit two's complement."""
     value &= (1 << 64) - 1
     if value < 0x80:
         return bytes((value,))
@@ -29,46 +29,48 @@ def varint(value: int) -> bytes:
 
 
 def number(field: int, value: int) -> bytes:
-    """Encode an integer field; nothing for zero."""
+    """Encode an integer field, omitting it if the value is zero."""
     return varint(field << 3 | _VARINT) + varint(value) if value else b""
 
 
 def chosen(field: int, value: int) -> bytes:
-    """Encode an integer field of a ``oneof``: also for zero, since it says which is meant."""
+    """Encode an integer member of a ``oneof``. Zero is included, since it selects the member."""
     return varint(field << 3 | _VARINT) + varint(value)
 
 
 def octets(field: int, value: bytes) -> bytes:
-    """Encode a bytes or string field; nothing when empty."""
+    """Encode a bytes or string field, omitting it if the value is empty."""
     return message(field, value) if value else b""
 
 
 def message(field: int, encoded: bytes) -> bytes:
-    """Encode an embedded message, an empty one too."""
+    """Encode an embedded message field, even if the message is empty."""
     return prefix(field, len(encoded)) + encoded
 
 
 def prefix(field: int, length: int) -> bytes:
     """Encode the key and length that precede the content of a bytes, string or message field."""
     key = field << 3 | _BYTES
-    if key < 0x80 and length < 0x80:  # the common case, which xDS encodes for every endpoint
+    if key < 0x80 and length < 0x80:  # This is the common case, and xDS hits it for every endpoint.
         return bytes((key, length))
     return varint(key) + varint(length)
 
 
 class FieldValues:
-    """What a message holds, by the numbers of its fields."""
+    """The decoded fields of a message, accessed by field number."""
 
     __slots__ = ("_integers", "_octets")
 
     def __init__(self, encoded: bytes, fields_max: int = -1) -> None:
-        """Give ``fields_max`` for what strangers send: each field takes time to read."""
+        """Decode a message. Set ``fields_max`` for untrusted input to bound the parsing time."""
         self._integers: dict[int, int] = {}
         self._octets: dict[int, list[bytes]] = {}
         at, end = 0, len(encoded)
         while at < end:
             if fields_max == 0:
-                raise ProtocolViolation("protobuf: a message has too many fields: check the port")
+                raise ProtocolViolation(
+                    "The protobuf message has too many fields. Check that the port is correct."
+                )
             fields_max -= 1
             key, at = _varint_at(encoded, at)
             kind = key & 7
@@ -78,26 +80,30 @@ class FieldValues:
                 size, at = _varint_at(encoded, at)
                 if at + size > end:
                     raise ProtocolViolation(
-                        "protobuf: a message ends within a field: check the port"
+                        "The protobuf message ends in the middle of a field. Check that the port "
+                        "is correct."
                     )
                 self._octets.setdefault(key >> 3, []).append(encoded[at : at + size])
                 at += size
             elif kind in (_FIXED32, _FIXED64):
                 at += 4 if kind == _FIXED32 else 8
             else:
-                raise ProtocolViolation(f"protobuf: a field of unknown type {kind}: check the port")
+                raise ProtocolViolation(
+                    f"The protobuf message has a field of unknown wire type {kind}. Check "
+                    "that the port is correct."
+                )
 
     def integer(self, field: int) -> int:
-        """Read an integer; 0 where it was left out."""
+        """Return an integer field, or 0 if it is absent."""
         return self._integers.get(field, 0)
 
     def octets(self, field: int) -> bytes:
-        """Read bytes, a string or an embedded message; empty where it was left out."""
+        """Return a bytes, string or message field, or empty bytes if it is absent."""
         found = self._octets.get(field)
         return found[-1] if found else b""
 
     def repeated(self, field: int) -> list[bytes]:
-        """Read a field that may stand there any number of times."""
+        """Return all values of a repeated bytes, string or message field."""
         return self._octets.get(field, [])
 
 
@@ -106,7 +112,10 @@ def _varint_at(encoded: bytes, at: int) -> tuple[int, int]:
     shift = 0
     while True:
         if at >= len(encoded) or shift > 63:
-            raise ProtocolViolation("protobuf: a message ends within a number: check the port")
+            raise ProtocolViolation(
+                "The protobuf message has a truncated or overlong varint. Check that the "
+                "port is correct."
+            )
         byte = encoded[at]
         at += 1
         value |= (byte & 0x7F) << shift

@@ -1,1 +1,1 @@
-"""Lists the MCP servers and A2A agents that are alive, and passes their calls on to a replica."""
+"""Discovery APIs that list the running MCP servers and A2A agents."""

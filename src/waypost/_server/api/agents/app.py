@@ -1,4 +1,7 @@
-"""What the APIs for agents have in common: JSON that any page may read, and no cache may keep."""
+"""Shared code for the agent discovery APIs.
+
+Their responses are JSON, allow cross-origin reads, and must be revalidated by caches.
+"""
 
 import copy
 import re
@@ -20,9 +23,10 @@ from waypost.errors import Invalid, WaypostError
 
 JSON: Final = "application/json"
 PAGE_MAX: Final = 100
+"""The maximum number of entries per page, the same as in the official MCP registry."""
 _CORS: Final = [
     (b"access-control-allow-origin", b"*"),
-    (b"access-control-allow-methods", b"GET, OPTIONS"),  # browsers always allow POST
+    (b"access-control-allow-methods", b"GET, OPTIONS"),  # CORS always allows POST.
     (b"access-control-allow-headers", b"Authorization, Content-Type, If-None-Match"),
     (b"access-control-expose-headers", b"ETag"),
 ]
@@ -31,7 +35,10 @@ _T = TypeVar("_T")
 
 
 class DirectoryApi(HttpApi[Route[Handler]]):
-    """A door whose handlers are its own methods, not yet bound, so that a copy can use them."""
+    """The base class of the APIs that read the agent directory.
+
+    Route handlers are unbound methods, so that filtered copies of an API can share its router.
+    """
 
     preflight = BufferedResponse(204, _CORS, b"")
 
@@ -42,7 +49,7 @@ class DirectoryApi(HttpApi[Route[Handler]]):
         self.directory = directory
 
     def filtered_for(self, reads: ReadView) -> Self:
-        """The directory is shared, and is told with each question what the caller may see."""
+        """Return a copy that shares the directory but filters each lookup through ``reads``."""
         seen = copy.copy(self)
         seen.reads = reads
         return seen
@@ -54,16 +61,18 @@ class DirectoryApi(HttpApi[Route[Handler]]):
 
     def unknown_route(self, path: str) -> UnknownRoute:
         served = ", ".join(self.router.resources)
-        return UnknownRoute(f"nothing is served at {path[:200]!r}: there are {served}")
+        return UnknownRoute(
+            f"The path {path[:200]!r} does not exist. These paths are available: {served}"
+        )
 
     def error_response(self, error: Exception) -> AsgiResponse:
         if not isinstance(error, WaypostError):
-            error = WaypostError("the server failed at this request, and logged why")
+            error = WaypostError("Internal server error. See this node's log for details.")
         status = status_of(error)
         return json_response(self.error_body(status, error.message), status, headers_of(error))
 
     def error_body(self, status: int, message: str) -> object:  # noqa: ARG002
-        """An error in the form of this API."""
+        """Return the JSON body of an error response in this API's format."""
         return {"error": message}
 
 
@@ -75,7 +84,11 @@ def json_response(
 
 
 def document(request: Request, value: object, media_type: str = JSON) -> BufferedResponse:
-    """Answer a GET.  The specifications suggest an hour of caching, which would list the dead."""
+    """Build the response to a GET request, with an ETag for revalidation.
+
+    The specifications suggest caching for an hour, but clients would then see servers that have
+    stopped.
+    """
     body = msgspec.json.encode(value)
     tag = f'"{sha256(body).hexdigest()[:24]}"'
     headers = [*_CORS, (b"cache-control", b"no-cache"), (b"etag", tag.encode())]
@@ -85,39 +98,55 @@ def document(request: Request, value: object, media_type: str = JSON) -> Buffere
 
 
 def origin_of(request: Request) -> str:
-    """The URL by which this client reaches this node."""
+    """Return the base URL that the client used to reach this node."""
     host = request.headers.get("host", "")
     if not _HOST.fullmatch(host):
-        raise Invalid("host: the answer has URLs, so give this header as name:port", field="host")
+        raise Invalid(
+            "The Host header is missing or invalid. Set it to name:port, because the "
+            "response contains URLs.",
+            field="host",
+        )
     return f"{request.scope['scheme']}://{host}"
 
 
 def page_size(field: str, requested: int) -> int:
-    """How many entries a page gets."""
+    """Validate the requested page size and cap it at ``PAGE_MAX``."""
     if requested < 1:
-        raise Invalid(f"{field}: {requested} is too few: ask for 1 to {PAGE_MAX}", field=field)
+        raise Invalid(
+            f"The {field} must be between 1 and {PAGE_MAX}, but it is {requested}.", field=field
+        )
     return min(requested, PAGE_MAX)
 
 
 def cursor_at(position: object) -> str:
-    """A cursor names the last entry of a page, so others may come and go between two pages."""
+    """Encode the position of a page's last entry as a cursor.
+
+    Unlike an offset, a position remains valid when entries are added or removed between requests.
+    """
     return urlsafe_b64encode(msgspec.json.encode(position)).decode().rstrip("=")
 
 
 def position_of(field: str, cursor: str, kind: type[_T]) -> _T:
-    """Read what ``cursor_at`` has written."""
+    """Decode a cursor created by ``cursor_at``."""
     try:
         return msgspec.json.decode(urlsafe_b64decode(cursor + "=="), type=kind)
     except (ValueError, msgspec.DecodeError):
-        raise Invalid(f"{field}: give it as the previous page had it", field=field) from None
+        raise Invalid(
+            f"The {field} is invalid. Pass the value from the previous page unchanged.", field=field
+        ) from None
 
 
 def read_time_ms(field: str, text: str) -> int:
-    """Read a moment of RFC 3339 as Unix time.  A '+' that was not escaped has become a space."""
+    """Parse an RFC 3339 timestamp into Unix milliseconds.
+
+    A space before the offset is read as "+", which clients often forget to escape in a URL.
+    """
     try:
         timestamp = datetime.fromisoformat(re.sub(r" (?=\d\d:\d\d$)", "+", text.upper()))
     except ValueError:
         raise Invalid(
-            f"{field}: {text[:80]!r} is no time: write it as 2026-01-31T12:00:00Z", field=field
+            f"{text[:80]!r} in {field} is not a valid timestamp. Use the format "
+            "2026-01-31T12:00:00Z.",
+            field=field,
         ) from None
     return round(timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp() * 1e6) // 1000

@@ -1,7 +1,9 @@
-"""Agentic Resource Discovery 0.91: its well-known file and AI Catalog's, and its search service.
+"""The Agentic Resource Discovery (ARD) 0.91 API.
 
-Source: github.com/ards-project/ard-spec, section 5.3.  A server is one entry, in its latest
-version.
+This module serves the well-known files of ARD and AI Catalog, and ARD's search endpoints. Each
+server is listed once, in its latest version.
+
+Source: github.com/ards-project/ard-spec, section 5.3.
 """
 
 from collections import Counter
@@ -32,6 +34,7 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Invalid, none_of
 
 _BODY_BYTES_MAX: Final = 65_536
+"""The size limit for a request body, which only contains a short query."""
 _CODES: Final = {401: "UNAUTHENTICATED", 403: "PERMISSION_DENIED", 404: "NOT_FOUND"}
 _ORDERS: Final = {
     "identifier": "identifier",
@@ -68,7 +71,7 @@ class _Exploration(msgspec.Struct, rename="camel"):
 
 
 class ArdApi(DirectoryApi):
-    """What is mounted under ``/.well-known``, ``/search``, ``/explore`` and ``/agents``."""
+    """The ARD API, mounted under ``/.well-known``, ``/search``, ``/explore`` and ``/agents``."""
 
     def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
         routes: list[Route[Handler]] = [
@@ -92,7 +95,7 @@ class ArdApi(DirectoryApi):
                 yield ard_entry(latest, origin, self.directory.domain)
 
     async def _published(self, request: Request) -> list[object]:
-        """All entries, and one that tells where to search them."""
+        """Return all entries, plus an entry that points to this registry's search API."""
         own = {
             "identifier": f"urn:air:{self.directory.domain}:waypost:registry",
             "displayName": "Waypost",
@@ -114,7 +117,10 @@ class ArdApi(DirectoryApi):
     async def _search(self, request: Request) -> AsgiResponse:
         params, source = await _read(request, _Search), origin_of(request)
         if not (params.query.text or "").strip():
-            raise Invalid("query.text: say in words what you look for", field="query.text")
+            raise Invalid(
+                "The query.text field is empty. Describe the resource you are looking for.",
+                field="query.text",
+            )
         found = {
             (f"{100 - score:03}", entry["identifier"]): entry | {"score": score, "source": source}
             async for entry in self._entries(request)
@@ -139,9 +145,12 @@ class ArdApi(DirectoryApi):
         is_wanted = read_filter(params.get("filter", ""))
         order, _, direction = params.get("orderBy", "identifier").partition(" ")
         if order not in _ORDERS:
-            raise Invalid(f"orderBy: {none_of(order, _ORDERS)}", field="orderBy")
+            raise Invalid(f"Invalid orderBy field. {none_of(order, _ORDERS)}", field="orderBy")
         if direction.upper() not in ("", "ASC", "DESC"):
-            raise Invalid("orderBy: give one field, and ASC or DESC", field="orderBy")
+            raise Invalid(
+                "The orderBy parameter must be one field, optionally followed by ASC or DESC.",
+                field="orderBy",
+            )
         found = {
             (values_at(entry, _ORDERS[order])[0][:200].lower(), entry["identifier"]): entry
             async for entry in self._entries(request)
@@ -153,10 +162,15 @@ class ArdApi(DirectoryApi):
 
     async def _one(self, request: Request, identifier: str) -> AsgiResponse:
         if not identifier.startswith("urn:"):
-            raise Invalid("identifier: write it as urn:air:example.com:clock", field="identifier")
+            raise Invalid(
+                "The identifier must be a URN, such as urn:air:example.com:clock.",
+                field="identifier",
+            )
         found = [each async for each in self._entries(request) if each["identifier"] == identifier]
         if not found:
-            raise UnknownRoute(f"{identifier[:300]!r} is not listed: GET /agents tells what is")
+            raise UnknownRoute(
+                f"{identifier[:300]!r} is not listed. See GET /agents for the live entries."
+            )
         return document(request, found[0])
 
 
@@ -164,7 +178,9 @@ async def _read(request: Request, kind: type[_T]) -> _T:
     try:
         return msgspec.json.decode(await read_body(request, _BODY_BYTES_MAX), type=kind)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise Invalid(f"body: {error}: see docs/apis/agents.md", field="body") from None
+        raise Invalid(
+            f"The body is invalid ({error}). See docs/apis/agents.md for the format.", field="body"
+        ) from None
 
 
 def _paged(

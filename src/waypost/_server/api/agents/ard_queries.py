@@ -1,4 +1,4 @@
-"""How ARD's clients select entries: by words, by the values of fields, and by an expression."""
+"""Match ARD entries against search text, field values and filter expressions."""
 
 import re
 from collections.abc import Callable
@@ -13,9 +13,10 @@ from waypost.errors import Invalid, none_of
 
 _Scalar = str | float | bool
 _TERMS_MAX: Final = 64
+"""The limit on the terms and values in a filter, which bounds the work per entry."""
 _FEW: Final = msgspec.Meta(max_length=_TERMS_MAX)
 _WORD: Final = re.compile(r"[\u3040-\u9fff]|[^\W_\u3040-\u9fff]+")
-"""Chinese and Japanese have no spaces, so each character counts as a word."""
+"""Matches one word. Chinese and Japanese don't use spaces, so each character is a word."""
 _COMMON: Final = frozenset(
     _WORD.findall("a an and are can do for how i in is it me my of on or that the to use what with")
 )
@@ -37,7 +38,7 @@ class ArdQuery(msgspec.Struct, frozen=True):
     filter: Annotated[dict[str, Annotated[list[_Scalar], _FEW] | _Scalar], _FEW] | None = None
 
     def score(self, entry: Card) -> int:
-        """How much of the text an entry has, from 1 to 100; 0 if it does not match at all."""
+        """Return the entry's relevance from 1 to 100, or 0 if it does not match."""
         for path, wanted in (self.filter or {}).items():
             one_of = wanted if isinstance(wanted, list) else [wanted]
             if one_of and set(values_at(entry, path)).isdisjoint(one_of):
@@ -52,7 +53,7 @@ class ArdQuery(msgspec.Struct, frozen=True):
 
 
 def values_at(entry: Card, path: str) -> list[str]:
-    """The values of a field, such as ``tags`` or ``metadata.service``."""
+    """Return an entry's values for a field, such as ``tags`` or ``metadata.service``."""
     if path in ("publisher", "publisherId"):
         return [entry["identifier"].split(":")[2]]
     first, _, rest = path.partition(".")
@@ -61,26 +62,28 @@ def values_at(entry: Card, path: str) -> list[str]:
 
 
 def read_filter(text: str) -> Callable[[Card], bool]:
-    """Read the ``filter`` of ``GET /agents``, or raise ``Invalid``."""
+    """Compile the ``filter`` parameter of ``GET /agents``, or raise ``Invalid``."""
     terms: list[Callable[[Card], bool]] = []
     while text.strip():
         found = _TERM.match(text)
         if found is None:
             raise Invalid(
-                f"filter: {text[:80]!r} is not understood: write it as \"type = 'a,b' AND "
-                "updatedAfter > '2026-01-31'\"",
+                f"The filter has a syntax error at {text[:80]!r}. Use the form \"type = 'a,b' AND "
+                "updatedAfter > '2026-01-31'\".",
                 field="filter",
             )
         terms.append(_term(found[1], found[2].strip("'\"")))
         text = text[found.end() :]
     if len(terms) > _TERMS_MAX:
-        raise Invalid(f"filter: {len(terms)} terms: give at most {_TERMS_MAX}", field="filter")
+        raise Invalid(
+            f"The filter has {len(terms)} terms, but the limit is {_TERMS_MAX}.", field="filter"
+        )
     return lambda entry: all(term(entry) for term in terms)
 
 
 def _term(field: str, value: str) -> Callable[[Card], bool]:
     if field.partition(".")[0] not in _FIELDS:
-        raise Invalid(f"filter: {none_of(field, _FIELDS)}", field="filter")
+        raise Invalid(f"Invalid filter field. {none_of(field, _FIELDS)}", field="filter")
     if field in _TIMES:
         after_ms = read_time_ms("filter", value)
         return lambda entry: read_time_ms("", values_at(entry, _TIMES[field])[0]) > after_ms
@@ -92,6 +95,6 @@ def _term(field: str, value: str) -> Callable[[Card], bool]:
 
 @lru_cache(64)
 def _stems(text: str) -> frozenset[str]:
-    """The words without their usual English endings, so that "forecasts" finds "forecasting"."""
+    """Return the stems of the words in a text, so that "forecasts" matches "forecasting"."""
     words = set(_WORD.findall(text.lower())) - _COMMON
     return frozenset(re.sub(r"(?<=...)(ing|ed|ies|es|(?<!s)s|e|y)$", "", word) for word in words)

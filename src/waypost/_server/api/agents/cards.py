@@ -11,7 +11,9 @@ SERVER_CARD: Final = "application/mcp-server-card+json"
 AGENT_CARD: Final = "application/a2a-agent-card+json"
 _SCHEMAS: Final = "https://static.modelcontextprotocol.io/schemas"
 _SUMMARY_CHARS_MAX: Final = 100
+"""The maximum length of a title or description in the ``server.json`` schema."""
 _QUERIES_MAX: Final = 5
+"""The maximum number of representative queries that ARD recommends for an entry."""
 
 
 def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
@@ -19,7 +21,7 @@ def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
     given, described = listing.fields(), listing.described
     remote: Card = {"type": "streamable-http"}
     remote = next((r for r in given.get("remotes", ()) if r.get("type") == remote["type"]), remote)
-    remote.pop("variables", None)  # they were parts of its own URL
+    remote.pop("variables", None)  # The variables belong to the declared URL, which is replaced.
     if title := given.pop("title", ""):
         given["title"] = title[:_SUMMARY_CHARS_MAX]
     urls = dict.fromkeys(replica.mcp_url() for replica in replicas)
@@ -32,7 +34,7 @@ def server_json(listing: Listing, replicas: list[AgentReplica]) -> Card:
 
 
 def server_card(listing: Listing) -> Card:
-    """An MCP Server Card (SEP-2127)."""
+    """Build an MCP Server Card (SEP-2127)."""
     card = server_json(listing, listing.live)
     card["$schema"] = f"{_SCHEMAS}/v1/server-card.schema.json"
     card.pop("packages", None)
@@ -40,11 +42,11 @@ def server_card(listing: Listing) -> Card:
 
 
 def agent_card(listing: Listing) -> Card:
-    """An agent card of A2A 1.0.  One that came as 0.3 keeps its fields for older clients."""
+    """Build an A2A 1.0 agent card. A card registered as 0.3 keeps its legacy fields."""
     card: Card = {"capabilities": {}, "skills": []}
     card |= {"defaultInputModes": ["text/plain"], "defaultOutputModes": ["text/plain"]}
     card |= listing.fields()
-    card.pop("signatures", None)  # they cover the addresses, which are replaced
+    card.pop("signatures", None)  # Replacing the URLs invalidates the signatures.
     card.pop("additionalInterfaces", None)
     card["skills"] = [{"description": s["name"], "tags": [s["id"]]} | s for s in card["skills"]]
     interfaces = dict.fromkeys(
@@ -62,13 +64,13 @@ def agent_card(listing: Listing) -> Card:
         for url, binding, version, tenant in interfaces
     ]
     if "url" in card and listing.described.preferred_transport in HTTP_BINDINGS:
-        # A2A 0.3 has a single URL. The card's fields are those of the newest replica.
+        # A2A 0.3 has a single URL. Use the newest replica, which also supplied the card's fields.
         card["url"] = listing.live[-1].a2a_url(card["url"])
     return card
 
 
 def ard_entry(listing: Listing, origin: str, domain: str) -> Card:
-    """An entry that ARD 0.91 and AI Catalog 0.9 both accept."""
+    """Build an entry that is valid in both ARD 0.91 and AI Catalog 0.9."""
     described, url = listing.described, f"{origin}/{listing.key.protocol}/{listing.key.name}"
     if listing.key.protocol == "mcp":
         publisher, name = listing.key.name.split("/")
@@ -80,7 +82,7 @@ def ard_entry(listing: Listing, origin: str, domain: str) -> Card:
     skills = described.skills
     queries = described.representative_queries or [text for s in skills for text in s.examples]
     queries = list(dict.fromkeys(filter(None, queries)))
-    if len(queries) < 2:  # ARD asks for two to five
+    if len(queries) < 2:  # ARD recommends two to five queries.
         queries += [described.description or title, f"use {title}"]
     tags = {tag for each in listing.replicas for tag in each.record.instance.tags}
     return {

@@ -1,10 +1,10 @@
-"""Which MCP servers and agents are alive, and which have gone.
+"""Track which MCP servers and A2A agents are running and which have been removed.
 
-Nothing runs while nobody asks.  A request first reads what the history has gained, which tells
-when entries came and went, also before this node started.  Then it compares the services that it is
-about with the catalog, so an answer is never older than the catalog.
+The directory does no background work. Each request first replays the new part of the history to
+find out when entries appeared and disappeared, even before this node started. It then compares the
+relevant services with the catalog, so a response is never older than the catalog.
 
-An entry is listed while a replica may be picked and passes the check that calls its protocol.
+An entry is listed while at least one replica is pickable and passes its MCP or A2A health check.
 """
 
 import asyncio
@@ -22,14 +22,17 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.model import Change, Record, Revision, ServiceName, is_pickable
 
 DELETED_MAX: Final = 2_048
-"""How many entries without replicas are remembered, for clients that ask what has changed."""
+"""The number of removed entries to retain for clients that sync incrementally.
+
+The limit keeps a series of short-lived versions from using up memory.
+"""
 _MARKERS: Final = [pack(key) for key in FIRST_KEYS]
 
 Shows = Callable[[ServiceName], bool]
 
 
 class AgentDirectory:
-    """All listings of one node."""
+    """The listings of all MCP servers and A2A agents, as seen by one node."""
 
     def __init__(self, reads: ReadView, domain: str) -> None:
         self.domain = domain
@@ -38,7 +41,7 @@ class AgentDirectory:
         self._by_service: dict[ServiceName, dict[ListingKey, Listing]] = {}
         self._deleted: dict[ListingKey, None] = {}
         self._compared: dict[ServiceName, tuple[Revision | None, Revision | None]] = {}
-        """The revisions of each service's instances and checks, when it was last compared."""
+        """Each service's instance and check revisions when it was last compared."""
         self._revision: Revision = 0
         self._requested_ms = 0
         self._reading = asyncio.Lock()
@@ -46,14 +49,14 @@ class AgentDirectory:
     async def all(
         self, shows: Shows, start: tuple[str, str] = ("", "")
     ) -> AsyncIterator[list[Listing]]:
-        """The ``versions`` of each name in order, from a protocol and a name on."""
+        """Yield the ``versions`` of each name in order, starting at a (protocol, name) pair."""
         await self.catch_up()
         async for name in cooperatively(sorted(each for each in self._by_name if each >= start)):
             if found := self.versions(*name, shows):
                 yield found
 
     def versions(self, protocol: AgentProtocol, name: str, shows: Shows) -> list[Listing]:
-        """What has been listed under a name: first what still is, and the latest version first."""
+        """Return the visible listings for a name, with live ones and higher versions first."""
         for service in {key.service for key in self._by_name.get((protocol, name), ())}:
             self._compare(service)
         known = [
@@ -61,7 +64,8 @@ class AgentDirectory:
         ]
         running = {each.key.service for each in known if each.replicas}
         if len(running) > 1 and self._reads.catalog.mode != "open":
-            # Or else a second service could take the calls of the first, with a higher version.
+            # The first service to publish a name owns it. Otherwise another service could hijack
+            # its calls by registering a higher version.
             _, owner = min(
                 (e.published_ms, e.key.service) for e in known if e.key.service in running
             )
@@ -70,7 +74,7 @@ class AgentDirectory:
         return sorted(shown, key=lambda each: (each.is_listed, each.rank()), reverse=True)
 
     async def catch_up(self) -> None:
-        """Learn of the entries that have come or gone since the last request."""
+        """Apply the changes that have occurred since the previous request."""
         async with self._reading:
             catalog, now_ms = self._reads.catalog, _now_ms()
             revision, has_gap = catalog.history.revision, self._revision < catalog.history.floor
@@ -80,7 +84,8 @@ class AgentDirectory:
                     catalog.history.containing(_MARKERS, self._revision)
                 ):
                     if found is not None:
-                        # A client that has asked here has not seen it, whatever the leader's clock.
+                        # Never date a change before the previous request, even if the leader's
+                        # clock is behind. That client has not seen it.
                         self._replay(found[1], max(found[0] or now_ms, self._requested_ms))
                         changed.add(found[1].record.instance.service)
             if has_gap:
@@ -98,11 +103,13 @@ class AgentDirectory:
             is_new = key not in self._by_service.get(key.service, ())
             listing = self._listing(key, text)
             if is_new and change.kind != "up" and self._reads.catalog.history.floor:
-                listing.published_ms = listing.updated_ms = at_ms  # it is older than the history
+                # The entry was published before the retained history begins.
+                listing.published_ms = listing.updated_ms = at_ms
             if change.kind == "down" or not is_pickable(record):
                 listing.alive.discard(instance.id)
                 listing.note(listing.text, at_ms)
-            elif record.health == "passing" and change.kind != "up":  # checks begin as critical
+            # A new instance is not live yet, because its checks start as critical.
+            elif record.health == "passing" and change.kind != "up":
                 listing.alive.add(instance.id)
                 listing.note(text, at_ms)
             if self._reads.catalog.service(instance.service) is None:
@@ -131,7 +138,8 @@ class AgentDirectory:
         for record, text in described:
             states = self._reads.catalog.checks.own(key_of(record))
             state = next((each for each in states if protocol_of(each.check) == protocol), None)
-            if state is None or state.check.method == "DELETE":  # any answer to that passes
+            # A DELETE check passes on any response, so it does not show that the server works.
+            if state is None or state.check.method == "DELETE":
                 continue
             replica = AgentReplica(record, state.check, read_description(protocol, text))
             listing.replicas.append(replica)
@@ -149,7 +157,7 @@ class AgentDirectory:
         return of_service[key]
 
     def _retire(self, key: ListingKey) -> None:
-        """Remember an entry that has gone, and forget the oldest of them."""
+        """Mark an entry as removed, and discard the oldest removed entry if there are too many."""
         self._deleted[key] = None
         if len(self._deleted) > DELETED_MAX:
             old = next(iter(self._deleted))

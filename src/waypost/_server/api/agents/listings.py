@@ -1,4 +1,4 @@
-"""One entry of the directory: a version of an MCP server, or an agent, with its replicas."""
+"""Directory entries, each describing an MCP server version or an agent and its replicas."""
 
 import re
 from collections.abc import Iterator
@@ -27,6 +27,7 @@ from waypost.model import Instance, InstanceId, Record, ServiceName, validate_se
 
 _SEMANTIC: Final = re.compile(r"v?(\d+(?:\.\d+)*)(?:-([^+]*))?(?:\+.*)?")
 _LABEL_CHARS_MAX: Final = 100
+"""The length at which a label is truncated, so that the server name stays within MCP's limit."""
 _URL_PUNCTUATION: Final = "%/?:@!$&'()*+,;="
 """Characters that RFC 3986 allows in a path or a query, and '%' to preserve existing escapes."""
 
@@ -35,12 +36,12 @@ class ListingKey(NamedTuple):
     protocol: AgentProtocol
     name: str
     version: str
-    """Empty for an agent, which has one card at a time."""
+    """The server version. It is empty for an agent, which has only one card at a time."""
     service: ServiceName
 
 
 class AgentReplica(msgspec.Struct, frozen=True):
-    """An instance with the health check that calls its protocol."""
+    """An instance, together with its description and its MCP or A2A health check."""
 
     record: Record
     check: Check
@@ -66,15 +67,15 @@ class AgentReplica(msgspec.Struct, frozen=True):
 
 
 class Listing:
-    """What the directory knows under one key."""
+    """One directory entry, with its description, its replicas and its timestamps."""
 
     def __init__(self, key: ListingKey, text: str) -> None:
         self.key = key
         self.text = text
-        """Its description as JSON; where the replicas differ, that of the one registered last."""
+        """The JSON description. If the replicas differ, the newest live replica's is used."""
         self.described = read_description(key.protocol, text)
         self.published_ms = self.updated_ms = 0
-        """In Unix time; 0 if it has never been listed."""
+        """Unix times in milliseconds, or 0 if the entry has never been listed."""
         self.alive: set[InstanceId] = set()
         self.is_listed = False
         self.replicas: list[AgentReplica] = []
@@ -83,7 +84,7 @@ class Listing:
         """The replicas whose URLs are listed, oldest first."""
 
     def note(self, text: str, at_ms: int) -> None:
-        """Take a description and a change of ``alive``, and their time if a client can see them."""
+        """Update the description and the listed state. Record the time if either has changed."""
         if (text, bool(self.alive)) == (self.text, self.is_listed):
             return
         self.text, self.described = text, read_description(self.key.protocol, text)
@@ -92,13 +93,16 @@ class Listing:
         self.published_ms = self.published_ms or at_ms
 
     def fields(self) -> dict[str, Any]:
-        """A copy of its description, without the field that only ARD has."""
+        """Return a copy of the description, without null values and ARD-specific fields."""
         fields = msgspec.json.decode(self.text, type=dict[str, Any])
         fields.pop("representativeQueries", None)
         return {name: value for name, value in fields.items() if value is not None}
 
     def rank(self) -> tuple[object, ...]:
-        """Orders versions as semver.org does.  Others are older than those, and ordered by time."""
+        """Return a sort key that orders versions according to semver.org.
+
+        Versions that are not semantic sort before all others, in order of publication.
+        """
         found = _SEMANTIC.fullmatch(self.key.version)
         if found is None:
             return False, self.published_ms
@@ -107,14 +111,16 @@ class Listing:
 
 
 def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKey, str]]:
-    """Where an instance belongs, with its description.  One that cannot be read is left out."""
+    """Yield an instance's listing keys with their descriptions, skipping invalid ones."""
     for protocol in PROTOCOLS:
         text = text_of(instance, protocol)
         if not text and protocol == "mcp" and mcp_path_of(instance):
             text = _made_up(instance, domain)
         if text:
             with suppress(Invalid):
-                public_base_url_of(instance)  # if invalid, don't list the private address instead
+                # Skip the instance if its public URL is invalid, rather than list its private
+                # address.
+                public_base_url_of(instance)
                 read = read_description(protocol, text)
                 if protocol == "mcp":
                     yield ListingKey(protocol, read.name, read.version, instance.service), text
@@ -123,7 +129,7 @@ def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKe
 
 
 def reversed_domain(domain: str) -> str:
-    """Turn ``example.com`` into ``com.example``, and back."""
+    """Convert ``example.com`` to ``com.example``, or the reverse."""
     return ".".join(reversed(domain.split(".")))
 
 
@@ -137,7 +143,7 @@ def _made_up(instance: Instance, domain: str) -> str:
 
 
 def _label(service: ServiceName) -> str:
-    """A service's name as it may stand in a URL, a URN and the name of a server."""
+    """Convert a service name to a label that is valid in URLs, URNs and MCP server names."""
     dotted = ".".join(reversed(service.split("/")))
     label = re.sub(r"[^a-z0-9._-]+", "-", dotted).strip(".-")[:_LABEL_CHARS_MAX] or "service"
     return label if validate_service(label) == service else f"{label}-{_hash(service, 12)}"

@@ -1,7 +1,9 @@
-"""The MCP registry API v0.1, for reading.  Most clients still ask for the same under ``/v0``.
+"""A read-only implementation of the MCP registry API v0.1.
 
-Source: github.com/modelcontextprotocol/registry, ``docs/reference/api``.  The API may gain
-parameters without a new version, so unknown ones are ignored.
+The same routes are served under ``/v0``, which most clients still use. Unknown parameters are
+ignored, because the API may add parameters without changing its version.
+
+Source: ``docs/reference/api`` in github.com/modelcontextprotocol/registry.
 """
 
 from typing import Final
@@ -29,13 +31,13 @@ from waypost._server.registry.auth.audit_log import time_text
 from waypost._server.registry.views.interface import ReadView
 
 NAME_PATTERN: Final = "[^/]++/[^/]++"
-"""A server's name has exactly one slash, so it does not matter whether a client escapes it."""
+"""Matches a server name. It has exactly one slash, which clients may or may not escape."""
 
 
 class _ServerVersion(msgspec.Struct, frozen=True):
     listing: Listing
     live: list[AgentReplica]
-    """A snapshot, because the listing can change while the rest of the page is collected."""
+    """A snapshot of the live replicas, which can change while the page is being collected."""
     is_latest: bool
     updated_ms: int
 
@@ -60,12 +62,13 @@ class _ServerVersion(msgspec.Struct, frozen=True):
 
 
 def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_ServerVersion]:
-    """Each version of a name once, the highest first."""
+    """Return the distinct versions of a server, from highest to lowest."""
     found: dict[str, _ServerVersion] = {}
-    first = {each.key.version: each for each in reversed(listings)}  # two services may share one
+    # Two services may publish the same version.
+    first = {each.key.version: each for each in reversed(listings)}
     updated_ms = 0
     for each in sorted(listings, key=Listing.rank, reverse=True):
-        # Whether a live version is the latest changes when a higher one comes or goes.
+        # Adding or removing a higher version can change isLatest, so it counts as an update.
         updated_ms = max(updated_ms, each.updated_ms)
         if each is first[each.key.version] and (each.is_listed or with_deleted):
             at_ms = updated_ms if each.is_listed else each.updated_ms
@@ -74,13 +77,13 @@ def _versions_of(listings: list[Listing], *, with_deleted: bool) -> list[_Server
 
 
 class McpRegistryApi(DirectoryApi):
-    """What is mounted under ``/v0.1`` and ``/v0``."""
+    """The MCP registry API, mounted under ``/v0.1`` and ``/v0``."""
 
     def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
         api, one = McpRegistryApi, "/servers/{name}/versions/{version}"
         paths: list[tuple[str, str, Handler]] = [
             ("GET", "/servers", api._list),
-            ("GET", "/servers/{name}", api._one),  # removed from the API, and still asked for
+            ("GET", "/servers/{name}", api._one),  # Removed from the API, but clients still use it.
             ("GET", "/servers/{name}/versions", api._versions),
             ("GET", one, api._one),
             ("PUT", one, api._refuse),
@@ -127,12 +130,13 @@ class McpRegistryApi(DirectoryApi):
         versions = _versions_of(listings, with_deleted=_includes_deleted(request))
         found = [each for each in versions if each.is_called(version)]
         if not found:
-            raise UnknownRoute("Server not found")  # the specification's words
+            raise UnknownRoute("Server not found")  # The specification defines this message.
         return found
 
     async def _refuse(self, _request: Request, **_: str) -> AsgiResponse:
         message = (
-            "this registry lists the servers that run: register yours with mcp=, or with --mcp"
+            "This registry only lists running servers and does not support publishing. Register "
+            "the server with mcp= or --mcp instead."
         )
         return json_response({"error": message}, 501)
 

@@ -1,15 +1,15 @@
-"""The three APIs for agents, which share one directory."""
+"""Create the three agent discovery APIs, which share one directory."""
 
 from waypost._server.api.agents.app import DirectoryApi
 from waypost._server.api.agents.ard_api import ArdApi
 from waypost._server.api.agents.directory import AgentDirectory
-from waypost._server.api.agents.gateway import CardsApi
+from waypost._server.api.agents.cards_api import CardsApi
 from waypost._server.api.agents.mcp_registry_api import McpRegistryApi
 from waypost._server.registry.views.interface import ReadView
 
 
 def agents_apis(reads: ReadView, domain: str) -> dict[str, DirectoryApi]:
-    """The doors by the first segment of their paths."""
+    """Return the APIs, keyed by the first path segment of their routes."""
     directory = AgentDirectory(reads, domain or "waypost.internal")
     apis = (
         McpRegistryApi(reads, directory),

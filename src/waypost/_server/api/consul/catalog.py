@@ -256,7 +256,7 @@ async def _check_commands(
     """
     check_id = form.checkid or form.id or form.name
     if not check_id:
-        raise ConsulError(500, "Must provide CheckID or Name for the check")
+        raise ConsulError(500, "The check needs a CheckID or a Name.")
     service, instance, of_node = "", "", node
     if form.serviceid:
         if form.serviceid not in placed:

@@ -157,7 +157,7 @@ class CatalogView:
         self.nodes = NodesView(catalog, servers, datacenter)
         self._usable: dict[ServiceName, set[InstanceId]] = {}
         self.has_last_resort = True
-        """Whether suspect instances are shown as passing when the service has no healthy instance.
+        """Whether suspects are shown as passing when the service has no healthy instance.
         """
 
     # Selecting instances

@@ -60,7 +60,7 @@ class SpillTopic:
                 cached.clear()
             cached[self._name] = state, index
         if self._since >= TIMED and (index - self._since) % _CHECKSUMS == 0:
-            # The client received the same state from another node, with a different timestamp.
+            # The client got the same state from another node, with a different timestamp.
             return self._since
         return _next_with(index, max(index, self._since))
 

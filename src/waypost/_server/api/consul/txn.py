@@ -198,7 +198,7 @@ def _on_check(step: CheckStep, places: NodeAddresses) -> OnCheck:
     if not node:
         raise Invalid("Must provide node")
     if not check_id:
-        raise Invalid("Must provide CheckID or Name for the check")
+        raise Invalid("The check needs a CheckID or a Name.")
     validate_node_name(node)
     validate_check_id(check_id)
     what = reported_check(form, check_id)

@@ -1,5 +1,5 @@
-"""The door for clients of Netflix Eureka: its REST operations, in JSON and in XML.
+"""The Netflix Eureka REST API, in JSON and XML.
 
-Reading order: ``door`` (what is served), ``bodies`` (an instance as Eureka's clients send and read
-it) and ``catalog_view`` (all of them).
+``app`` has the routes and handlers, ``catalog_view`` renders the catalog, and ``xml`` is the XML
+codec. The format of a single instance is defined in ``interop.eureka.bodies``.
 """

@@ -1,14 +1,14 @@
-"""The door: Eureka's REST operations, from a path to what is done and told.
+"""Routes and handlers for Eureka's REST operations.
 
-Clients append ``apps/…`` to what their users configured: so everything is served below ``/eureka``
-and below ``/eureka/v2``, with a slash at the end or without.  What Eureka demands of its answers is
-kept to the letter, because its clients look at nothing else: 204 and no body for a registration,
-404 for a heartbeat that should become a registration, XML to whoever does not ask for JSON.
+Clients append ``apps/…`` to a configured base URL, so every route is served under both ``/eureka``
+and ``/eureka/v2``, with or without a trailing slash. Clients depend on Eureka's exact responses: a
+registration returns 204 with no body, a heartbeat returns 404 if the client must register again,
+and the response is XML unless the client accepts JSON.
 
-An override is kept as the reason of the instance's health.  A provider that registers again is
-read at the catalog's latest revision first, so that it undoes no override that was acknowledged.
+A status override is stored as the reason for the instance's health. A registration first reads the
+latest revision of the catalog, so that it cannot undo an acknowledged override.
 
-Source: Netflix/eureka wiki, "Eureka REST operations"; ``com.netflix.eureka.resources``.
+Source: "Eureka REST operations" in the Netflix/eureka wiki, and ``com.netflix.eureka.resources``.
 """
 
 import re
@@ -67,13 +67,13 @@ _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "addres
 
 
 class _Posted(msgspec.Struct, frozen=True, gc=False):
-    """The body of a registration in JSON."""
+    """The JSON body of a registration request."""
 
     instance: dict[str, Any]
 
 
 class EurekaApi(HttpApi[Route[Handler]]):
-    """What is mounted under ``/eureka``."""
+    """The Eureka API, mounted under ``/eureka``."""
 
     name = "eureka"
 
@@ -101,14 +101,19 @@ class EurekaApi(HttpApi[Route[Handler]]):
         self._view = CatalogView(self.reads) if view is None else view
 
     def filtered_for(self, reads: ReadView) -> "EurekaApi":
-        """Who sees all services is told what is kept for everybody: it tells nothing of checks."""
+        """Return a copy of the API that reads through a filtered view.
+
+        A principal that can see all services shares the unfiltered cache. This is safe because
+        Eureka responses contain no check details.
+        """
         view = self._view if reads.catalog.shows("") else CatalogView(reads, self._view)
         return EurekaApi(self.registry, reads, view)
 
     def path_of(self, scope: Scope) -> str:
-        """The path below ``/eureka`` or ``/eureka/v2``, without a slash at its end.
+        """Return the path relative to ``/eureka`` or ``/eureka/v2``, without a trailing slash.
 
-        It stays percent-encoded, since an id may have a slash in it, and is encoded in one way.
+        The path stays percent-encoded, in a normalized form, because an instance id may contain a
+        slash.
         """
         given: str = scope["raw_path"].decode("ascii")
         segments = [quote(unquote(part), safe="") for part in given.split("/")[2:]]
@@ -121,26 +126,29 @@ class EurekaApi(HttpApi[Route[Handler]]):
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
     ) -> AsgiResponse:
-        """Call a route's handler, with its parameters decoded."""
+        """Percent-decode the path parameters and call the route's handler."""
         decoded = {name: unquote(value) for name, value in parameters.items()}
         return await super().call(route, request, decoded)
 
     def unknown_route(self, path: str) -> UnknownRoute:
-        """Say what is served."""
+        """Return an error that lists the supported paths."""
         if path.partition("/")[0] == "peerreplication":
             return UnknownRoute(
-                "no registry of Eureka can be a peer here: let clients name the nodes of this "
-                "one, whichever; they replicate among themselves"
+                "Waypost does not support replication with Eureka servers. Point the clients at "
+                "any of the Waypost nodes, which replicate among themselves."
             )
         return UnknownRoute(
-            f"nothing is served at {unquote(path)[:200]!r}: Eureka's operations are apps, "
-            "apps/delta, apps/APP, apps/APP/ID, instances/ID, vips/ADDRESS and svips/ADDRESS"
+            f"The path {unquote(path)[:200]!r} does not exist. The Eureka API serves apps, "
+            "apps/delta, apps/APP, apps/APP/ID, instances/ID, vips/ADDRESS and svips/ADDRESS."
         )
 
     # Reads
 
     def _view_for(self, request: Request) -> CatalogView:
-        """A region is a site.  As in Eureka, one that is not known adds nothing."""
+        """Return the view that includes the sites named in the ``regions`` parameter.
+
+        Unknown regions are ignored, as in Eureka.
+        """
         others = self.reads.site_names[1:]
         if not others:
             return self._view
@@ -149,22 +157,23 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
     async def _applications_response(self, what: What, request: Request) -> AsgiResponse:
         form, gzip = _form(request), _takes_gzip(request)
-        if what == "delta":  # this client may know something newer than this node
+        # Without quorum, this node could send a delta that is older than the client's data.
+        if what == "delta":
             await self.registry.require_majority()
         body = await self._view_for(request).encoded(what, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
 
     async def _application(self, request: Request, app: str) -> AsgiResponse:
         found = await self._view_for(request).application(service_of(app), _form(request))
-        return await _found(request, found, f"{app!r} has no instance")
+        return await _found(request, found, f"Application {app!r} has no instances.")
 
     async def _instance(self, request: Request, app: str, instance: str) -> AsgiResponse:
         found = self._view.instance(service_of(app), id_of(instance), _form(request))
-        return await _found(request, found, f"{app!r} has no instance {instance!r}")
+        return await _found(request, found, f"Application {app!r} has no instance {instance!r}.")
 
     async def _anywhere(self, request: Request, instance: str) -> AsgiResponse:
         found = await self._view.anywhere(id_of(instance), _form(request))
-        return await _found(request, found, f"there is no instance {instance!r}")
+        return await _found(request, found, f"Instance {instance!r} does not exist.")
 
     async def _with_address(self, field: str, request: Request, address: str) -> AsgiResponse:
         return await _sent(
@@ -187,7 +196,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
             info.status, info.overridden if override == "UNKNOWN" else override
         )
         if before == ("draining", WHY_OWN_DRAIN) and health != "draining":
-            # Only the instance itself took it out of service, so it may come back by itself.
+            # The instance took itself out of service, so it may also end the drain.
             await self.registry.set_health(instance.service, instance.id, health, why)
         await self.registry.register(instance, ttl_ms=ttl_ms_of(info), health=health, why=why)
         return Response(status_code=204)
@@ -196,8 +205,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         try:
             await self._refresh(request, app, instance)
         except (UnknownService, UnknownInstance, UnknownSession) as error:
-            # Netflix's client reads any body of this answer as an instance, fails at a text, and
-            # then never registers again.
+            # Send no body. Netflix's client parses any body as an instance, and after a parse error
+            # it never registers again.
             return Response(status_code=404, headers={"x-waypost-error": error.code})
         return Response()
 
@@ -205,14 +214,20 @@ class EurekaApi(HttpApi[Route[Handler]]):
         service, own_id = service_of(app), id_of(instance)
         require(SetHealth(service, own_id, "passing"))
         if self.registry.is_connected(service, own_id):
-            return  # a native client has the id now: after a 404, this copy would take it back
+            # A native client now owns this id. A 404 would make the Eureka client take it back.
+            return
         await self.registry.renew(service, own_id)
         record = self.reads.record(service, own_id)
         dirty = _query(request).get("lastDirtyTimestamp", "")
         if self.reads.catalog.declared(record) == ("critical", WHY_UNKNOWN):
-            raise UnknownInstance("its override was removed: register it again to say how it is")
+            raise UnknownInstance(
+                "The instance's status override was removed. Register it again to report its "
+                "status."
+            )
         if _MILLIS.fullmatch(dirty) and 0 < dirty_ms_of(record) < int(dirty):
-            raise UnknownInstance("it has changed since it registered: register it again")
+            raise UnknownInstance(
+                "The instance has changed since it was registered. Register it again."
+            )
 
     async def _cancel(self, request: Request, app: str, instance: str) -> AsgiResponse:  # noqa: ARG002
         service, own_id = service_of(app), id_of(instance)
@@ -244,7 +259,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return Response()
 
     def _declared(self, service: ServiceName, instance_id: InstanceId) -> tuple[Health, str]:
-        """How an instance is without its checks, and why; passing if there is none."""
+        """Return an instance's health and reason, ignoring checks. A missing instance passes."""
         try:
             return self.reads.catalog.declared(self.reads.record(service, instance_id))
         except (UnknownService, UnknownInstance):
@@ -252,7 +267,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
 
 def _query(request: Request) -> dict[str, str]:
-    """The parameters; which of them are known is different for each client, and none is needed."""
+    """Parse the query string, accepting unknown parameters because each client sends its own."""
     return dict(query_pairs(request.scope["query_string"]))
 
 
@@ -283,34 +298,35 @@ async def _body(request: Request) -> bytes:
         return body
     if encoding != "gzip":
         raise Invalid(
-            f"content-encoding: {encoding[:40]!r} is not taken: send gzip, or as it is",
+            f"Content-Encoding {encoding[:40]!r} is not supported. Use gzip or send the body "
+            "uncompressed.",
             field="content-encoding",
         )
     unpacker = zlib.decompressobj(GZIP)
     try:
         body = unpacker.decompress(body, BODY_BYTES_MAX)
     except zlib.error as error:
-        raise Invalid(f"body: not gzip: {error}", field="body") from None
+        raise Invalid(f"The body is not valid gzip: {error}", field="body") from None
     if unpacker.unconsumed_tail:
         raise BodyTooLarge(
-            f"body: unpacked, at most {BODY_BYTES_MAX} bytes are taken", field="body"
+            f"The decompressed body exceeds the limit of {BODY_BYTES_MAX} bytes.", field="body"
         )
     if not unpacker.eof:
-        raise Invalid("body: the gzip ends too early", field="body")
+        raise Invalid("The gzip body is truncated.", field="body")
     return body
 
 
 def _posted_info(request: Request, body: bytes) -> InstanceInfo:
     if not body.strip():
-        raise Invalid("body: is required: send an instance, as JSON or as XML", field="body")
+        raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
     if "xml" in request.headers.get("content-type", "").lower() or body.lstrip()[:1] == b"<":
         root, fields = parse(body)
         if root != "instance":
-            raise Invalid(f"body: <instance> is expected, not <{root[:80]}>", field="body")
+            raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
         return read_info(fields)
     try:
         return read_info(msgspec.json.decode(body, type=_Posted).instance)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise Invalid(
-            f'body: {{"instance": {{...}}}} is expected: {str(error)[:200]}', field="body"
+            f'The body must have the form {{"instance": {{...}}}}: {str(error)[:200]}', field="body"
         ) from None

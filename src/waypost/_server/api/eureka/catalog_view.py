@@ -1,17 +1,18 @@
-"""The catalog as clients see it: Eureka's applications, whole, and what changed of them lately.
+"""Render the catalog as Eureka applications, either in full or as a delta.
 
-Every client asks for all of it, or for the last three minutes, every thirty seconds.  So what is
-told is put together from services that are shown once for each of their revisions, and whatever
-takes long lets others have their turn.  What was made of a record is kept for as long as the record
-stays the same: its ``InstanceInfo``, and its bytes in each form.  So a
-change of one instance among ten thousand costs the showing of one, and a look at the others.
+Every client fetches the full registry or the last three minutes of changes every 30 seconds.
+Responses are therefore assembled from parts that are rendered once per service revision, and long
+computations yield to the event loop. Each record's ``InstanceInfo`` and its encoded bytes are
+cached until the record changes. Changing one instance out of 10,000 only requires encoding that
+instance and comparing the others.
 
-The hash code says how many instances have each status, over all applications.  A client that has
-applied a delta counts its own, and asks for everything if they differ.  A delta comes from the
-history; where that does not reach back far enough, it holds everything as added,
-which together with the hash code leads to the same end.
+The hash code counts the instances in each status across all applications. After applying a delta, a
+client computes its own hash code and fetches the full registry if the two differ. Deltas are built
+from the history. If the history is too short, the delta lists every instance as added, and the hash
+code makes the client detect any deletions.
 
-A suspect is ``DOWN`` as long as its service has better ones, and ``UP`` when it has not.
+A suspect instance is shown as ``DOWN`` if its service has healthy instances, and otherwise as
+``UP``.
 """
 
 import asyncio
@@ -50,25 +51,30 @@ from waypost.model import (
 
 Form = Literal["json", "xml"]
 AT_ONCE: Final = 100
-"""How many instances are encoded before other tasks get their turn: a few milliseconds."""
+"""The number of instances to encode between yields to the event loop, a few milliseconds' work."""
 _END: Final = b"</instance>"
 
 _encode_json = msgspec.json.Encoder().encode
 What = Literal["all", "delta"]
 WINDOW_MS: Final = 180_000
+"""The period that a delta covers, which is Eureka's default of three minutes."""
 _ACTIONS: Final[dict[ChangeKind, Action]] = {
     "up": "ADDED",
     "changed": "MODIFIED",
     "down": "DELETED",
 }
 GZIP: Final = 31
-"""The ``wbits`` of zlib for gzip."""
+"""The ``wbits`` value that selects the gzip format in zlib."""
 _GZIP_BYTES_MIN: Final = 1_024
+"""The size below which compression saves too little to be worth the handoff to a thread."""
 _Change = tuple[ServiceName, InstanceId, Action, Record | None]
 
 
 class ApplicationView:
-    """A service; invariant: ``infos`` and ``records`` have the same keys, in order of the ids."""
+    """One revision of a service, rendered as a Eureka application.
+
+    ``infos`` and ``records`` always have the same keys, sorted by instance id.
+    """
 
     __slots__ = ("_applications", "_encoded", "counts", "infos", "records", "revision")
 
@@ -101,7 +107,7 @@ class ApplicationView:
         return shown
 
     def showing(self, form: Form) -> Iterator[None]:
-        """Show every instance; pauses now and then."""
+        """Encode all instances that are not cached yet, yielding after each batch."""
         count = 0
         for key in self.infos:
             if key not in self._encoded.setdefault(form, {}):
@@ -111,7 +117,7 @@ class ApplicationView:
                     yield
 
     def application(self, form: Form) -> bytes:
-        """The whole service, as one of ``applications``."""
+        """Return the encoded ``application`` element for the whole service."""
         shown = self._applications.get(form)
         if shown is None:
             app = next(iter(self.infos.values())).app
@@ -121,20 +127,20 @@ class ApplicationView:
 
 
 def encode(info: InstanceInfo, form: Form) -> bytes:
-    """An instance, as one of an application."""
+    """Encode an instance for inclusion in an application."""
     fields = fields_of(info)
     return element("instance", fields).encode() if form == "xml" else _encode_json(fields)
 
 
 def with_action(shown: bytes, action: Action, form: Form) -> bytes:
-    """An instance in a delta."""
+    """Add the ``actionType`` field that a delta requires to an encoded instance."""
     if form == "xml":
         return b"%b<actionType>%b</actionType>%b" % (shown[: -len(_END)], action.encode(), _END)
     return b'%b,"actionType":"%b"}' % (shown[:-1], action.encode())
 
 
 def application(app: str, instances: list[bytes], form: Form) -> bytes:
-    """An application of these."""
+    """Wrap encoded instances in an ``application`` element."""
     if form == "xml":
         parts = b"".join(instances)
         return b"<application><name>%b</name>%b</application>" % (app.encode(), parts)
@@ -144,7 +150,10 @@ def application(app: str, instances: list[bytes], form: Form) -> bytes:
 def applications(
     revision: Revision, counts: Counter[Status], parts: list[bytes], form: Form
 ) -> list[bytes]:
-    """Applications, as the parts of a body; ``counts`` are those of all that there are."""
+    """Wrap encoded applications in an ``applications`` element and return the body's chunks.
+
+    ``counts`` is the basis of the hash code. For a delta, it must cover the whole registry.
+    """
     code = hash_code(counts).encode()
     if form == "xml":
         head = b"<versions__delta>%d</versions__delta><apps__hashcode>%b</apps__hashcode>"
@@ -155,12 +164,12 @@ def applications(
 
 
 def hash_code(counts: Counter[Status]) -> str:
-    """How many have each status, in order of the statuses' names."""
+    """Return Eureka's hash code, which lists the count of each status in alphabetical order."""
     return "".join(f"{status}_{counts[status]}_" for status in sorted(counts) if counts[status])
 
 
 class _SharedResponse:
-    """An answer that takes long to make: all who ask for it meanwhile are given the same one."""
+    """A cached response. Concurrent requests wait on the lock and share the result."""
 
     __slots__ = ("body", "lock", "revision")
 
@@ -171,7 +180,7 @@ class _SharedResponse:
 
 
 class CatalogView:
-    """The catalog as clients of this door see it."""
+    """Renders the catalog in Eureka's format and caches the results."""
 
     def __init__(
         self,
@@ -179,7 +188,10 @@ class CatalogView:
         whole: "CatalogView | None" = None,
         regions: frozenset[str] = frozenset(),
     ) -> None:
-        """``whole`` is the view of everything, if ``reads`` shows only a part."""
+        """Create a view. If ``reads`` is filtered, pass the unfiltered view as ``whole``.
+
+        The two views then share their indexes.
+        """
         sites = [reads, *map(reads.at_site, reads.site_names[1:])]
         self._by_id: list[InstanceIndex[str]] = (
             whole._by_id if whole else [InstanceIndex(each, _id_of) for each in sites]
@@ -193,16 +205,17 @@ class CatalogView:
         self._cache: dict[tuple[What, Form, bool], _SharedResponse] = {}
 
     def with_regions(self, regions: frozenset[str]) -> "CatalogView":
-        """The same with all instances of these other sites."""
+        """Return a view that also includes all instances of the given sites."""
         if regions not in self._with_regions:
             self._with_regions[regions] = CatalogView(self._reads, self, regions)
         return self._with_regions[regions]
 
     async def encoded(self, what: What, form: Form, *, gzip: bool) -> list[bytes]:
-        """Every application, or the delta: the same to all who ask at one revision."""
+        """Return the full registry or the delta, encoding it at most once per revision."""
         requested_at = self._reads.catalog.revision
         cached = self._cache.setdefault((what, form, gzip), _SharedResponse())
-        async with cached.lock:  # those who waited here get what was made meanwhile
+        # Concurrent requests wait here and then reuse the first request's result.
+        async with cached.lock:
             if cached.revision < requested_at:
                 revision = self._reads.catalog.revision
                 body = await (self._all(form) if what == "all" else self._delta(form))
@@ -221,7 +234,7 @@ class CatalogView:
 
     async def _delta(self, form: Form) -> list[bytes]:
         async for _ in self._each():
-            pass  # so that what follows, all at one revision, finds most of it shown already
+            pass  # Warm the cache, because the next step must read one revision without yielding.
         catalog, counts = self._reads.catalog, Counter[Status]()
         revision = catalog.revision
         everything = {name: self._service(name) for name in catalog.service_names()}
@@ -233,7 +246,9 @@ class CatalogView:
         for number, (service, instance_id, action, last) in enumerate(changed, 1):
             shown = everything.get(service)
             if action == "DELETED" or shown is None:
-                assert last is not None, "it is told by its last change"
+                assert last is not None, (
+                    "A deleted instance must have a last change in the history."
+                )
                 one = encode(self._info(last, is_resolvable=True), form)
             else:
                 one = shown.one(instance_id, form)
@@ -246,7 +261,7 @@ class CatalogView:
         return applications(revision, counts, parts, form)
 
     async def application(self, service: ServiceName, form: Form) -> bytes | None:
-        """One application; None if it has no instance."""
+        """Encode one application, or return None if it has no instances."""
         shown = self._service(service)
         if shown is None:
             return None
@@ -256,30 +271,30 @@ class CatalogView:
         return encoded if form == "xml" else b'{"application":%b}' % encoded
 
     def instance(self, service: ServiceName, instance_id: InstanceId, form: Form) -> bytes | None:
-        """One instance, by its id of ours; None if there is none."""
+        """Encode the instance with this Waypost id, or return None if it does not exist."""
         record = (self._reads.catalog.service(service) or {}).get(instance_id)
         if record is None:
             return None
-        # Only a suspect depends on its siblings.
+        # Only a suspect's status depends on the other instances of its service.
         among = self._reads.catalog.records(service) if record.suspect else [record]
         encoded = encode(self._info(record, is_resolvable=record in resolvable(among)), form)
         return encoded if form == "xml" else b'{"instance":%b}' % encoded
 
     async def anywhere(self, instance_id: InstanceId, form: Form) -> bytes | None:
-        """The instance with that id of ours, in whichever service; None if there is none."""
+        """Encode the instance with this Waypost id in any service, or return None."""
         for service in filter(self._reads.catalog.shows, await _services(self._by_id, instance_id)):
             if found := self.instance(service, instance_id, form):
                 return found
         return None
 
     async def with_address(self, field: str, address: str, form: Form) -> list[bytes]:
-        """The instances that have an address among those of ``vipAddress``, or the secure one.
+        """Encode the instances whose ``field`` (``vipAddress`` or its secure variant) matches.
 
-        If there is none, that is an empty list: at an error, clients keep what they had.
+        If there are none, return an empty list. After an error, clients would keep their old list.
         """
         revision, counts, parts = self._reads.catalog.revision, Counter[Status](), list[bytes]()
         names = set(await _services(self._by_address, address))
-        # What came by another door has the name of its service for an address.
+        # Instances registered through other APIs use their service name as the VIP address.
         names |= {written_name(address), address}
         async for shown in self._each(sorted(filter(self._reads.catalog.shows, names))):
             found = {
@@ -294,7 +309,7 @@ class CatalogView:
         return applications(revision, counts, parts, form)
 
     async def _each(self, names: list[ServiceName] | None = None) -> AsyncIterator[ApplicationView]:
-        """These services, or all; other tasks get their turn in between."""
+        """Yield an up-to-date view of the named services, or of all, without blocking the loop."""
         if names is None:
             names = self._reads.catalog.service_names()
             for gone in self._shown.keys() - set(names):
@@ -307,13 +322,16 @@ class CatalogView:
                 yield shown
 
     def _service(self, service: ServiceName) -> ApplicationView | None:
-        """A service as it is now; None if it has no instance."""
+        """Return the current view of a service, or None if it has no instances."""
         for _ in self._building(service):
             pass
         return self._shown.get(service)
 
     def _building(self, service: ServiceName) -> Iterator[None]:
-        """Bring a service up to its revision; pauses now and then, and may be older by then."""
+        """Rebuild a service's cached view, yielding after each batch of instances.
+
+        If the caller awaits between batches, the view may be outdated by the time it is complete.
+        """
         catalog = self._reads.catalog
         found, revision = catalog.service(service), catalog.service_revision(service)
         before = self._shown.get(service)
@@ -367,9 +385,10 @@ def _addresses_of(record: Record) -> list[str]:
 async def _latest(
     changes: Iterator[Change], everything: dict[ServiceName, ApplicationView | None]
 ) -> list[_Change]:
-    """The last thing that happened to each instance.
+    """Return the most recent change to each instance.
 
-    How a suspect is shown depends on its siblings: so it changes with them.
+    A suspect's status depends on the other instances of its service, so it is reported as modified
+    whenever one of them changes.
     """
     last = {
         (change.record.instance.service, change.record.instance.id): change
@@ -399,12 +418,12 @@ def _as_added(everything: dict[ServiceName, ApplicationView | None]) -> Iterator
 
 
 async def pack(body: list[bytes]) -> list[bytes]:
-    """Compress an answer in a thread."""
+    """Compress a response body with gzip in a worker thread."""
     return await asyncio.to_thread(_packed, body)
 
 
 def is_worth_packing(body: list[bytes]) -> bool:
-    """Whether it becomes much smaller by that."""
+    """Return True if the body is large enough to benefit from compression."""
     return sum(map(len, body)) >= _GZIP_BYTES_MIN
 
 

@@ -1,14 +1,15 @@
-"""The XML of Eureka: nested fields as elements, and back.
+"""Convert between Eureka's XML format and nested dictionaries.
 
-Elements and attributes are those of the fields (``@name`` an attribute, ``$`` the text), a list is
-its element repeated.  The keys of a ``metadata`` may be anything, and are written as XStream, the
-serializer of Eureka's servers and Java clients, writes names that XML does not know: ``_`` as
-``__``, ``$`` as ``_-``, and any other as ``_.`` and four hexadecimal digits.
+Each dictionary key becomes an element, except that ``@name`` is an attribute and ``$`` is the text.
+A list becomes a repeated element. Metadata keys can be arbitrary strings, so they are escaped in
+the same way as by XStream, the serializer in Eureka's servers and Java clients: ``_`` becomes
+``__``, ``$`` becomes ``_-``, and any other invalid character becomes ``_.`` followed by four
+hexadecimal digits.
 
-What comes in is read by expat, with what makes XML dangerous refused: no document type, so there
-are no entities to expand or to fetch; and its depth and number of elements are limited.
+Input is parsed with expat. Document type declarations are rejected, which rules out entity
+expansion and external entities. The depth and the number of elements are also limited.
 
-Source: XStream's ``XmlFriendlyNameCoder``; XML 1.0 (fifth edition), sections 2.2, 2.3 and 2.11.
+Source: XStream's ``XmlFriendlyNameCoder``, and XML 1.0 (fifth edition), sections 2.2, 2.3 and 2.11.
 """
 
 import re
@@ -19,7 +20,9 @@ from waypost._server.interop.eureka.bodies import CLASS, EMPTY_MAP, Fields
 from waypost.errors import Invalid
 
 DEPTH_MAX: Final = 8
+"""The maximum nesting depth of a document, twice the four levels that an instance needs."""
 ELEMENTS_MAX: Final = 1_024
+"""The maximum number of elements, which bounds parsing time but leaves room for metadata."""
 METADATA: Final = "metadata"
 _WITH_ATTRIBUTES: Final = ("port", "securePort", "dataCenterInfo")
 
@@ -31,11 +34,11 @@ _PLAIN_NAME = re.compile(r"[A-Za-z][A-Za-z0-9.-]*")
 _CODED = re.compile(r"__|_-|_\.([0-9A-Fa-f]{4})")
 
 
-# Out
+# Encoding
 
 
 def element(name: str, value: object) -> str:
-    """One element, or one for each of a list."""
+    """Encode a value as an XML element, or a list as one element per item."""
     if isinstance(value, list):
         items: list[object] = value  # pyright: ignore[reportUnknownVariableType]
         return "".join(element(name, item) for item in items)
@@ -68,7 +71,7 @@ def _escaped(text: str, codes: dict[str, str]) -> str:
 
 
 def encode_name(key: str) -> str:
-    """A key as the name of an element."""
+    """Escape a metadata key so that it is a valid element name."""
     if _PLAIN_NAME.fullmatch(key):
         return key
     coded: list[str] = []
@@ -86,11 +89,11 @@ def encode_name(key: str) -> str:
 
 
 def decode_name(name: str) -> str:
-    """The key of an element's name."""
+    """Convert an escaped element name back to a metadata key."""
     if "_" not in name:
         return name
     decoded = _CODED.sub(_char, name)
-    # Characters beyond the first plane come as two halves.
+    # Join the surrogate pairs that encode characters outside the Basic Multilingual Plane.
     return decoded.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
@@ -104,11 +107,11 @@ def _char(code: re.Match[str]) -> str:
             return chr(int(code[1], 16))
 
 
-# In
+# Decoding
 
 
 class _Open:
-    """An element whose end has not come."""
+    """An element whose end tag has not been parsed yet."""
 
     __slots__ = ("attributes", "fields", "name", "text")
 
@@ -120,7 +123,7 @@ class _Open:
 
 
 class _Reader:
-    """What expat tells, made into fields."""
+    """Builds nested dictionaries from expat's events."""
 
     def __init__(self) -> None:
         self._open: list[_Open] = []
@@ -132,8 +135,8 @@ class _Reader:
         self._elements += 1
         if self._elements > ELEMENTS_MAX or len(self._open) >= DEPTH_MAX:
             raise Invalid(
-                f"body: at most {ELEMENTS_MAX} elements are taken, and at most {DEPTH_MAX} within "
-                "each other",
+                f"The XML document is too complex. It may have at most {ELEMENTS_MAX} elements, "
+                f"nested at most {DEPTH_MAX} levels deep.",
                 field="body",
             )
         retained: Fields = {}
@@ -158,7 +161,7 @@ class _Reader:
 
 
 def parse(body: bytes) -> tuple[str, Fields]:
-    """The name of a document's root, and its fields."""
+    """Parse an XML document and return the name and the fields of its root element."""
     reader = _Reader()
     parser = expat.ParserCreate()
     parser.buffer_text = True
@@ -171,13 +174,14 @@ def parse(body: bytes) -> tuple[str, Fields]:
     try:
         parser.Parse(body, True)
     except expat.ExpatError as error:
-        raise Invalid(f"body: not XML: {error}", field="body") from None
-    except (ValueError, LookupError) as error:  # an encoding that is not one
-        raise Invalid(f"body: not XML that can be read: {error}", field="body") from None
+        raise Invalid(f"The body is not valid XML: {error}", field="body") from None
+    except (ValueError, LookupError) as error:  # The document declares an unknown encoding.
+        raise Invalid(f"The XML body cannot be decoded: {error}", field="body") from None
     return reader.root, reader.found
 
 
 def _refuse(*_: object) -> int:
     raise Invalid(
-        "body: a document type is not taken: send the element <instance> alone", field="body"
+        "Document type declarations are not allowed. Send only the <instance> element.",
+        field="body",
     )

@@ -1,5 +1,6 @@
-"""The door for Nacos' clients: naming by gRPC and HTTP, and the configuration that Dubbo needs.
+"""The Nacos API: naming over gRPC and HTTP, plus the configuration service that Dubbo needs.
 
-``names`` and ``instances`` translate, ``catalog_view`` reads and ``registrations`` writes.
-``door`` serves these over HTTP, and ``server`` over gRPC, to each ``connected_client``.
+``catalog_view`` implements reads and ``registrations`` implements writes. ``app`` exposes them over
+HTTP. ``server`` exposes them over gRPC, with one ``connected_client`` per connection. Names and
+instances are translated by ``interop.nacos``.
 """

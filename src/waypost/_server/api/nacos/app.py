@@ -1,8 +1,9 @@
-"""The door: Nacos' HTTP API for naming, in its versions 1 and 3, and the login.
+"""Versions 1 and 3 of the Nacos HTTP API for naming and login.
 
-Version 1 answers with ``ok`` or bare JSON.  Version 3 puts the same into an envelope with a code.
+Version 1 responds with ``ok`` or plain JSON. Version 3 wraps the same data in an envelope with a
+result code.
 
-Source: nacos.io, "Open API" of 1.x and "Client API" of 3.x.
+Source: the "Open API" (1.x) and "Client API" (3.x) documentation at nacos.io.
 """
 
 import math
@@ -51,7 +52,7 @@ _Route = Route[Callable[[NacosParameters], Awaitable[object]]]
 _LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login")
 _BEAT_TAKEN, _BEAT_UNKNOWN = 10_200, 20_404
 _CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
-"""Those of version 3, by the HTTP status."""
+"""The version 3 error code for each HTTP status."""
 _INSTANCE_NOT_FOUND, _SERVER_ERROR = 21_003, 30_000
 
 
@@ -62,7 +63,7 @@ class _Envelope(msgspec.Struct, frozen=True, gc=False):
 
 
 class NacosApi(HttpApi[_Route]):
-    """What is mounted under ``/nacos``."""
+    """The Nacos HTTP API, mounted under ``/nacos``."""
 
     name = "nacos"
     has_login = True
@@ -93,7 +94,7 @@ class NacosApi(HttpApi[_Route]):
         self._registrations = Registrations(node, registry)
 
     def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
-        """Every read goes through the view, which is told who asks."""
+        """Return this API unchanged, because its catalog view filters each read by principal."""
         return self
 
     def path_of(self, scope: Scope) -> str:
@@ -108,7 +109,7 @@ class NacosApi(HttpApi[_Route]):
         token = given.access_token or request.headers.get("accesstoken")
         if is_login_token(bearer := sent_token(request.headers)):
             token = bearer
-            # Otherwise the header would also be read as an access token, and refused.
+            # Remove the header, or it would also be checked as an access token and rejected.
             others = [each for each in request.headers.raw if each[0] != b"authorization"]
             request.scope["headers"] = others
         return [token_hash_of(self._node, token)[0]] if token else []
@@ -128,7 +129,7 @@ class NacosApi(HttpApi[_Route]):
         return BufferedResponse.of(msgspec.json.encode(result), content_type=b"application/json")
 
     def error_response(self, error: Exception) -> AsgiResponse:
-        """Clients of version 1 only show the body, so both versions get an envelope."""
+        """Wrap an error in a version 3 envelope. Version 1 clients only display the body."""
         if not isinstance(error, WaypostError):
             return super().error_response(error)
         status = 403 if isinstance(error, Unauthenticated) else status_of(error)
@@ -137,12 +138,16 @@ class NacosApi(HttpApi[_Route]):
 
     def unknown_route(self, path: str) -> UnknownRoute:
         return UnknownRoute(
-            f"nothing is served at {path[:200]!r}: below /nacos there are "
+            f"The path {path[:200]!r} does not exist. These paths are available under /nacos: "
             + ", ".join(self.router.resources)
         )
 
     async def _log_in(self, given: NacosParameters) -> object:
-        """A registry that is not enforced takes any password, such as that of the former Nacos."""
+        """Issue a login token.
+
+        Unless authentication is enforced, any password is accepted, so that clients can keep the
+        credentials of the Nacos server they used before.
+        """
         principal, token_hash = PRINCIPAL.get(), sha256_of(given.password)
         return {
             "accessToken": login_token(self._node, given.username, token_hash),
@@ -164,7 +169,7 @@ class NacosApi(HttpApi[_Route]):
         return self._list(given).hosts(given.cluster_name, given.healthy_only)
 
     async def _all_hosts(self, given: NacosParameters) -> list[ListedHost]:
-        """Operators see the disabled ones, too."""
+        """List hosts for the admin API, which also includes disabled hosts."""
         hosts = [host_of(given.name(), record) for record in self._list(given).records()]
         hosts = [host for host in hosts if given.cluster_name in ("", host.cluster_name)]
         return [host for host in hosts if host.healthy or not given.healthy_only]
@@ -205,7 +210,8 @@ class NacosApi(HttpApi[_Route]):
 
     async def _register(self, given: NacosParameters) -> object:
         if not given.heart_beat:
-            await self._node.barrier()  # clients send each request to any node
+            # Catch up first, because the client may have sent its last write to another node.
+            await self._node.barrier()
             await self._registrations.register(given.name(), given.host(), "", given.sender)
         elif not await self._renew(given):
             return _Envelope(_INSTANCE_NOT_FOUND, _unknown(given).message)
@@ -230,11 +236,12 @@ class NacosApi(HttpApi[_Route]):
         return {
             "code": _BEAT_TAKEN if is_known or given.beat else _BEAT_UNKNOWN,
             "clientBeatInterval": timeouts_ms(host.metadata)[0],
-            "lightBeatEnabled": False,  # so every beat has what it takes to register again
+            # Request full heartbeats, which contain enough data to register the host again.
+            "lightBeatEnabled": False,
         }
 
     async def _renew(self, given: NacosParameters) -> bool:
-        """Renew a host's lease; False if it has to register again."""
+        """Renew a host's lease. Return False if the host must register again."""
         record = await self._registrations.find_latest(given.name(), given.host())
         if record is None or is_orphan(record):
             return False
@@ -248,7 +255,6 @@ class NacosApi(HttpApi[_Route]):
 
 def _unknown(given: NacosParameters) -> UnknownInstance:
     return UnknownInstance(
-        f"no Nacos client has registered {join_host_port(given.ip[:80], given.port)} "
-        f"in {given.name().grouped!r}: "
-        "check the cluster and the namespace, or register it"
+        f"No Nacos client has registered {join_host_port(given.ip[:80], given.port)} in "
+        f"{given.name().grouped!r}. Check the cluster and the namespace, or register the instance."
     )

@@ -1,7 +1,8 @@
-"""The catalog as clients see it: the hosts of a service, and the names of services.
+"""Render the hosts of a service and the list of service names for Nacos clients.
 
-Clients always get a whole list.  It is encoded once for all of them, and after a change only the
-hosts that changed are encoded again.  Draining instances are left out, like Nacos' disabled ones.
+Clients always receive a complete host list. The list is encoded once for all clients, and after a
+change only the affected hosts are encoded again. Draining instances are omitted, just as Nacos
+omits disabled instances.
 """
 
 import itertools
@@ -26,34 +27,44 @@ from waypost.errors import Invalid
 from waypost.model import AT_SITE, NACOS_NAME_KEY, Record, ServiceName
 
 POLL_MS: Final = 3_000
-"""How often clients ask that get no pushes."""
+"""The polling interval for HTTP clients. It is short because they receive no pushes."""
 _CHECK_MS: Final = 10_000
-"""The same for the others, who only make sure."""
+"""The polling interval for gRPC clients, which only poll in case they missed a push."""
 _RESTAMP_MS: Final = 1_000
+"""How long an encoded query response is reused before its timestamp is updated.
+
+This limits the encoding work for an unchanged list to once per second.
+"""
 CACHE_BYTES_MAX: Final = 48 << 20
+"""The memory limit for all cached host lists together. See ``_Budget`` for the reason."""
 _PAYLOADS_MAX: Final = 16
+"""The number of payloads cached per list, since each cluster filter needs its own."""
 _LIST_BYTES, _ROW_BYTES = 4_096, 300
-"""About what Python's objects take for a list and for each of its rows, besides the texts."""
+"""The estimated Python object overhead of a list and of each row, excluding their strings."""
 _DUBBO_KEYS: Final = frozenset(("dubbo", "dubbo.endpoints"))
 push_ids: Final = map(str, itertools.count(1))
 
 
 class _EncodedHost(msgspec.Struct, frozen=True, gc=False):
     clusters: tuple[str, ...]
-    """Those in which it is found."""
+    """The clusters that include this host."""
     healthy: bool
     json: bytes
 
 
 class _Budget:
-    """Bounds what all lists keep, since a reader can ask for one service in countless spellings."""
+    """Limits the total memory of all cached host lists.
+
+    Without a limit, a client could fill the memory by requesting one service under many different
+    spellings.
+    """
 
     def __init__(self) -> None:
         self._sizes: OrderedDict[HostList, int] = OrderedDict()
         self._total = 0
 
     def keep(self, hosts: "HostList", size: int) -> None:
-        """Note a list's new size in bytes, and clear the oldest others to make room."""
+        """Record a list's new size in bytes, and evict the oldest other lists if necessary."""
         self._total += size - self._sizes.pop(hosts, 0)
         while self._sizes and self._total > CACHE_BYTES_MAX:
             oldest, freed = self._sizes.popitem(last=False)
@@ -63,7 +74,7 @@ class _Budget:
 
 
 class HostList:
-    """The hosts of one service."""
+    """The hosts of one Nacos service, with their cached encodings."""
 
     def __init__(
         self,
@@ -84,17 +95,17 @@ class HostList:
         self.clear()
 
     def clear(self) -> None:
-        """Drop all that is encoded; the next request encodes it again."""
+        """Drop all cached encodings. The next request rebuilds them."""
         self._catalog_revision: int = -1
         self._revisions: list[int | None] = []
         self._by_row: dict[Row, _EncodedHost | None] = {}
         self._hosts: list[_EncodedHost] | None = None
         self._hosts_bytes = 0
         self._payloads: dict[object, tuple[int, bytes]] = {}
-        """Those with the present hosts, each with the time for which it is valid."""
+        """Cached payloads for the current hosts, each with the time at which it is valid."""
 
     def hosts(self, clusters: str, healthy_only: bool = False) -> msgspec.Raw:
-        """A JSON array; ``clusters`` has commas between them, and is empty for all."""
+        """Return the hosts as a JSON array. ``clusters`` is comma-separated, or empty for all."""
         self._refresh()
         wanted = set(read_part("clusters", clusters, 1_024).split(",") if clusters else ())
         found = [
@@ -107,7 +118,8 @@ class HostList:
 
     def service_info(self, clusters: str, healthy_only: bool = False) -> dict[str, object]:
         hosts = self.hosts(clusters, healthy_only)
-        # Clients drop a list unless it is later than theirs, which may be from another node.
+        # Clients ignore a list unless its timestamp is newer than that of their own copy, which may
+        # have come from another node.
         self._stamp_ms = max(self._stamp_ms, self._wall_ms())
         return {
             "name": self.name.name,
@@ -133,7 +145,7 @@ class HostList:
         return payload
 
     def push(self, clusters: str) -> tuple[str, bytes]:
-        """The id and the payload of a push.  The id stays as long as the hosts do."""
+        """Return the id and payload of a push. The id only changes when the hosts change."""
         self._refresh()
         push_id = f"{self._push_id}:{clusters}"
         stamp_ms, payload = self._payloads.get(clusters, (-1, b""))
@@ -149,7 +161,7 @@ class HostList:
         return push_id, payload
 
     def records(self) -> list[Record]:
-        """All its instances, the draining ones included."""
+        """Return all instances of the service, including draining ones."""
         return [each for each in map(unpack, self._rows()) if self._includes(each.instance)]
 
     def _keep(self, key: object, time: int, payload: bytes) -> None:
@@ -176,12 +188,13 @@ class HostList:
         self._revisions, known = revisions, self._by_row
         self._by_row = {row: known.get(row) or self._encode(unpack(row)) for row in self._rows()}
         hosts = list(filter(None, self._by_row.values()))
-        if not any(host.healthy for host in hosts):  # then suspects are used, as at every door
+        # Fall back to suspect instances, as every other API does.
+        if not any(host.healthy for host in hosts):
             trusted = [msgspec.structs.replace(each, suspect=False) for each in self.records()]
             hosts = list(filter(None, map(self._encode, trusted)))
         if hosts != self._hosts:
             self._hosts, self._push_id = hosts, next(push_ids)
-            self._stamp_ms += 1  # two changes may come within a millisecond
+            self._stamp_ms += 1  # Two changes in the same millisecond need different timestamps.
             self._payloads.clear()
         rows_bytes = sum(map(len, self._by_row)) + _ROW_BYTES * len(self._by_row)
         self._hosts_bytes = rows_bytes + sum(len(host.json) for host in hosts)
@@ -193,14 +206,19 @@ class HostList:
         host = host_of(self.name, record)
         meta, cluster = record.instance.meta, host.cluster_name or DEFAULT_CLUSTER
         if not host.healthy and not _DUBBO_KEYS.isdisjoint(meta):
-            return None  # Dubbo 3.3 calls every host of a push, healthy or not
-        # npm's client asks for DEFAULT by itself, and would miss all that other doors put in zones.
+            return None  # Dubbo 3.3 calls every host in a push, even an unhealthy one.
+        # The Node.js client requests the DEFAULT cluster implicitly. It would otherwise miss
+        # instances that were registered with a zone through another API.
         clusters = (cluster,) if NACOS_NAME_KEY in meta else (cluster, DEFAULT_CLUSTER)
         return _EncodedHost(clusters, host.healthy, msgspec.json.encode(host))
 
 
 class _HostsAcrossSites(HostList):
-    """The same with spill-over.  ``orders.b`` is ``orders`` at site b, unless it exists itself."""
+    """A host list that includes instances from other sites.
+
+    The name ``orders.b`` refers to ``orders`` at site b, unless a service with that exact name
+    exists.
+    """
 
     def __init__(
         self,
@@ -222,7 +240,7 @@ class _HostsAcrossSites(HostList):
 
 
 def _split(reads: ReadView, name: NacosName) -> tuple[NacosName, str]:
-    """A name without the site at its end, and that site; empty if there is none."""
+    """Split a trailing site off a name. The site is empty if the name does not end in one."""
     bare, _, site = name.name.rpartition(".")
     if bare.strip() and site in reads.site_names:
         return read_name(name.namespace, name.group, bare), site
@@ -230,10 +248,14 @@ def _split(reads: ReadView, name: NacosName) -> tuple[NacosName, str]:
 
 
 class CatalogView:
-    """The catalog as clients of this door see it."""
+    """Provides the host lists and service names that a principal may see."""
 
     def __init__(self, reads: ReadView, wall_ms: Callable[[], int]) -> None:
-        """``reads`` is unfiltered, because a grant for a Nacos name covers both its services."""
+        """Create the view from unfiltered ``reads``.
+
+        The view applies grants itself, because a grant for a Nacos name covers both its plain and
+        its hashed service.
+        """
         self._reads = reads
         self._across = reads.across_sites()
         self._wall_ms = wall_ms
@@ -241,7 +263,7 @@ class CatalogView:
         self._budget = _Budget()
 
     def host_list(self, name: NacosName, principal: Principal | None) -> HostList:
-        """Raises ``Denied`` if the caller may not resolve the service."""
+        """Return a service's host list, or raise ``Denied`` if the principal may not resolve it."""
         services, kind = _visible(principal, name), HostList
         if self._across is not self._reads:
             kind, (bare, site) = _HostsAcrossSites, _split(self._reads, name)
@@ -259,7 +281,7 @@ class CatalogView:
     async def names(
         self, namespace: str | None, group: str | None, principal: Principal | None
     ) -> list[str]:
-        """The names of the services in a group, sorted."""
+        """Return the sorted names of the services in a group."""
         self._reads.admit("list")
         requested, found = read_name(namespace, group, "any"), set[str]()
         async for service in cooperatively(self._reads.catalog.service_names()):
@@ -277,15 +299,18 @@ class CatalogView:
 
 
 def page_of(names: list[str], number: int, size: int) -> list[str]:
-    """Pages count from 1; as in Nacos, 0 is the first, too."""
+    """Return one page of names. Pages start at 1, and 0 also means the first, as in Nacos."""
     if size < 0:
-        raise Invalid(f"pageSize: {size} is negative: give 1 or more", field="pageSize")
+        raise Invalid(f"The pageSize must not be negative, but it is {size}.", field="pageSize")
     start = max(number - 1, 0) * size
     return names[start : start + size]
 
 
 def _visible(principal: Principal | None, name: NacosName) -> tuple[ServiceName, ...]:
-    """The services of a name that a caller may see.  A grant for its plain form covers both."""
+    """Return the services behind a Nacos name that the principal may resolve.
+
+    A grant for the plain service also covers the hashed service.
+    """
     if principal is None or not principal.is_limited:
         return name.services
     found = tuple(

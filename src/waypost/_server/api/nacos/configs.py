@@ -1,6 +1,7 @@
-"""Nacos' configurations, kept in the registry's keys as ``nacos/NAMESPACE/GROUP/DATA-ID``.
+"""Store Nacos configurations in the key-value store under ``nacos/NAMESPACE/GROUP/DATA-ID``.
 
-The value is the content, and the flags say its format.  Nacos knows a version by its MD5.
+The key's value is the content, and its flags identify the format. Nacos identifies a version of a
+configuration by the MD5 hash of its content.
 """
 
 from hashlib import md5
@@ -15,7 +16,7 @@ from waypost._server.registry.operations.services import NodeRegistry
 from waypost.errors import Invalid, Rejected
 
 _FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
-"""By the flags of a key, so new ones go at the end."""
+"""The content formats, indexed by a key's flags. The flags are stored, so only append here."""
 _OF_NOTHING: Final = ("0", md5(usedforsecurity=False).hexdigest())
 _NOT_SERVED: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
 
@@ -36,7 +37,7 @@ def md5_of(pair: Pair | None) -> str:
 def query(
     registry: NodeRegistry, config: ConfigId, principal: Principal | None
 ) -> dict[str, object]:
-    """The fields of a ``ConfigQueryResponse``."""
+    """Read a configuration and return the fields of a ``ConfigQueryResponse``."""
     pair = registry.view(principal).catalog.keys.find(key_of(config))
     if pair is None:
         raise NoConfig("config data not exist")
@@ -46,7 +47,8 @@ def query(
         "contentType": _FORMATS[pair.flags if pair.flags < len(_FORMATS) else 0],
         "encryptedDataKey": "",
         "md5": md5_of(pair),
-        "lastModified": pair.revision,  # keys have no time; this grows, too
+        # Keys have no timestamp, but the revision also increases with each change.
+        "lastModified": pair.revision,
     }
 
 
@@ -56,7 +58,7 @@ async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None
     for field in _NOT_SERVED:
         if additions.get(field):
             raise Invalid(
-                f"{field}: Waypost has no gray releases and no encryption: leave it out",
+                f"Waypost does not support gray releases or encryption. Omit {field}.",
                 field=field,
             )
     revision, is_expected = -1, True
@@ -72,7 +74,9 @@ async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None
         put = PutKey(key, request.content.encode(), flags, revision)
         _, is_expected = await registry.keys.put(put)
     if not is_expected:
-        raise Rejected("casMd5: the configuration has changed: read it, and publish again")
+        raise Rejected(
+            "The configuration has changed and no longer matches casMd5. Read it and publish again."
+        )
 
 
 async def remove(registry: NodeRegistry, config: ConfigId) -> None:
@@ -80,4 +84,5 @@ async def remove(registry: NodeRegistry, config: ConfigId) -> None:
 
 
 def _content(pair: Pair) -> str:
-    return pair.value.decode(errors="replace")  # another door may have put any bytes there
+    # The key may have been set to arbitrary bytes through another API.
+    return pair.value.decode(errors="replace")

@@ -1,9 +1,10 @@
-"""What one gRPC client asks, and the session that keeps its instances registered.
+"""Handle the requests of one Nacos gRPC connection, and manage its registry sessions.
 
-If the client closes its connection, its instances go at once.  If the node ends the connection, or
-dies, they stay for a lease: the client connects to another node and registers everything again.
+If the client closes the connection, its instances are removed immediately. If the node closes the
+connection or crashes, the instances remain for one lease period. During that time the client
+connects to another node and registers them again.
 
-Queries and most registrations are answered without a task, which would double their cost.
+Queries and most registrations are handled without an asyncio task, which would double their cost.
 """
 
 import asyncio
@@ -55,11 +56,15 @@ log = logging.getLogger("waypost.api.nacos")
 
 NACOS: Final = "nacos"
 UNREAD_BYTES_MAX: Final = 4 << 20
+"""The limit on buffered request bytes per connection, equal to gRPC's default message limit."""
 PYTHON_LEASE_MS: Final = 40_000
-"""nacos-sdk-python 3.2 connects again at once, but registers again only by a timer of 30 s."""
+"""The lease for nacos-sdk-python 3.2, which reconnects quickly but only re-registers every 30 s."""
 _SET_UP_NS: Final = 20_000_000_000
+"""The time a new connection has to send its setup request, so that idle ones don't pile up."""
 _PING_NS: Final = 20_000_000_000
+"""The idle time before a client is pinged. It leaves 10 s to reply before ``_SILENT_NS``."""
 _SILENT_NS: Final = 30_000_000_000
+"""The idle time before a connection is closed. Healthy clients send a check every 5 s."""
 _ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
 _SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
@@ -69,7 +74,7 @@ _OF_THIS_NODE: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
 
 
 class ConnectedClient(GrpcConnection):
-    """One client's connection."""
+    """The connection of one Nacos gRPC client."""
 
     def __init__(self, server: "NacosServer") -> None:
         super().__init__(server.node.clock, server.stages)
@@ -78,11 +83,11 @@ class ConnectedClient(GrpcConnection):
         self._id = f"nacos-{secrets.token_hex(8)}"
         self._set_up_by_ns = self.last_contact_ns + _SET_UP_NS
         self._subscriber: Subscriber | None = None
-        """None unless the connection is set up."""
+        """The client's subscriptions, or None before setup and after the connection is lost."""
         self._login: tuple[str, int, Principal | None] = ("", 0, None)
-        """The latest login token, when it ends, and whose it is."""
+        """The most recent login token, its expiry time in Unix milliseconds, and its principal."""
         self._principals: dict[bytes | None, Principal | None] = {}
-        """All for whom it has asked, by their proofs.  A client may log in late."""
+        """Every principal used on this connection, by token hash. A client may log in late."""
         self._sessions: dict[Principal | None, SessionId] = {}
         self._writes = WriteQueue()
         self._standby: Standby | None = None
@@ -90,7 +95,7 @@ class ConnectedClient(GrpcConnection):
         self._keeps_instances = False
         self._in_flight = self._unread_bytes = 0
 
-    # The connection
+    # Connection lifecycle
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -105,7 +110,7 @@ class ConnectedClient(GrpcConnection):
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self.is_closed = True
         if (now_ns := self._node.clock()) - self.last_contact_ns < _SILENT_NS:
-            self.last_contact_ns = now_ns  # its lease counts from here
+            self.last_contact_ns = now_ns  # The lease starts to run out now.
         self._server.clients.discard(self)
         self._client_info.leave()
         self.hold_unread(0)
@@ -114,12 +119,12 @@ class ConnectedClient(GrpcConnection):
             self._subscriber = None
         if self._standby is not None:
             self._standby.close()
-        # A client that leaves a node without a majority is probably looking for a better one.
+        # A client that leaves a node without quorum is probably failing over, so keep its sessions.
         if self._sessions and not self._keeps_instances and not self._node.is_cut_off:
             self._server.run(self._end_sessions())
 
     def send_away(self) -> None:
-        """Make the client connect anew; its instances stay meanwhile."""
+        """Close the connection so that the client reconnects, but keep its instances."""
         if not self.is_closed:
             self._keeps_instances = True
             self.close()
@@ -128,8 +133,8 @@ class ConnectedClient(GrpcConnection):
         if size == self._unread_bytes:
             return
         if size > UNREAD_BYTES_MAX:
-            raise Invalid(f"requests: at most {UNREAD_BYTES_MAX} bytes are taken at once")
-        assert self._usage is not None, "only admins have none"
+            raise Invalid(f"A connection may buffer at most {UNREAD_BYTES_MAX} bytes of requests.")
+        assert self._usage is not None, "Only admins are exempt from usage limits."
         self._usage.take(UNFINISHED, UNFINISHED_BYTES_MAX, size - self._unread_bytes)
         self._unread_bytes = size
 
@@ -154,10 +159,11 @@ class ConnectedClient(GrpcConnection):
             self._subscriber = Subscriber(self._server.pusher, self)
             if "Python" in (received.client_version or ""):
                 self._lease_ms = PYTHON_LEASE_MS
-            if received.ability_table is not None:  # the others do not know this message
+            # Clients without an ability table do not understand the acknowledgement.
+            if received.ability_table is not None:
                 self.push(_SETUP_ACK)
 
-    # Who asks
+    # Authentication
 
     def _principal_of(self, token: str) -> Principal | None:
         node = self._node
@@ -175,7 +181,7 @@ class ConnectedClient(GrpcConnection):
         return principal
 
     def reauthorize(self) -> None:
-        """The mode or an identity has changed: if that concerns this client, it must ask anew."""
+        """Disconnect the client if a change to the auth mode or to an identity affects it."""
         self._login = "", 0, None
         try:
             for principal in self._principals.values():
@@ -190,7 +196,7 @@ class ConnectedClient(GrpcConnection):
         except (Unauthenticated, Denied):
             self.send_away()
 
-    # Calls
+    # Unary calls
 
     def call_received(self, call: int, message: bytes) -> None:
         kind = Message
@@ -205,7 +211,7 @@ class ConnectedClient(GrpcConnection):
                 self.respond(call, response)
 
     def _respond(self, call: int, request: Message, token: str) -> bytes | None:
-        """Return the response, or None if it follows later."""
+        """Return the response, or None if it will be sent later."""
         kind = type(request)
         if kind is payloads.ServerCheckRequest:
             return success(kind, connectionId=self._id, supportAbilityNegotiation=True)
@@ -221,8 +227,12 @@ class ConnectedClient(GrpcConnection):
             return self._subscribe(self._subscriber, request, principal)
         if type(request) is payloads.ConfigQueryRequest:
             return success(kind, **configs.query(self._server.registry, request, principal))
-        if self._in_flight >= CALLS_MAX:  # HTTP/2 does not count the calls that were cancelled
-            raise Overloaded(f"requests: {CALLS_MAX} are unanswered: wait for them")
+        # HTTP/2's stream limit does not count canceled calls that are still running.
+        if self._in_flight >= CALLS_MAX:
+            raise Overloaded(
+                f"This connection already has {CALLS_MAX} requests in flight. Wait for their "
+                "responses."
+            )
         if not isinstance(request, _NAMING_WRITES):
             self._server.run(self._respond_later(call, request, principal))
         elif self._writes.waiting or not self._offer(call, request, principal):
@@ -237,7 +247,7 @@ class ConnectedClient(GrpcConnection):
             self._client_info.note("denied", kind.__name__)
         self.respond(call, payloads.failure(kind, error))
         if kind in _NAMING_WRITES and type(error) in _OF_THIS_NODE:
-            self.send_away()  # Go's client repeats a registration only on a new connection
+            self.send_away()  # The Go client only retries a registration after it reconnects.
 
     async def _respond_later(
         self, call: int, request: Message, principal: Principal | None
@@ -249,13 +259,17 @@ class ConnectedClient(GrpcConnection):
         except WaypostError as error:
             self._refuse(call, type(request), error)
         except Exception:
-            log.exception("a request failed by our own mistake")
-            self._refuse(call, type(request), WaypostError("the server failed, and logged why"))
+            log.exception("Unexpected error while handling a Nacos request.")
+            self._refuse(
+                call,
+                type(request),
+                WaypostError("Internal server error. See this node's log for details."),
+            )
         finally:
             self._in_flight -= 1
 
     async def _perform(self, request: Message, principal: Principal | None) -> dict[str, object]:
-        """Return the fields of the response."""
+        """Execute a request and return the fields of its response."""
         server = self._server
         match request:
             case InstanceRequest(type="deregisterInstance"):
@@ -285,7 +299,7 @@ class ConnectedClient(GrpcConnection):
             case payloads.ConfigRemoveRequest():
                 await configs.remove(server.registry, request)
             case _:
-                raise payloads.NotServed("this message belongs on the stream")
+                raise payloads.NotServed("This message must be sent on the bidirectional stream.")
         return {}
 
     def _subscribe(
@@ -307,7 +321,7 @@ class ConnectedClient(GrpcConnection):
     async def _listen(
         self, request: payloads.ConfigBatchListenRequest, principal: Principal | None
     ) -> list[dict[str, str]]:
-        """Return the configurations that differ from what the client has."""
+        """Update configuration subscriptions, and return those whose client copy is outdated."""
         changed: list[dict[str, str]] = []
         reads = self._server.registry.view(principal)
         async for known in cooperatively(request.config_listen_contexts or ()):
@@ -324,7 +338,7 @@ class ConnectedClient(GrpcConnection):
                 changed.append(known.as_sent())
         return changed
 
-    # Writes that wait for their turn
+    # Queued writes
 
     def _enqueue(self, write: Callable[[], Awaitable[None]]) -> None:
         self._writes.waiting.append(write)
@@ -334,7 +348,8 @@ class ConnectedClient(GrpcConnection):
     async def _write_in_turn(
         self, call: int, request: Message, principal: Principal | None
     ) -> None:
-        with contextlib.suppress(WaypostError):  # the slow way meets it again, and reports it
+        # The slow path below hits the same error and reports it.
+        with contextlib.suppress(WaypostError):
             if not self.is_closed and self._offer(call, request, principal):
                 return
         await self._writes.wait_for_offers()
@@ -364,9 +379,10 @@ class ConnectedClient(GrpcConnection):
                     for outcome in (await write_for(self._node, principal, [*commands])).outcomes:
                         unwrap(outcome)
         except WaypostError:
-            self.send_away()  # on a new connection, the client registers everything itself
+            self.send_away()  # After reconnecting, the client registers all of its instances again.
 
-    # Registrations without a task: the log tells ``answered`` or ``failed``
+    # The fast path for registrations, which needs no task. The log calls ``completed`` or
+    # ``failed``.
 
     def _offer(self, call: int, request: Message, principal: Principal | None) -> bool:
         if type(request) is not InstanceRequest:
@@ -404,7 +420,10 @@ class ConnectedClient(GrpcConnection):
     # Sessions
 
     async def _session_of(self, principal: Principal | None) -> SessionId:
-        """Open it at the first registration, so that a mere consumer costs the log nothing."""
+        """Return the principal's session, opening it on first use.
+
+        Clients that never register therefore cause no log writes.
+        """
         if principal not in self._sessions:
             node, lease_ms = self._node, self._lease_ms
             session = (
@@ -417,13 +436,14 @@ class ConnectedClient(GrpcConnection):
             node.own_session(session, attachment, lease_ms, lease_ms, self)
             self._sessions[principal] = session
         if self.is_closed:
-            raise UnknownSession("the connection has ended")
+            raise UnknownSession("The connection is closed.")
         return self._sessions[principal]
 
     async def _end_sessions(self) -> None:
         PROTOCOL.set(NACOS)
         for principal, session in list(self._sessions.items()):
-            with contextlib.suppress(WaypostError):  # then its lease ends it
+            # If this fails, the session ends when its lease expires.
+            with contextlib.suppress(WaypostError):
                 await write_for(self._node, principal, [Detach(session)])
 
     def session_moved(self) -> None:

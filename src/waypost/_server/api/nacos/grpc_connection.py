@@ -1,12 +1,15 @@
-"""One gRPC connection with Nacos' two methods: unary calls, and a stream in both directions.
+"""A minimal gRPC server connection for Nacos's unary method and its bidirectional stream.
 
-HTTP/2 is left to nghttp2.  This module adds what gRPC puts on top: a length before each message,
-and a status in the trailers.  grpcio's server does not fit here.  It hides the connection, on which
-Nacos' sessions depend, and takes nine times the processor time and three times the memory.
+nghttp2 handles HTTP/2. This module adds gRPC's framing: a length prefix before each message, and a
+status in the trailers.
 
-A client that does not read its answers gets no more: its requests wait, within limits.
+The grpcio server is not used for two reasons. It hides the underlying connection, to which Nacos
+sessions are tied. It also needs nine times the CPU time and three times the memory.
 
-Source: grpc/doc/PROTOCOL-HTTP2.md.
+If a client does not read its responses, its further requests are buffered, up to a limit, instead
+of being processed.
+
+Source: ``doc/PROTOCOL-HTTP2.md`` in the gRPC repository.
 """
 
 import asyncio
@@ -22,23 +25,27 @@ from waypost.errors import ProtocolViolation, WaypostError
 log = logging.getLogger("waypost.api.nacos")
 
 CALLS_MAX: Final = 128
+"""The limit on concurrent calls per connection. RFC 9113 recommends at least 100."""
 UNSENT_BYTES_MAX: Final = 256 << 10
+"""The amount of unsent data at which a client counts as slow, which bounds its buffer."""
 _TOGETHER: Final = 64
+"""The number of reads processed per batch, which bounds the delay of the first response."""
 _UNARY: Final = (b":path", b"/Request/request")
 _STREAM: Final = (b":path", b"/BiRequestStream/requestBiStream")
 _HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 _OK: Final = ((b"grpc-status", b"0"),)
 _UNIMPLEMENTED: Final = (*_HEADERS, (b"grpc-status", b"12"))
 _PREFIX_BYTES: Final = 5
-"""A zero for "not compressed", and the length."""
+"""The size of a message's prefix: a one-byte compression flag and a four-byte length."""
 _CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
 
 
 class Stages:
-    """Takes all connections of one turn of the event loop through each stage of the work together.
+    """Batches the work of all connections in one event loop iteration, stage by stage.
 
-    The code of a stage then stays in the processor's caches, which a system call between any two
-    requests would empty.  Under load that saves about a third of the time.
+    Parsing, handling and sending each run for many connections in a row. This keeps each stage's
+    code in the CPU cache, which a system call after every request would evict. Under load, it saves
+    about a third of the CPU time.
     """
 
     def __init__(self) -> None:
@@ -73,7 +80,7 @@ class Stages:
 
 
 class GrpcConnection(asyncio.Protocol, ABC):
-    """The server's side.  A subclass gives the messages their meaning."""
+    """The server side of a gRPC connection. Subclasses interpret the messages."""
 
     def __init__(self, clock: Callable[[], int], stages: Stages) -> None:
         self._stages = stages
@@ -83,27 +90,27 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
         self._stream = 0
         self._expected: set[int] = set()
-        """The calls that may still bring a message."""
+        """The ids of the calls that can still deliver a message."""
         self._unread: dict[int, bytearray] = {}
-        """By call, the bytes of messages that are not whole yet, or have to wait."""
+        """The buffered bytes of incomplete or deferred messages, by call id."""
         self._is_paused = False
 
     @abstractmethod
     def call_received(self, call: int, message: bytes) -> None:
-        """Take a unary call, and ``respond`` to it now or later."""
+        """Handle a unary call. The subclass must call ``respond`` now or later."""
 
     @abstractmethod
     def message_received(self, message: bytes) -> None:
-        """Take a message from the stream."""
+        """Handle a message from the bidirectional stream."""
 
     @abstractmethod
     def hold_unread(self, size: int) -> None:
-        """Raise an error if the connection may not keep this many bytes of requests."""
+        """Account for ``size`` buffered request bytes, or raise an error if over the limit."""
 
     # Sending
 
     def is_slow(self) -> bool:
-        """Whether the client should read what it was sent before it gets more."""
+        """Return True if the client must read its pending data before more is sent."""
         if not self._is_paused and self._http2.queued_body_size() > UNSENT_BYTES_MAX:
             self.write(self.serialize())
             if self._http2.queued_body_size() > UNSENT_BYTES_MAX:
@@ -117,11 +124,11 @@ class GrpcConnection(asyncio.Protocol, ABC):
             http2.send_data(call, len(message).to_bytes(_PREFIX_BYTES) + message)
             http2.send_trailers(call, _OK)
         except ngh2.NGH2Error:
-            return  # the client has cancelled the call
+            return  # The client has canceled the call.
         self._stages.send(self)
 
     def push(self, message: bytes) -> None:
-        """Send a message on the stream."""
+        """Send a message on the bidirectional stream."""
         try:
             self._http2.send_data(self._stream, len(message).to_bytes(_PREFIX_BYTES) + message)
         except ngh2.NGH2Error:
@@ -156,7 +163,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
         if isinstance(error, ngh2.NGH2Error | WaypostError):
             log.debug("closing %s: %s", self._transport.get_extra_info("peername"), error)
         else:
-            log.error("a connection failed by our own mistake", exc_info=error)
+            log.error("Unexpected error on a Nacos gRPC connection.", exc_info=error)
         self.close()
 
     # Receiving
@@ -219,7 +226,10 @@ class GrpcConnection(asyncio.Protocol, ABC):
             self._http2.send_response(request.stream_id, _UNIMPLEMENTED, end_stream=True)
             return
         if self._stream:
-            raise ProtocolViolation("a second stream: a proxy must pass on TCP, not gRPC")
+            raise ProtocolViolation(
+                "The connection already has a bidirectional stream. Configure any proxy to "
+                "forward TCP instead of gRPC."
+            )
         self._stream = request.stream_id
         self._expected.add(self._stream)
         self._http2.send_response(self._stream, _HEADERS)
@@ -237,7 +247,9 @@ class GrpcConnection(asyncio.Protocol, ABC):
         for call, unread in list(self._unread.items()):
             while unread and call in self._expected and not self.is_slow():
                 if unread[0]:
-                    raise ProtocolViolation("a compressed message: turn compression off")
+                    raise ProtocolViolation(
+                        "Compressed messages are not supported. Turn off compression in the client."
+                    )
                 end = _PREFIX_BYTES + int.from_bytes(unread[:_PREFIX_BYTES])
                 if len(unread) < end:
                     break

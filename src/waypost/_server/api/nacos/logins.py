@@ -1,8 +1,9 @@
-"""Login tokens: what a client gets for its access token, and then sends with each request.
+"""Issue and verify the login tokens that Nacos clients send with each request.
 
-HTTP clients send it in the URL, so it lasts only minutes and no other door takes it.  It names an
-identity and its end, and is signed with the cluster's secret and the hash of the access token.  So
-every node can check it without keeping anything, and it ends when that access token does.
+A client exchanges its access token for a login token. HTTP clients put the login token in the URL,
+so it expires after a few minutes and no other API accepts it. It contains an identity name and an
+expiry time, and is signed with the cluster secret and the hash of the access token. Any node can
+therefore verify it without storing state, and revoking the access token also invalidates it.
 """
 
 import hmac
@@ -14,26 +15,30 @@ from urllib.parse import quote, unquote
 from waypost._server.registry.node import Node
 
 LOGIN_S: Final = 600
+"""The advertised lifetime of a login token. It is short because URLs end up in logs."""
 _CLOCKS_DIFFER_S: Final = 60
-"""A token lasts this much longer than its client is told."""
+"""Extra validity beyond the advertised lifetime, to allow for clock skew between nodes."""
 _FORM: Final = re.compile(r"((.{1,256})\.([0-9]{1,12}))\.([0-9a-f]{32})")
 UNKNOWN_TOKEN_HASH: Final = b"?"
-"""No identity has it."""
+"""A token hash that matches no identity."""
 
 
 def login_token(node: Node, identity: str, token_hash: bytes) -> str:
-    """It is worth something only while the identity has this proof."""
+    """Create a login token that is only valid while the identity has this token hash."""
     claim = f"{quote(identity[:256])}.{node.wall_ms() // 1000 + LOGIN_S + _CLOCKS_DIFFER_S}"
     return f"{claim}.{_signature(_keys(node)[0], token_hash, claim)}"
 
 
 def is_login_token(token: str) -> bool:
-    """Whether it has the form of one."""
+    """Return True if the token has the format of a login token."""
     return _FORM.fullmatch(token) is not None
 
 
 def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
-    """The hash of the access token that a login token stands for, and its end in Unix ms."""
+    """Verify a login token, and return its access token's hash and its expiry in Unix ms.
+
+    Return ``UNKNOWN_TOKEN_HASH`` if the login token is invalid or has expired.
+    """
     if found := _FORM.fullmatch(token):
         claim, name, ends_s, signature = found.groups()
         identity = node.catalog.identities.by_name.get(unquote(name))
@@ -45,9 +50,11 @@ def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
 
 
 def _keys(node: Node) -> list[bytes]:
-    """Most clients do not log in again when refused, so the previous secret counts, too.
+    """Return the keys that are valid for signatures, starting with the current one.
 
-    A node without a secret has a random key: the hashes alone would not do, as backups have them.
+    The previous cluster secret is included, because most clients do not log in again after a
+    rejection. A node without a secret uses a random key. The token hash alone would not be a safe
+    key, because backups contain it.
     """
     previous = node.keys.previous
     return node.operator_keys + ([] if previous is None else [previous.operator_key])

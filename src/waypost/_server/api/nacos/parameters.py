@@ -1,4 +1,4 @@
-"""The parameters of a request to Nacos' HTTP API, which may stand in the query or in a form."""
+"""Parse Nacos HTTP request parameters from the query string and the form body."""
 
 import string
 from typing import Final, TypeVar
@@ -13,12 +13,15 @@ from waypost._server.interop.nacos.names import NacosName, read_name
 from waypost.errors import Invalid
 
 FORM_BYTES_MAX: Final = 65_536
-"""A form is read before it is known who sends it, because the login token may be in it."""
+"""The maximum size of a form body.
+
+It is small because the form may contain the login token and so is read before authentication.
+"""
 _T = TypeVar("_T")
 
 
 class Beat(msgspec.Struct, frozen=True, gc=False):
-    """The JSON in the parameter ``beat``."""
+    """The JSON object in the ``beat`` parameter of a heartbeat."""
 
     ip: str
     port: int
@@ -28,10 +31,10 @@ class Beat(msgspec.Struct, frozen=True, gc=False):
 
 
 class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
-    """Those of all routes.  Clients send others, too."""
+    """The parameters of all routes combined. Unknown parameters are ignored."""
 
     sender: str
-    """The address of the client, which it cannot set."""
+    """The client's address. The server sets this field, and the client cannot override it."""
     access_token: str = ""
     username: str = ""
     password: str = ""
@@ -61,14 +64,14 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
         return read_name(self.namespace_id, self.group_name, self.service_name)
 
     def host(self, before: Host | None = None) -> Host:
-        """The host that they describe; what they leave out is as ``before``."""
+        """Build the host that the parameters describe, taking omitted values from ``before``."""
         if self.beat:
             beat = _decode("beat", self.beat, Beat)
             pairs = _as_texts(beat.metadata)
             return Host(beat.ip, beat.port, beat.weight, cluster_name=beat.cluster, metadata=pairs)
         if not self.ip or not self.port:
             field = "port" if self.ip else "ip"
-            raise Invalid(f"{field}: is required: give the address of the instance", field=field)
+            raise Invalid(f"The {field} parameter is required.", field=field)
         before = before or Host(self.ip, self.port)
         enabled = self.enable if self.enabled is None else self.enabled
         return Host(
@@ -85,7 +88,7 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
 
 async def read_parameters(request: Request) -> NacosParameters:
     request.scope["body"] = form = await read_body(request, FORM_BYTES_MAX)
-    # curl sends the bytes of a form as they are.
+    # curl does not percent-encode form data.
     encoded = quote(form, safe=string.punctuation).encode()
     pairs = query_pairs(request.scope["query_string"] + b"&" + encoded)
     given = {name: value for name, value in pairs if value}
@@ -93,11 +96,11 @@ async def read_parameters(request: Request) -> NacosParameters:
     try:
         return msgspec.convert(given, NacosParameters, strict=False)
     except msgspec.ValidationError as error:
-        raise Invalid(f"parameters: {error}", field="parameters") from None
+        raise Invalid(f"A parameter is invalid: {error}", field="parameters") from None
 
 
 def _read_metadata(text: str) -> dict[str, str | None]:
-    """Read JSON, or ``a=1,b=2``."""
+    """Parse metadata given as a JSON object or in the form ``a=1,b=2``."""
     if text == "null":
         return {}
     if not text.lstrip().startswith("{") and all("=" in pair for pair in text.split(",")):
@@ -106,7 +109,7 @@ def _read_metadata(text: str) -> dict[str, str | None]:
 
 
 def _as_texts(pairs: dict[str, object] | None) -> dict[str, str | None]:
-    """JavaScript's clients send numbers, too."""
+    """Convert metadata values to strings, because JavaScript clients also send numbers."""
     return {
         key: value if isinstance(value, str | None) else msgspec.json.encode(value).decode()
         for key, value in (pairs or {}).items()
@@ -117,4 +120,6 @@ def _decode(field: str, text: str, kind: type[_T]) -> _T:
     try:
         return msgspec.json.decode(text, type=kind, strict=False)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise Invalid(f"{field}: give a JSON object: {error}", field=field) from None
+        raise Invalid(
+            f"The {field} parameter must be a JSON object: {error}", field=field
+        ) from None

@@ -1,10 +1,11 @@
-"""The messages of Nacos' gRPC protocol.
+"""Encode and decode the messages of the Nacos gRPC protocol.
 
-Each is a protobuf ``Payload``, with the name of a Java class and some headers in its metadata, and
-JSON as its body.  Errors are such messages, too: gRPC's own status is always OK.  For a text or a
-list, null means the same as leaving it out.  Clients send many fields that are not read here.
+Every message is a protobuf ``Payload``. Its metadata contains a Java class name and some headers,
+and its body is JSON. Errors are sent as ordinary messages, so the gRPC status is always OK. A null
+string or list is equivalent to an absent field. Clients send many additional fields, which are
+ignored.
 
-Source: ``nacos_grpc_service.proto`` and ``com.alibaba.nacos.api.remote`` of Nacos 3.1.
+Source: ``nacos_grpc_service.proto`` and ``com.alibaba.nacos.api.remote`` in Nacos 3.1.
 """
 
 import functools
@@ -23,19 +24,21 @@ _METADATA, _BODY = 2, 3
 _TYPE, _HEADERS = 3, 7
 _KEY, _VALUE = 1, 2
 _METADATA_BYTES_MAX: Final = 8_192
+"""The size limit for a payload's metadata, which only holds a type name and a few headers."""
 _FIELDS_MAX: Final = 64
+"""The limit on protobuf fields per message, since payloads are parsed before authentication."""
 
 
 class NoConfig(WaypostError):
-    """Nobody has published that configuration."""
+    """The requested configuration does not exist."""
 
 
 class NotSetUp(WaypostError):
-    """The connection has no stream.  Clients then connect anew."""
+    """The connection has not completed its setup. Clients react by reconnecting."""
 
 
 class NotServed(WaypostError):
-    """The door does not serve this type of request."""
+    """The request type is not supported."""
 
 
 _ERROR_CODES: Final[dict[type[WaypostError], int]] = {
@@ -51,7 +54,7 @@ _ERROR_CODES: Final[dict[type[WaypostError], int]] = {
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True, rename="camel", gc=False):
-    """What a client sends.  A subclass has the name that is on the wire."""
+    """A message from a client. Subclasses are named after their type on the wire."""
 
     request_id: str | None = None
 
@@ -70,7 +73,7 @@ class ConnectionSetupRequest(Message, frozen=True):
 
 
 class Acknowledgement(Message, frozen=True):
-    """Any response to a push."""
+    """A client's response to any kind of push."""
 
     result_code: int = 200
 
@@ -122,7 +125,7 @@ class ConfigId(Message, frozen=True, kw_only=True):
     data_id: str | None = None
 
     def as_sent(self) -> dict[str, str]:
-        """Clients recognise a configuration only in their own spelling of the namespace."""
+        """Return the id fields in the client's spelling, the only one that it recognizes."""
         return {
             "tenant": self.tenant or "",
             "group": self.group or "",
@@ -178,21 +181,26 @@ _TYPES: Final[dict[str, type[Message]]] = {
 
 
 class Header(msgspec.Struct, frozen=True, gc=False):
-    """What the metadata of a payload say."""
+    """The message type and the credentials from a payload's metadata."""
 
     kind: type[Message]
     token: str
-    """From the client's login."""
+    """The login token, or an empty string."""
 
     def read(self, body: bytes) -> Message:
         try:
             return msgspec.json.decode(body, type=self.kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise Invalid(f"body: {str(error)[:200]}", field="body") from None
+            raise Invalid(
+                f"The message body is invalid: {str(error)[:200]}", field="body"
+            ) from None
 
 
 def split_payload(payload: bytes) -> tuple[Header, bytes]:
-    """Return the header and the JSON.  A client's payloads mostly differ in the JSON alone."""
+    """Split a payload into its header and its JSON body.
+
+    Headers are cached, because a client's payloads usually differ only in the body.
+    """
     start = payload.find(b'{"', 0, _METADATA_BYTES_MAX)
     header = _header_before(payload[:start], len(payload) - start) if start > 0 else None
     if header is not None:
@@ -204,7 +212,7 @@ def split_payload(payload: bytes) -> tuple[Header, bytes]:
 
 @functools.lru_cache(4_096)
 def _header_before(head: bytes, body_size: int) -> Header | None:
-    """Read all that precedes a body of this size; None if it is laid out in another way."""
+    """Parse the bytes before a body of this size, or return None for an unusual layout."""
     if not head.endswith(tags := _body_tags(body_size)):
         return None
     return _read_metadata(FieldValues(head.removesuffix(tags), _FIELDS_MAX).octets(_METADATA))
@@ -216,11 +224,16 @@ def _body_tags(size: int) -> bytes:
 
 def _read_metadata(metadata: bytes) -> Header:
     if len(metadata) > _METADATA_BYTES_MAX:
-        raise Invalid(f"headers: at most {_METADATA_BYTES_MAX} bytes are taken", field="headers")
+        raise Invalid(
+            f"The message headers exceed the limit of {_METADATA_BYTES_MAX} bytes.", field="headers"
+        )
     fields = FieldValues(metadata, _FIELDS_MAX)
     name = fields.octets(_TYPE).decode("latin-1")
     if name not in _TYPES:
-        raise NotServed(f"{name[:80]!r} is not served: docs/apis/nacos.md lists what Waypost has")
+        raise NotServed(
+            f"The request type {name[:80]!r} is not supported. See docs/apis/nacos.md for the "
+            "supported features."
+        )
     pairs = [FieldValues(each, 2) for each in fields.repeated(_HEADERS)]
     headers = {pair.octets(_KEY).lower(): pair.octets(_VALUE) for pair in pairs}
     return Header(_TYPES[name], headers.get(b"accesstoken", b"").decode("latin-1"))
@@ -232,23 +245,27 @@ def payload_of(type_name: str, body: object) -> bytes:
 
 
 def success(request: type[Message], **fields: object) -> bytes:
-    """The response to a request.  Like Nacos', it has no id: gRPC pairs the two."""
+    """Encode a success response. As in Nacos, it has no request id, since gRPC matches it."""
     body = {"resultCode": 200, "errorCode": 0, "success": True, **fields}
     return payload_of(_RESPONSES[request], body)
 
 
 def message_of(error: WaypostError) -> str:
-    """What an error says, with the remedy that fits Nacos' clients."""
-    if isinstance(error, Unauthenticated) or error.message.endswith(NEEDS_TOKEN):
+    """Return an error's message, with login instructions that apply to Nacos clients."""
+    if isinstance(error, Unauthenticated) or NEEDS_TOKEN in error.message:
         return (
-            "accessToken: the login is missing, wrong or has ended: log in with the name of an "
-            "identity as the user name, and its token from 'waypost allow' as the password"
+            "The accessToken is missing, invalid or expired. Log in with an identity name as the "
+            "username and its token from 'waypost allow' as the password."
         )
     return error.message
 
 
 def failure(request: type[Message], error: WaypostError) -> bytes:
-    """The same for an error.  Clients take an ``ErrorResponse`` as a reason to connect anew."""
+    """Encode an error response.
+
+    Use the request's own response type where possible, because an ``ErrorResponse`` makes clients
+    reconnect.
+    """
     code = next(_ERROR_CODES[kind] for kind in type(error).__mro__ if kind in _ERROR_CODES)
     expected = None if isinstance(error, NotSetUp) else _RESPONSES.get(request)
     body = {"resultCode": 500, "errorCode": code, "success": False, "message": message_of(error)}

@@ -1,10 +1,10 @@
-"""Registers and deregisters hosts, for gRPC and HTTP alike.
+"""Register and deregister Nacos hosts, for both the gRPC and the HTTP API.
 
-An ephemeral host belongs to the session of its connection, or has a lease that its beats renew.  A
-persistent one stays until it is deregistered, and the registry checks its port, as Nacos does.
+An ephemeral host either belongs to its connection's session or has a lease that heartbeats renew. A
+persistent host remains until it is deregistered, and the registry probes its port, as Nacos does.
 
-A host that registers again keeps its incarnation.  So a client that has lost its node takes its
-records over without any change for consumers, and does not undo an operator's drain.
+A host that registers again keeps its incarnation. After a failover, a client can therefore take
+over its records without disturbing consumers and without undoing an operator's drain.
 """
 
 import contextlib
@@ -37,12 +37,13 @@ from waypost.errors import Invalid, UnknownInstance, UnknownService
 from waypost.model import NACOS_NAME_KEY, Record, ServiceName, SessionId, validate_ttl
 
 BATCH_MAX: Final = 2_000
+"""The maximum number of hosts in a batch, which must fit in a single write to the log."""
 _PACKED_DISABLED: Final = pack(WHY_DISABLED)
 _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 
 
 def owner_of(rows: Iterable[Row]) -> NacosName | None:
-    """The Nacos name of the oldest instance that has one."""
+    """Return the Nacos name of the oldest instance that was registered with one."""
     for row in rows:
         if _PACKED_NAME_KEY in row and NACOS_NAME_KEY in (instance := unpack(row).instance).meta:
             return name_of(instance)
@@ -54,7 +55,7 @@ def _owner_in(service: ServiceEntry | None) -> NacosName | None:
 
 
 class Registrations:
-    """The coroutines write for the caller of their task."""
+    """Writes Nacos hosts to the registry on behalf of the current task's principal."""
 
     def __init__(self, node: Node, registry: NodeRegistry) -> None:
         self._node = node
@@ -70,7 +71,10 @@ class Registrations:
         return None
 
     async def find_latest(self, name: NacosName, host: Host) -> Record | None:
-        """The same for changing it, when it may have just registered at another node."""
+        """Find a host in order to change it, or raise ``Denied`` if that is not allowed.
+
+        Catch up with the leader first, because the host may have just registered at another node.
+        """
         await self._node.barrier()
         record = self.find(name, host)
         service = record.instance.service if record else self._service_of(name) or name.plain
@@ -78,9 +82,14 @@ class Registrations:
         return record
 
     def settled_commands(self, name: NacosName, host: Host, session: SessionId) -> list[Command]:
-        """What registers an ephemeral host; empty if that takes more than one write."""
+        """Return the commands that register an ephemeral host in a single write.
+
+        Return an empty list if the registration may need more than one write.
+        """
         usual = self._node.catalog.services.by_name.get(name.plain or name.hashed)
-        if usual is not None:  # most instances are new or its own, and that shows without decoding
+        # Fast path: the host is usually new or owned by this session, which can be checked without
+        # decoding its row.
+        if usual is not None:
             instance = instance_of(name, host, usual.name)
             row = usual.rows.get(instance.id)
             is_own = row and session.encode() in row and _PACKED_DISABLED not in row
@@ -91,21 +100,25 @@ class Registrations:
         return _commands(name, host, service, before, session) if service else []
 
     async def register(self, name: NacosName, host: Host, session: SessionId, sender: str) -> None:
-        """Without a session, an ephemeral host gets a lease.  ``sender`` is the client's host."""
+        """Register a host. An ephemeral host without a session gets a lease instead.
+
+        ``sender`` is the client's address.
+        """
         before = self.find(name, host)
         service = self._service_of(name) if before is None else before.instance.service
         await self._put(name, host, service or name.plain, session, sender)
         owner = name if service else _owner_in(self._node.catalog.services.by_name.get(name.plain))
-        if owner not in (name, None):  # two names asked at once, and this one came second
+        # Another Nacos name claimed the plain service concurrently, so move to the hashed one.
+        if owner not in (name, None):
             await self._registry.deregister(name.plain, id_of(name, host))
             await self._put(name, host, name.hashed, session, sender)
 
     async def replace_all(self, name: NacosName, hosts: list[Host], session: SessionId) -> None:
-        """Let these be all that a session has in the service."""
+        """Replace all of a session's hosts in a service with the given hosts."""
         if len(hosts) > BATCH_MAX or not all(host.ephemeral for host in hosts):
             raise Invalid(
-                f"instances: a batch takes at most {BATCH_MAX}, all of them ephemeral: register "
-                "the others one by one",
+                f"A batch may contain at most {BATCH_MAX} instances, and all must be ephemeral. "
+                "Register the others individually.",
                 field="instances",
             )
         retained = {instance_of(name, host, name.hashed).id for host in hosts}
@@ -123,7 +136,7 @@ class Registrations:
             await self._write(commands)
 
     async def deregister(self, name: NacosName, host: Host) -> None:
-        """As in Nacos, it is no error if the host is not there, or is of the other kind."""
+        """Remove a host. As in Nacos, do nothing if it is missing or ``ephemeral`` differs."""
         record = await self.find_latest(name, host)
         if record is not None and is_ephemeral(record) == host.ephemeral:
             await self.remove(record)
@@ -133,10 +146,11 @@ class Registrations:
             await self._registry.deregister(*key_of(record))
 
     async def remove_unless_alive(self, record: Record) -> None:
-        """Remove a record that may be left from a client's former connection to another node.
+        """Remove a record that may belong to the client's previous connection to another node.
 
-        Only that node knows whether the connection lives.  The record is taken from its session
-        first, so that a living connection stands by and registers it again.
+        Only that node can determine whether the connection is still open. The record is first
+        detached from its session, so that an open connection puts it on standby and registers it
+        again.
         """
         if not self._registry.is_connected(*key_of(record)):
             await self.remove(record)
@@ -148,9 +162,10 @@ class Registrations:
     async def update(
         self, name: NacosName, before: Record, host: Host, *, is_by_operator: bool = True
     ) -> None:
-        """Change weight, metadata and whether it is enabled; what keeps it registered stays."""
+        """Update a host's weight, metadata and enabled flag, keeping its session or lease."""
         held = before.instance
-        require(SetHealth(held.service, held.id, "passing"))  # also if nothing changes
+        # Check the permission even if nothing changes.
+        require(SetHealth(held.service, held.id, "passing"))
         instance = replace(instance_of(name, host, held.service), incarnation=held.incarnation)
         health, why = self._node.catalog.declared(before)
         commands: list[Command] = []
@@ -159,13 +174,13 @@ class Registrations:
         if host.enabled and health == "draining" and (is_by_operator or why == WHY_DISABLED):
             commands.append(SetHealth(held.service, held.id, "passing"))
         elif not host.enabled and (is_by_operator or health != "draining"):
-            why = "disabled by Nacos' API" if is_by_operator else WHY_DISABLED
+            why = "disabled through the Nacos API" if is_by_operator else WHY_DISABLED
             commands.append(SetHealth(held.service, held.id, "draining", why))
         if commands:
             await self._write(commands)
 
     def _service_of(self, name: NacosName) -> ServiceName:
-        """Where new instances of a name belong; empty if its plain form is still free."""
+        """Return the service for a name's new instances, or "" if its plain name is unclaimed."""
         if not name.plain:
             return name.hashed
         by_name = self._node.catalog.services.by_name
@@ -183,7 +198,7 @@ class Registrations:
             await self._write(_commands(name, host, service, before, session))
             return
         if before is not None and host.ephemeral and registry.is_connected(*key_of(before)):
-            # Its client would send no beats for a lease, so it stays with its connection.
+            # Keep the host in its gRPC session, because that client would not renew a lease.
             await self.update(name, before, host, is_by_operator=False)
             return
         checks: tuple[Check, ...] | None = None
@@ -193,7 +208,8 @@ class Registrations:
             validate_ttl(suspect_ms)
             validate_ttl(ttl_ms)
         else:
-            host = replace(host, healthy=True)  # that is for the check to say
+            # The TCP check determines the health of a persistent host.
+            host = replace(host, healthy=True)
             ttl_ms, checks = 0, registry.checks_from(sender, [_check_of(name, host)])
         instance, (health, why) = instance_of(name, host, service), health_of(host)
         await registry.register(
@@ -226,9 +242,8 @@ def _commands(
 def _refuse_if_persistent(before: Record | None) -> None:
     if before is not None and not is_ephemeral(before):
         raise Invalid(
-            f"ephemeral: {join_host_port(before.instance.host, before.instance.port)} "
-            "is registered as "
-            "persistent: deregister that first, with ephemeral=false",
+            f"{join_host_port(before.instance.host, before.instance.port)} is already registered "
+            "as a persistent instance. Deregister it first with ephemeral=false.",
             field="ephemeral",
         )
 

@@ -1,4 +1,4 @@
-"""The server: listens for Nacos' gRPC clients, who add 1000 to the HTTP port that they know."""
+"""Listen for Nacos gRPC clients, which connect to their configured HTTP port plus 1000."""
 
 import asyncio
 import logging
@@ -22,12 +22,13 @@ from waypost.errors import Unavailable
 
 PORT_OFFSET: Final = 1_000
 _TICK_S: Final = 1.0
+"""The interval for checking timeouts and unacknowledged pushes, which all take several seconds."""
 
 log = logging.getLogger("waypost.api.nacos")
 
 
 class NacosServer:
-    """The gRPC ports of one node, and what their clients share."""
+    """The Nacos gRPC listeners of one node, and the state that their connections share."""
 
     def __init__(self, node: Node, registry: NodeRegistry, host: str) -> None:
         self.node = node
@@ -46,7 +47,7 @@ class NacosServer:
         registry.count_also(self._metrics)
 
     def suits(self, http_port: int) -> bool:
-        """Whether the gRPC port that belongs to an HTTP port is free."""
+        """Return True if the gRPC port that corresponds to an HTTP port is available."""
         try:
             self._listen(http_port).close()
         except OSError:
@@ -54,7 +55,7 @@ class NacosServer:
         return True
 
     async def start(self, http_port: int) -> tuple[str, int] | None:
-        """Return the address that it listens on; None if the port is not available."""
+        """Start listening and return the address, or None if the port is unavailable."""
         listener = self._listen_or_warn(http_port)
         if listener is None:
             return None
@@ -76,17 +77,21 @@ class NacosServer:
 
     def _listen(self, http_port: int) -> socket.socket:
         if http_port + PORT_OFFSET > 65_535:
-            raise OSError("there is no such port")
+            raise OSError("port numbers end at 65535")
         return listen(self._host, http_port + PORT_OFFSET)
 
     def _listen_or_warn(self, http_port: int) -> socket.socket | None:
-        """Nobody has asked for this port, so the node does not fail for want of it."""
+        """Open the gRPC port, or log a warning and return None.
+
+        The user did not request this port explicitly, so a failure must not stop the node.
+        """
         try:
             return self._listen(http_port)
         except OSError as error:
             warning = (
-                f"Nacos' gRPC clients cannot connect, because port {http_port + PORT_OFFSET} is "
-                f"not available ({error}): free it, move port {http_port}, or add --without nacos"
+                f"Nacos gRPC clients cannot connect, because port {http_port + PORT_OFFSET} is "
+                f"not available ({error}). Free that port, use an HTTP port other than "
+                f"{http_port}, or add --without nacos."
             )
             log.warning("%s", warning)
             self.node.on_status.append(lambda: [warning])
@@ -101,20 +106,20 @@ class NacosServer:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def move_clients(self) -> None:
-        """Close every connection, upon which a client tries the next node that it knows."""
+        """Close all connections, so that each client fails over to its next node."""
         for client in list(self.clients):
             client.send_away()
 
     def admit(self, client: ConnectedClient) -> None:
         if not self._listeners or not self.node.files.admit(NACOS):
-            raise Unavailable("this node takes no more connections")
+            raise Unavailable("This node is not accepting new connections.")
         self.clients.add(client)
         if not self._is_ticking:
             self._is_ticking = True
             self.run(self._tick())
 
     def run(self, work: Coroutine[None, None, None]) -> None:
-        """Run a task that may outlive its connection, but not the server."""
+        """Start a task that may outlive its connection and is canceled when the server stops."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -132,5 +137,5 @@ class NacosServer:
             client.reauthorize()
 
     def _metrics(self) -> list[Metric]:
-        count, help_ = len(self.clients), "Connections of Nacos' gRPC clients."
+        count, help_ = len(self.clients), "Number of open Nacos gRPC connections."
         return [Metric("waypost_nacos_connections", "gauge", help_, [({}, count)])]

@@ -1,8 +1,9 @@
-"""The registrations of a connection that another one has taken over.
+"""Restore a connection's registrations after the connection that took them over goes away.
 
-Several connections may register one address: workers that share a port, or the old and the new
-process of a restart.  Nacos keeps a host for each.  The catalog has one record, which belongs to
-the latest; the others stand by, and register theirs again when that record goes.
+Several connections can register the same address, for example workers that share a port, or the old
+and the new process during a restart. Nacos stores a separate host for each connection. Waypost
+stores one record, which belongs to the most recent connection. The other connections remain on
+standby and register again when that record is removed.
 """
 
 from collections.abc import Callable
@@ -21,7 +22,10 @@ from waypost.model import InstanceId, Record, ServiceName
 
 
 class Standby:
-    """Watches their services, and calls ``on_change`` when ``take_due`` may have something."""
+    """The superseded records of one connection.
+
+    It watches their services and calls ``on_change`` when ``take_due`` may have work to return.
+    """
 
     is_slow = False
 
@@ -38,7 +42,7 @@ class Standby:
             self._changed()
 
     def forget(self, instance_id: InstanceId) -> bool:
-        """Return whether it stood by."""
+        """Remove an instance from standby. Return True if it was on standby."""
         return self._records.pop(instance_id, None) is not None
 
     def forget_service(self, name: NacosName, but: set[InstanceId]) -> None:
@@ -51,7 +55,7 @@ class Standby:
         self._update_watches()
 
     def take_due(self) -> list[Register]:
-        """What registers those again that nobody holds any more."""
+        """Return the commands that re-register the instances that no longer have an owner."""
         self._has_called = False
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):
@@ -63,7 +67,8 @@ class Standby:
             elif held.session == own.session:
                 self.forget(instance_id)
             elif own.health == "draining" != held.health and own.why != WHY_DISABLED:
-                self._records[instance_id] = replace(own, health="passing", why="")  # undrained
+                # An operator has ended the drain.
+                self._records[instance_id] = replace(own, health="passing", why="")
         self._update_watches()
         return due
 

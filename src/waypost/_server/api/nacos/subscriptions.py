@@ -1,8 +1,8 @@
-"""Pushes changes of services and configurations to the clients that have subscribed.
+"""Push service and configuration changes to subscribed clients.
 
-A subscription has at most one push under way.  What changes until its acknowledgement goes into the
-next one, so a slow client needs no queue.  A push that is not acknowledged is repeated, and a drain
-waits for the acknowledgements.
+Each subscription has at most one push in flight. Changes that occur before its acknowledgement are
+merged into the next push, so a slow client needs no queue. Unacknowledged pushes are resent, and a
+drain waits for the acknowledgements.
 """
 
 import asyncio
@@ -24,12 +24,16 @@ from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded
 
 REPEAT_NS: Final = 3_000_000_000
+"""The time before an unacknowledged push is resent, equal to Nacos's default request timeout."""
 _GATHER_S: Final = 0.01
-"""The first change is pushed at once, and those that follow it closely are pushed together."""
+"""The pause between rounds of pushes.
+
+The first change is pushed immediately, and the rest of a burst is merged into the next round.
+"""
 
 
 class Pusher:
-    """Sends the pushes of one node, and lets it serve others in between."""
+    """Sends all pushes of one node, yielding to the event loop between batches."""
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self.clock = clock
@@ -50,14 +54,14 @@ class Pusher:
 
 
 class PushSubscription(ABC):
-    """One client's interest in one service or configuration."""
+    """One client's subscription to a service or a configuration."""
 
     def __init__(self, client: "Subscriber", principal: Principal | None) -> None:
         self.client = client
         self.usage: Usage | None = None if principal is None else principal.usage
         self.is_due = False
         self.push_id = ""
-        """Of the latest push."""
+        """The id of the most recent push."""
         self.pushed_ns = 0
 
     def changed(self) -> None:
@@ -72,15 +76,15 @@ class PushSubscription(ABC):
 
     @abstractmethod
     def next_push(self) -> tuple[str, bytes]:
-        """Its id and its payload."""
+        """Return the id and payload of the next push."""
 
     def confirm(self) -> None:
-        """The client knows what ``next_push`` last returned."""
+        """Record that the client has the data that ``next_push`` last returned."""
         return
 
 
 class ServiceSubscription(PushSubscription):
-    """Reads the watches of the services that a Nacos name stands for."""
+    """A subscription that watches the Waypost services behind one Nacos name."""
 
     is_slow = False
 
@@ -98,7 +102,8 @@ class ServiceSubscription(PushSubscription):
             self._reads.begin_watch(service, self, self._revision, WatchOptions(confirms=True))
             for service in self._hosts.services
         ]
-        self.changed()  # a client that subscribes again after a failover ignores the response
+        # Always push, because a client that resubscribes after a failover ignores the response.
+        self.changed()
 
     def end(self) -> None:
         while self._watchers:
@@ -123,7 +128,7 @@ class ServiceSubscription(PushSubscription):
 
 
 class ConfigSubscription(PushSubscription):
-    """Says only that a configuration has changed; the client then asks for it."""
+    """A subscription that only reports that a configuration changed. The client then fetches it."""
 
     def __init__(
         self, client: "Subscriber", principal: Principal | None, reads: ReadView, config: ConfigId
@@ -158,7 +163,8 @@ class Subscriber:
         self.unsubscribe(key)
         if len(self._subscriptions) >= WATCHES_PER_CONNECTION_MAX:
             raise Overloaded(
-                f"subscriptions: a connection may have {WATCHES_PER_CONNECTION_MAX}: end some"
+                f"This connection has reached the limit of {WATCHES_PER_CONNECTION_MAX} "
+                "subscriptions. Cancel some of them first."
             )
         if subscription.usage is not None:
             subscription.usage.take("watches", subscription.usage.limits.watches)
@@ -182,7 +188,7 @@ class Subscriber:
             return
         subscription.is_due = False
         push_id, payload = subscription.next_push()
-        if push_id == subscription.push_id:  # nothing has changed that Nacos shows
+        if push_id == subscription.push_id:  # The change is not visible to Nacos clients.
             subscription.confirm()
             return
         subscription.push_id, subscription.pushed_ns = push_id, self.pusher.clock()

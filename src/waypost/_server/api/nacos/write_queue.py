@@ -1,7 +1,8 @@
-"""Keeps the registrations and deregistrations of one connection in the order of their arrival.
+"""Apply one connection's registrations and deregistrations in the order they arrive.
 
-Most registrations are offered to the log at once, which keeps their order.  Every other write reads
-the catalog first, so it must wait until the earlier ones are applied, and later ones wait for it.
+Most registrations are submitted to the log immediately, which preserves their order. Any other
+write reads the catalog first. It must therefore wait until earlier writes are applied, and later
+writes must wait for it.
 """
 
 import asyncio
@@ -9,19 +10,22 @@ from collections.abc import Awaitable, Callable
 
 
 class WriteQueue:
-    """The writes of one connection that are not done yet."""
+    """The unfinished writes of one connection."""
 
     __slots__ = ("_all_completed", "offers", "waiting")
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], Awaitable[None]]] = []
-        """The first one is running.  An empty deque would cost each connection 600 bytes."""
+        """The queued writes, of which the first is running.
+
+        This is a list because an empty deque would cost 600 bytes per connection.
+        """
         self.offers = 0
-        """How many the log has yet to answer."""
+        """The number of writes that were submitted to the log and have not completed."""
         self._all_completed: asyncio.Event | None = None
 
     async def run(self) -> None:
-        """Run until none is waiting.  Each write handles its own errors."""
+        """Run the queued writes until none remain. Each write handles its own errors."""
         while self.waiting:
             await self.waiting[0]()
             del self.waiting[0]

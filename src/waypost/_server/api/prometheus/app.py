@@ -1,8 +1,9 @@
-"""The door: ``GET /prometheus/sd``, every instance or those that are asked for, as ``http_sd``.
+"""Serve ``GET /prometheus/sd``, which lists instances in the ``http_sd`` format.
 
-Prometheus asks again and again, and keeps the last list when an answer is not a 200: so an error is
-told as one, and an empty list only when there is nothing.  Whatever is registered is listed, the
-ill ones too, because it is those whose metrics somebody will want; ``health`` asks for less.
+Prometheus polls this endpoint and keeps its previous list if the status is not 200. Errors are
+therefore reported as errors, and an empty list always means that nothing matches. Unhealthy
+instances are listed by default, because their metrics are needed most. The ``health`` parameter
+narrows the list.
 """
 
 from collections.abc import Iterator
@@ -30,18 +31,20 @@ _encode = msgspec.json.Encoder().encode
 
 
 class PrometheusApi(HttpApi[Route[Handler]]):
-    """What is mounted under ``/prometheus``."""
+    """The Prometheus service discovery API, mounted under ``/prometheus``."""
 
     def __init__(self, reads: ReadView) -> None:
         super().__init__(Router(with_heads([Route("GET", PATH, self._list)])), reads)
 
     def filtered_for(self, reads: ReadView) -> "PrometheusApi":
-        """Nothing is kept."""
+        """Return a new API for the filtered view. There is no cache to share."""
         return PrometheusApi(reads)
 
     def unknown_route(self, path: str) -> UnknownRoute:
-        """Say what is served."""
-        return UnknownRoute(f"nothing is served at {path[:200]!r}: Prometheus' http_sd asks {PATH}")
+        """Return an error that names the correct path."""
+        return UnknownRoute(
+            f"The path {path[:200]!r} does not exist. Point Prometheus's http_sd at {PATH}."
+        )
 
     async def _list(self, request: Request) -> ChunkedResponse:
         params = Parameters(request.scope["query_string"], PARAMETERS)
@@ -54,7 +57,7 @@ class PrometheusApi(HttpApi[Route[Handler]]):
         )
         services = map(validate_service, params.all("service"))
         names = list(dict.fromkeys(services))
-        # Nothing spills over here, or two sites would scrape the same instance.
+        # Don't spill over to other sites, or two sites would scrape the same instance.
         reads = self.reads.at_site(params.one("site"))
         await reads.make_fresh(Resolve(""))
         names = names or [each.service for each in (await reads.list_from()).services]

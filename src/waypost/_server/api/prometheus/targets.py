@@ -1,8 +1,10 @@
-"""An instance as a target group of Prometheus' HTTP service discovery.
+"""Render an instance as a target group for Prometheus HTTP service discovery.
 
-One group for each instance, because its labels are its own.  Every label begins with ``__meta_``:
-Prometheus offers those to relabelling and drops them afterwards, so nothing lands in the time
-series that nobody asked for.  Values are strings, as the format demands.
+Each instance gets its own group, because labels apply to a whole group. Every label starts with
+``__meta_``. Prometheus makes such labels available for relabeling and then drops them, so they only
+reach a time series if the user wants them to. The format requires all values to be strings.
+
+No library is used, because the format is plain JSON and ``prometheus_client`` does not support it.
 
 Source: prometheus.io/docs/prometheus/latest/http_sd.
 """
@@ -16,13 +18,13 @@ from waypost._protocol.host_port import join_host_port
 from waypost.model import Instance, Record
 
 METRICS_PORT: Final = "metrics"
-"""Of an instance's named ports the one to scrape; without it, its only port."""
+"""The named port to scrape. An instance without this port is scraped on its main port."""
 
 _NOT_IN_LABELS = re.compile(r"[^a-zA-Z0-9_]")
 
 
 class Group(msgspec.Struct, frozen=True, gc=False):
-    """One of the format's list."""
+    """One target group in an ``http_sd`` response."""
 
     targets: list[str]
     labels: dict[str, str]
@@ -44,7 +46,7 @@ def group_of(record: Record) -> Group:
     if record.site:
         labels["__meta_waypost_site"] = record.site
     if instance.tags:
-        # Commas at both ends, so that a rule may look for ",a," wherever it stands.
+        # The surrounding commas let a relabeling rule match ",a," at any position.
         labels["__meta_waypost_tags"] = f",{','.join(instance.tags)},"
     for tag in instance.tags:
         labels.setdefault(f"__meta_waypost_tag_{_in_label(tag)}", "true")
@@ -56,7 +58,7 @@ def group_of(record: Record) -> Group:
 
 
 def address_of(instance: Instance) -> str:
-    """Where to scrape it."""
+    """Return the host and port that Prometheus should scrape."""
     port = instance.ports.get(METRICS_PORT, instance.port)
     return join_host_port(instance.host, port)
 

@@ -1,13 +1,14 @@
-"""Calls to an etcd cluster: connections, failover between its endpoints, TLS and tokens.
+"""A minimal etcd client with endpoint failover, TLS and token authentication.
 
-Always true: a call that fails with ``TimedOut`` may have happened, one that fails with anything
-else has not; every answer comes from the etcd cluster that the first one came from (its id is in
-each header), or ``CorruptData`` is raised.
+A call that raises ``TimedOut`` may have been applied. A call that raises any other error has not
+been applied. Every response must carry the same etcd cluster id as the first response, or
+``CorruptData`` is raised.
 
-grpcio and messages of our own (``rpc``): aetcd 1.0 is no faster, untyped, and needs protobuf's
-runtime; etcd's JSON gateway takes twice as long for small transactions and six times for large
-ones (base64 within JSON, unpacked in etcd).  grpcio's threads and not ``grpc.aio``, which is as
-fast, but knows one event loop in a process.
+The client uses grpcio with hand-encoded messages (see ``rpc``) instead of an etcd library. aetcd
+1.0 is no faster, has no type hints and requires the protobuf runtime. etcd's JSON gateway takes
+twice as long for small transactions and six times as long for large ones, because etcd has to
+decode base64 inside JSON. ``grpc.aio`` is as fast as grpcio's threaded API, but supports only one
+event loop per process.
 """
 
 import asyncio
@@ -36,15 +37,17 @@ if TYPE_CHECKING:
     import grpc
 
 CALL_S: Final = 2.0
-"""One attempt; etcd itself gives up on a request after seven seconds."""
+"""The timeout for one attempt. It is below etcd's own 7 s timeout, so failover starts sooner."""
 READ_S: Final = 5.0
-"""All attempts of what may be asked again."""
+"""The time limit for retrying an idempotent call, which allows for two timed-out attempts."""
 RETRY_S: Final = 0.05
+"""The pause between attempts, which prevents a busy loop when connections fail immediately."""
 
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.max_send_message_length", -1),
-    ("grpc.keepalive_time_ms", 10_000),  # etcd hangs up on who asks more often than every 5 s
+    # etcd disconnects clients that ping more often than every 5 s.
+    ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", 100),
@@ -54,74 +57,79 @@ _OPTIONS: Final = (
     ("grpc.enable_http_proxy", 0),
 )
 _NEEDS_LEADER: Final = ("hasleader", "true")
-"""A member cut off from its majority then says so, instead of keeping a request or a watch."""
+"""Metadata that makes an etcd member without a leader fail calls and watches instead of hanging."""
 
 _AHEAD: Final = 64
+"""The number of watch messages to buffer, which bounds memory if the event loop falls behind."""
 
 _Metadata = tuple[tuple[str, str], ...]
 
 
 def load_grpc() -> None:
-    """Import grpcio: an extra, which takes so long that only those who use an etcd import it."""
+    """Import grpcio on demand, because it is an optional dependency and slow to import."""
     try:
         import_module("grpc")
     except ImportError:
         raise Invalid(
-            "etcd: grpcio is not installed here: pip install grpcio", field="etcd"
+            "Using etcd requires grpcio, which is not installed. Run 'pip install grpcio'.",
+            field="etcd",
         ) from None
 
 
 class Compacted(Exception):
-    """The revision that was asked for is compacted away: read the present state instead."""
+    """The requested revision has been compacted. The caller must read the current state instead."""
 
 
 class EtcdClient:
-    """One etcd cluster, by whichever of its endpoints answers."""
+    """A client for one etcd cluster that fails over between the cluster's endpoints."""
 
     def __init__(self, settings: EtcdSettings) -> None:
         load_grpc()
         self._settings = settings
         self._targets = [_target(endpoint) for endpoint in settings.endpoints]
         if not self._targets:
-            raise Invalid("etcd: no endpoint: name one, as http://host:port", field="etcd")
+            raise Invalid(
+                "No etcd endpoint is configured. Specify at least one, as http://host:port.",
+                field="etcd",
+            )
         self._credentials = _credentials(settings)
         self._channels: dict[int, grpc.Channel] = {}
         self._current = 0
         self._token = ""
         self.read_s = READ_S
         self.cluster_id = 0
-        """Of the etcd cluster; 0 until it has answered, or until it is set to what it must be."""
+        """The expected etcd cluster id. If it is 0, the first response sets it."""
 
     @property
     def endpoint(self) -> str:
-        """The one that is asked at present."""
+        """The endpoint that is currently in use."""
         return self._settings.endpoints[self._current]
 
     def close(self) -> None:
-        """Close all connections; what is under way there fails."""
+        """Close all connections, failing any calls in progress."""
         channels, self._channels = self._channels, {}
         for channel in channels.values():
             channel.close()
 
-    # Calls
+    # etcd operations
 
     async def txn(
         self, compares: list[bytes], success: list[bytes], failure: Sequence[bytes] = ()
     ) -> rpc.TxnResponse:
-        """Try a transaction once.  ``TimedOut``: it may have happened, and may yet."""
+        """Run a transaction without retrying. After ``TimedOut``, it may still be applied."""
         encoded = rpc.txn(compares, success, list(failure))
         response = rpc.parse_txn(await self._call(rpc.TXN, encoded))
         self._check(response.header)
         return response
 
     async def range(self, request: bytes) -> rpc.RangeResponse:
-        """Read keys; asks again, and elsewhere, for ``read_s``."""
+        """Read a range of keys, retrying on other endpoints for up to ``read_s`` seconds."""
         response = rpc.parse_range(await self._call_with_retries(rpc.RANGE, request))
         self._check(response.header)
         return response
 
     async def snapshot_of(self, operations: list[bytes]) -> rpc.TxnResponse:
-        """Read several ranges at one revision; asks again like ``range``."""
+        """Read several ranges at a single revision, retrying for up to ``read_s`` seconds."""
         response = rpc.parse_txn(
             await self._call_with_retries(rpc.TXN, rpc.txn([], operations, []))
         )
@@ -129,7 +137,7 @@ class EtcdClient:
         return response
 
     async def delete(self, key: bytes, end: bytes = b"") -> None:
-        """Delete a key or a range: may be done again, so it is."""
+        """Delete a key or a range. Deletion is idempotent, so failed attempts are retried."""
         await self._call_with_retries(rpc.DELETE, rpc.delete_request(key, end))
 
     async def grant(self, ttl_s: int) -> int:
@@ -138,31 +146,31 @@ class EtcdClient:
         ]
 
     async def revoke(self, lease: int) -> None:
-        """End a lease, and with it its keys."""
+        """Revoke a lease, which deletes the keys attached to it."""
         await self._call(rpc.REVOKE, rpc.lease_request(lease))
 
     async def keep_alive(self, lease: int) -> bool:
-        """Renew a lease; False when it is over."""
-        # Of a stream that carries one message each way nobody can tell that it is a stream.
+        """Renew a lease. Return False if it has already expired."""
+        # This is a streaming method, but one message each way looks like a unary call on the wire.
         _, ttl_s = rpc.parse_lease(await self._call(rpc.KEEP_ALIVE, rpc.lease_request(lease)))
         return ttl_s > 0
 
     async def database_bytes(self) -> int:
-        """Tell how large etcd's database is."""
+        """Return the size of etcd's database in bytes."""
         return rpc.parse_database_bytes(await self._call_with_retries(rpc.STATUS, b""))
 
     async def alarms(self) -> list[int]:
-        """Tell which alarms are raised: 1 no space, 2 corrupt."""
+        """Return the types of the active alarms (1 for NOSPACE, 2 for CORRUPT)."""
         return rpc.parse_alarms(await self._call_with_retries(rpc.ALARM, b""))
 
     async def watch(self, request: bytes) -> AsyncIterator[rpc.WatchResponse]:
-        """Watch what ``request`` names; ends with an error, never by itself.
+        """Yield the responses of a watch until it fails. The stream never ends normally.
 
-        Raises ``Compacted`` when etcd no longer has the revision to begin with.
+        Raise ``Compacted`` if etcd no longer has the start revision.
         """
         number = self._current
         token = await self._authenticated()
-        # Who only creates one watch sends one message, and nothing after it.
+        # Creating a single watch takes one message, so the request needs no stream.
         to_stream: grpc.UnaryStreamMultiCallable[bytes, bytes]
         to_stream = self._channel(number).unary_stream(rpc.WATCH)
         call = to_stream(request, metadata=_metadata(token))
@@ -175,17 +183,17 @@ class EtcdClient:
                         raise Compacted
                     if response.canceled:
                         self._token = ""
-                        raise Unavailable(f"etcd ended the watch: {response.cancel_reason}; again")
+                        raise Unavailable(f"etcd canceled the watch ({response.cancel_reason}).")
                     yield response
             self._is_token_refused(call, token)
             raise self._translate_error(call, number)
         finally:
             call.cancel()
 
-    # How a call is made
+    # Retries, authentication and failover
 
     async def _call_with_retries(self, method: str, request: bytes) -> bytes:
-        """Ask until there is an answer, and give up after ``read_s``."""
+        """Retry a call until it succeeds or ``read_s`` seconds have passed."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.read_s
         while True:
@@ -197,7 +205,7 @@ class EtcdClient:
             await asyncio.sleep(RETRY_S)
 
     async def _call(self, method: str, request: bytes) -> bytes:
-        """Make one attempt; but one more with a new token if the present one is refused."""
+        """Make one attempt, and repeat it once with a new token if etcd rejects the token."""
         number = self._current
         for is_last in (False, True):
             token = await self._authenticated()
@@ -220,7 +228,7 @@ class EtcdClient:
         return self._token
 
     def _is_token_refused(self, call: "grpc.Call", token: str) -> bool:
-        """Whether etcd has forgotten the token; then the next call asks for another."""
+        """Return True if etcd rejected the token, and discard it so that a new one is fetched."""
         message = call.details() or ""
         is_refused = "invalid auth token" in message or "auth store is old" in message
         if is_refused and self._token == token:
@@ -230,7 +238,7 @@ class EtcdClient:
     async def _attempt(
         self, number: int, method: str, request: bytes, token: str
     ) -> "tuple[grpc.Call, bytes]":
-        """Make a call and wait for its end, however it ends; returns it and what it answered."""
+        """Run a call to completion and return it with its response, which is empty on failure."""
         to_call: grpc.UnaryUnaryMultiCallable[bytes, bytes]
         to_call = self._channel(number).unary_unary(method)
         call = to_call.future(request, timeout=CALL_S, metadata=_metadata(token))
@@ -238,7 +246,8 @@ class EtcdClient:
         ended = asyncio.Event()
 
         def notify(_: object) -> None:
-            with contextlib.suppress(RuntimeError):  # the event loop is gone, and so is who waits
+            # The event loop is closed, so no task is waiting.
+            with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(ended.set)
 
         call.add_done_callback(notify)
@@ -263,9 +272,10 @@ class EtcdClient:
         return channel
 
     def _give_up(self, number: int) -> None:
-        """Ask the next endpoint from now on, and take all that is under way there with us.
+        """Switch to the next endpoint and abort all calls to the failed one.
 
-        Who answers nothing to one call may keep another one, a watch, for a quarter of a minute.
+        Otherwise a watch on an unresponsive endpoint would hang for 15 s, until the keepalive
+        timeout.
         """
         if self._current == number:
             self._current = (number + 1) % len(self._targets)
@@ -281,12 +291,13 @@ class EtcdClient:
             self.cluster_id = header.cluster_id
         elif header.cluster_id != self.cluster_id:
             raise CorruptData(
-                f"etcd at {self.endpoint} belongs to cluster {header.cluster_id:x}, and the log is "
-                f"in cluster {self.cluster_id:x}: it was swapped or restored; check the endpoints"
+                f"etcd at {self.endpoint} belongs to cluster {header.cluster_id:x}, but the log "
+                f"is in cluster {self.cluster_id:x}. The etcd cluster was replaced or restored, "
+                "so check the endpoints."
             )
 
     def _translate_error(self, call: "grpc.Call", number: int) -> WaypostError:
-        """The error in words of ours; moves on to the next endpoint if this one may be to blame."""
+        """Convert a failed call to a Waypost error, failing over if the endpoint may be down."""
         code = call.code().name
         message = call.details() or code
         where = self._shown(number)
@@ -295,19 +306,23 @@ class EtcdClient:
         if code == "RESOURCE_EXHAUSTED":
             if "space" in message:
                 return ReadOnly(
-                    f"{where} is full ({message}): compact and defragment it, then disarm its alarm"
+                    f"{where} is full ({message}). Compact and defragment it, then disarm its "
+                    "alarm."
                 )
-            return Overloaded(f"{where} is overloaded ({message}): retry in a moment")
+            return Overloaded(f"{where} is overloaded ({message}). Try again shortly.")
         if code == "INVALID_ARGUMENT" and "too large" in message:
             return Invalid(
-                f"{where} refused the batch ({message}): send less at once", field="batch"
+                f"{where} rejected the batch ({message}). Send a smaller batch.", field="batch"
             )
         if code in _CREDENTIALS:
-            return Invalid(f"{where} refused the credentials ({message}): {_REMEDY}", field="etcd")
+            return Invalid(f"{where} rejected the credentials ({message}). {_REMEDY}", field="etcd")
         if code == "UNIMPLEMENTED":
-            return Invalid(f"{where} is no etcd 3.4 or later ({message})", field="etcd")
+            return Invalid(
+                f"{where} does not implement the required API ({message}). Use etcd 3.4 or later.",
+                field="etcd",
+            )
         self._give_up(number)
-        return TimedOut(f"{where} did not answer ({message}): it is tried again")
+        return TimedOut(f"{where} did not respond ({message}).")
 
 
 _CREDENTIALS: Final = (
@@ -317,12 +332,12 @@ _CREDENTIALS: Final = (
     "INVALID_ARGUMENT",
 )
 _REMEDY: Final = (
-    "check user and password, and that the user's role may read and write below the prefix"
+    "Check the username and password, and that the user's role can read and write under the prefix."
 )
 
 
 async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
-    """Read what a call streams on a thread of its own, a bounded number of messages ahead."""
+    """Yield a call's streamed messages, which a dedicated thread reads into a bounded buffer."""
     import grpc
 
     loop = asyncio.get_running_loop()
@@ -330,13 +345,14 @@ async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
     room = threading.Semaphore(_AHEAD)
 
     def read() -> None:
-        with contextlib.suppress(RuntimeError):  # the event loop is gone, and so is the reader
+        # The event loop is closed, so the consumer is gone.
+        with contextlib.suppress(RuntimeError):
             try:
                 for message in call:
                     loop.call_soon_threadsafe(messages.put_nowait, message)
                     room.acquire()
             except grpc.RpcError:
-                pass  # the call tells which
+                pass  # The caller reads the error from the call object.
             finally:
                 loop.call_soon_threadsafe(messages.put_nowait, None)
 
@@ -357,7 +373,8 @@ def _target(endpoint: str) -> tuple[str, bool]:
     parts = urlsplit(endpoint)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.path.strip("/"):
         raise Invalid(
-            f"etcd: {endpoint!r} is not an endpoint: use http://host:port or https://host:port",
+            f"{endpoint!r} is not a valid etcd endpoint. Use http://host:port or "
+            "https://host:port.",
             field="etcd",
         )
     return join_host_port(parts.hostname, parts.port or 2379), parts.scheme == "https"
@@ -365,12 +382,16 @@ def _target(endpoint: str) -> tuple[str, bool]:
 
 def _credentials(settings: EtcdSettings) -> "grpc.ChannelCredentials":
     if bool(settings.cert) != bool(settings.key):
-        raise Invalid("etcd: a certificate and its key belong together: name both", field="etcd")
+        raise Invalid(
+            "An etcd client certificate and its key must be specified together.", field="etcd"
+        )
     files = [Path(name) if name else None for name in (settings.ca, settings.key, settings.cert)]
     try:
         ca, key, cert = (None if file is None else file.read_bytes() for file in files)
     except OSError as error:
-        raise Invalid(f"etcd: {error.filename} cannot be read: {error}", field="etcd") from None
+        raise Invalid(
+            f"Cannot read the etcd TLS file {error.filename}: {error}", field="etcd"
+        ) from None
     import grpc
 
     return grpc.ssl_channel_credentials(ca, key, cert)

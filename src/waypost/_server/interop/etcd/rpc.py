@@ -1,9 +1,9 @@
-"""The messages of etcd's v3 API that this engine says and hears.
+"""Encode and decode the etcd v3 messages that the etcd engine uses.
 
-Requests are functions that give bytes; answers are structs read from bytes.  Field numbers are
-those of etcd's ``rpc.proto`` and ``kv.proto`` (api/etcdserverpb, api/mvccpb), which are stable
-across 3.x.  grpcio carries bytes as they are, so neither protobuf's runtime nor generated code is
-needed for these dozen messages.
+Requests are built by functions that return bytes, and responses are parsed into structs. The field
+numbers come from etcd's ``rpc.proto`` and ``kv.proto`` (in api/etcdserverpb and api/mvccpb) and are
+stable across 3.x. grpcio can send raw bytes, so these few messages need neither the protobuf
+runtime nor generated code.
 """
 
 from typing import Final
@@ -31,13 +31,13 @@ _MOD = 2
 
 
 class KeyValue(msgspec.Struct, frozen=True, gc=False):
-    """A key as it is or was; one that does not exist has ``create_revision`` 0."""
+    """A key and its value at some revision. A missing key has a ``create_revision`` of 0."""
 
     key: bytes = b""
     create_revision: int = 0
     mod_revision: int = 0
     version: int = 0
-    """1 when created, and one more with each put since."""
+    """The number of puts since the key was created, starting at 1."""
     value: bytes = b""
 
 
@@ -45,14 +45,14 @@ ABSENT: Final = KeyValue()
 
 
 class ResponseHeader(msgspec.Struct, frozen=True, gc=False):
-    """What every answer begins with."""
+    """The header that is included in every etcd response."""
 
     cluster_id: int = 0
     revision: int = 0
 
 
 class RangeResponse(msgspec.Struct, frozen=True):
-    """Keys of a range, as of ``header.revision`` or the revision asked for."""
+    """The keys in a range, at the requested revision or else at ``header.revision``."""
 
     header: ResponseHeader
     kvs: list[KeyValue]
@@ -60,12 +60,12 @@ class RangeResponse(msgspec.Struct, frozen=True):
 
     @property
     def one(self) -> KeyValue:
-        """The only key that was asked for; ``ABSENT`` if it is not there."""
+        """The result of a single-key request, or ``ABSENT`` if the key does not exist."""
         return self.kvs[0] if self.kvs else ABSENT
 
 
 class TxnResponse(msgspec.Struct, frozen=True):
-    """Whether the compares held, and what the ranges of the branch taken found."""
+    """Whether a transaction's comparisons succeeded, and the results of the reads that ran."""
 
     header: ResponseHeader
     succeeded: bool
@@ -73,19 +73,19 @@ class TxnResponse(msgspec.Struct, frozen=True):
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
-    """One change that a watch saw."""
+    """One put or delete reported by a watch."""
 
     is_delete: bool
     kv: KeyValue
 
 
 class WatchResponse(msgspec.Struct, frozen=True):
-    """Some changes, in order; changes of one revision are never split over two answers."""
+    """An ordered batch of events. One revision's events are never split across responses."""
 
     header: ResponseHeader
     canceled: bool
     compact_revision: int
-    """Above 0: what the watch was to begin with has been compacted away."""
+    """The revision of the last compaction if the start revision is gone, otherwise 0."""
     cancel_reason: str
     events: list[Event]
 
@@ -94,22 +94,22 @@ class WatchResponse(msgspec.Struct, frozen=True):
 
 
 def version_is(key: bytes, version: int) -> bytes:
-    """Compare: the key has been put so many times since it was created."""
+    """Encode a comparison that succeeds if the key has this version."""
     return number(1, _EQUAL) + number(2, _VERSION) + octets(3, key) + chosen(4, version)
 
 
 def created_at(key: bytes, revision: int) -> bytes:
-    """Compare: the key was created at ``revision``; 0: it does not exist."""
+    """Encode a comparison of the key's create revision, which is 0 for a missing key."""
     return number(1, _EQUAL) + number(2, _CREATE) + octets(3, key) + chosen(5, revision)
 
 
 def exists(key: bytes) -> bytes:
-    """Compare: the key exists."""
+    """Encode a comparison that succeeds if the key exists."""
     return number(1, _GREATER) + number(2, _CREATE) + octets(3, key) + chosen(5, 0)
 
 
 def modified_at(key: bytes, revision: int) -> bytes:
-    """Compare: the key was last put at ``revision``; 0: it does not exist."""
+    """Encode a comparison of the key's mod revision, which is 0 for a missing key."""
     return number(1, _EQUAL) + number(2, _MOD) + octets(3, key) + chosen(6, revision)
 
 
@@ -123,7 +123,7 @@ def range_request(
     max_mod_revision: int = 0,
     keys_only: bool = False,
 ) -> bytes:
-    """Ask for a key, or the keys in [key, end); linearizable."""
+    """Encode a linearizable read of one key, or of the keys in [key, end)."""
     return (
         octets(1, key)
         + octets(2, end)
@@ -136,27 +136,27 @@ def range_request(
 
 
 def get(key: bytes, end: bytes = b"") -> bytes:
-    """Operation: read a key, or a range."""
+    """Encode a transaction operation that reads a key or a range."""
     return message(1, range_request(key, end))
 
 
 def put(key: bytes, value: bytes, lease: int = 0) -> bytes:
-    """Operation: put a key."""
+    """Encode a transaction operation that puts a key."""
     return message(2, octets(1, key) + octets(2, value) + number(3, lease))
 
 
 def delete(key: bytes, end: bytes = b"") -> bytes:
-    """Operation: delete a key, or a range."""
+    """Encode a transaction operation that deletes a key or a range."""
     return message(3, delete_request(key, end))
 
 
 def delete_request(key: bytes, end: bytes = b"") -> bytes:
-    """Delete a key, or the keys in [key, end)."""
+    """Encode a request to delete one key, or the keys in [key, end)."""
     return octets(1, key) + octets(2, end)
 
 
 def txn(compares: list[bytes], success: list[bytes], failure: list[bytes]) -> bytes:
-    """If all compares hold do all of ``success``, else all of ``failure``; at one revision."""
+    """Encode a transaction that runs ``success`` if all comparisons hold, else ``failure``."""
     return b"".join(
         (
             *(message(1, each) for each in compares),
@@ -167,39 +167,39 @@ def txn(compares: list[bytes], success: list[bytes], failure: list[bytes]) -> by
 
 
 def watch_request(key: bytes, end: bytes, start_revision: int, *, puts_only: bool = False) -> bytes:
-    """Watch [key, end) from a revision on."""
+    """Encode a request to watch [key, end), starting at ``start_revision``."""
     create = octets(1, key) + octets(2, end) + number(3, start_revision)
     create += chosen(5, 1) if puts_only else b""  # FilterType.NODELETE
     return message(1, create)
 
 
 def grant_request(ttl_s: int) -> bytes:
-    """Ask for a lease."""
+    """Encode a request for a new lease."""
     return number(1, ttl_s)
 
 
 def lease_request(lease: int) -> bytes:
-    """Revoke a lease, or keep it alive."""
+    """Encode a request to revoke or renew a lease. Both have the same format."""
     return number(1, lease)
 
 
 def authenticate_request(user: str, password: str) -> bytes:
-    """Ask for a token."""
+    """Encode a request for an authentication token."""
     return octets(1, user.encode()) + octets(2, password.encode())
 
 
-# Answers
+# Responses
 
 
 def parse_range(encoded: bytes) -> RangeResponse:
-    """Read the answer to ``RANGE``."""
+    """Parse a ``RANGE`` response."""
     values = FieldValues(encoded)
     kvs = [_key_value(each) for each in values.repeated(2)]
     return RangeResponse(_header(values), kvs, bool(values.integer(3)))
 
 
 def parse_txn(encoded: bytes) -> TxnResponse:
-    """Read the answer to ``TXN``."""
+    """Parse a ``TXN`` response."""
     values = FieldValues(encoded)
     ranges = [
         parse_range(each)
@@ -210,7 +210,7 @@ def parse_txn(encoded: bytes) -> TxnResponse:
 
 
 def parse_watch(encoded: bytes) -> WatchResponse:
-    """Read one answer of ``WATCH``."""
+    """Parse one message of a ``WATCH`` stream."""
     values = FieldValues(encoded)
     return WatchResponse(
         _header(values),
@@ -222,23 +222,23 @@ def parse_watch(encoded: bytes) -> WatchResponse:
 
 
 def parse_lease(encoded: bytes) -> tuple[int, int]:
-    """Read the answer to ``GRANT`` or ``KEEP_ALIVE``: the lease, and its seconds (0: over)."""
+    """Parse a ``GRANT`` or ``KEEP_ALIVE`` response into (lease id, TTL), with 0 if expired."""
     values = FieldValues(encoded)
     return values.integer(2), values.integer(3)
 
 
 def parse_database_bytes(encoded: bytes) -> int:
-    """Read the answer to ``STATUS``: how large etcd's database is."""
+    """Return the database size in bytes from a ``STATUS`` response."""
     return FieldValues(encoded).integer(3)
 
 
 def parse_alarms(encoded: bytes) -> list[int]:
-    """Read the answer to ``ALARM``: the kinds that are raised (1 no space, 2 corrupt)."""
+    """Return the alarm types in an ``ALARM`` response (1 for NOSPACE, 2 for CORRUPT)."""
     return [FieldValues(each).integer(2) for each in FieldValues(encoded).repeated(2)]
 
 
 def parse_token(encoded: bytes) -> str:
-    """Read the answer to ``AUTHENTICATE``."""
+    """Return the token from an ``AUTHENTICATE`` response."""
     return FieldValues(encoded).octets(2).decode()
 
 

@@ -1,19 +1,19 @@
-"""Where a user's etcd is, and how to get in."""
+"""Connection settings for an external etcd cluster."""
 
 import msgspec
 
 
 class EtcdSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the user's etcd is, and how to get in."""
+    """The endpoints, key prefix and credentials for an etcd cluster."""
 
     endpoints: tuple[str, ...]
-    """``http://host:port`` or ``https://host:port``, any number of the cluster's members."""
+    """The URLs of one or more etcd members, as ``http://host:port`` or ``https://host:port``."""
     prefix: str = "/waypost"
-    """Everything is below it; two registries in one etcd need two."""
+    """The prefix of all keys. Registries that share an etcd cluster need different prefixes."""
     ca: str = ""
-    """File with the certificates that sign etcd's; empty takes grpc's own roots."""
+    """The path of the CA bundle that verifies etcd. If empty, gRPC's default roots are used."""
     cert: str = ""
     key: str = ""
-    """Files with this node's certificate and its key, for an etcd that asks for one."""
+    """The path of the private key for ``cert``, the client certificate for mutual TLS."""
     user: str = ""
     password: str = ""

@@ -1,1 +1,1 @@
-"""Eureka's JSON and XML formats and its naming rules."""
+"""Eureka's instance format and naming rules."""

@@ -1,23 +1,25 @@
-"""The bodies: instances as Eureka's clients send and read them, and what Waypost makes of them.
+"""Convert between Eureka's instance format and Waypost instances.
 
-``InstanceInfo`` has a form as nested fields, which JSON and XML share.  It is Eureka's own JSON:
-``@name`` is an attribute of an element, ``$`` its text.  What comes in is read leniently where
-clients differ (numbers as text and text as numbers, a port with or without its attribute, fields
-that nobody knows), and refused with the name of the field where it makes no sense.
+JSON and XML share one representation of ``InstanceInfo``, as nested dictionaries. It matches
+Eureka's JSON, where ``@name`` is an XML attribute and ``$`` is an element's text. Parsing is
+lenient where clients differ: numbers and strings are interchangeable, a port may omit its
+attribute, and unknown fields are ignored. An invalid value is rejected with an error that names the
+field.
 
-What Eureka knows of an instance beyond ours is kept in its meta under ``eureka.`` and the name that
-it has in Eureka's JSON, and shown again unchanged.  What is usual is not kept: a country of 1, a
-renewal every 30 s, a lease of 90 s, a data centre ``MyOwn``, a secure port that is 443 and not in
-use.  An instance that came by another door has no such meta, and is shown as a client of Eureka
-would have put it.
+Eureka fields without a Waypost equivalent are stored in the instance's metadata, under ``eureka.``
+plus their JSON name, and are returned unchanged. Default values are not stored: country 1, a 30 s
+renewal interval, a 90 s lease, the data center ``MyOwn``, and a disabled secure port 443. An
+instance from another API has no such metadata and is shown with the values that a Eureka client
+would have sent.
 
-Of two ports in use the plain one is the instance's, and the other is its port named ``secure``.
+If both ports are enabled, the plain port becomes the instance's main port, and the other becomes
+the named port ``secure``.
 
-An instance's status is its health, and an override is why it is so: ``override: DOWN``.  A drain,
-whoever asked for it, is an override to ``OUT_OF_SERVICE``.
+An instance's status maps to its health. A status override is stored as the reason for that health,
+such as ``override: DOWN``. A drain from any API is shown as an ``OUT_OF_SERVICE`` override.
 
-Source: Netflix/eureka, ``com.netflix.appinfo.InstanceInfo`` and its converters; for the order in
-which an override and an instance's own status count, its ``FirstMatchWinsCompositeRule``.
+Source: ``com.netflix.appinfo.InstanceInfo`` and its converters in Netflix/eureka. The precedence
+between an override and an instance's own status follows ``FirstMatchWinsCompositeRule``.
 """
 
 import re
@@ -37,7 +39,9 @@ Action = Literal["ADDED", "MODIFIED", "DELETED"]
 Fields = dict[str, Any]
 
 RENEWAL_S: Final = 30
+"""Eureka's default heartbeat interval."""
 DURATION_S: Final = 90
+"""Eureka's default lease duration."""
 DATA_CENTER: Final = "MyOwn"
 AMAZON: Final = "Amazon"
 CLASS: Final = "@class"
@@ -57,16 +61,16 @@ TEXTS: Final = (
     "asgName",
     "sid",
 )
-"""Fields that a client may give and that are only repeated."""
+"""Optional string fields that are stored and returned unchanged."""
 PREFIX: Final = "eureka."
 SECURE: Final = "secure"
-"""The name among an instance's ports of the one for TLS, if it is not its only one."""
+"""The name of the port under which an instance's enabled TLS port is stored."""
 _HOST: Final = PREFIX + "hostName"
-"""Every instance that came by this door has it."""
+"""The metadata key for the hostname. Its presence marks an instance registered through Eureka."""
 _PORT: Final = PREFIX + "port"
 _SECURE_PORT: Final = PREFIX + "securePort"
 _NO_PORT: Final = PREFIX + "noPort"
-"""Which of the ports in use were given as 0: ``port``, ``securePort``, or both."""
+"""The metadata key that lists the enabled ports that were 0: ``port``, ``securePort`` or both."""
 _COUNTRY: Final = PREFIX + "countryId"
 _RENEWAL: Final = PREFIX + "renewalIntervalInSecs"
 _DURATION: Final = PREFIX + "durationInSecs"
@@ -76,7 +80,7 @@ _CENTER_NAME: Final = PREFIX + "dataCenterInfo.name"
 _CENTER_CLASS: Final = PREFIX + "dataCenterInfo.class"
 _CENTER_META: Final = PREFIX + "dataCenterInfo.metadata."
 _META: Final = PREFIX + "metadata."
-"""Of a client's own metadata, the keys that begin with ``eureka.``, so that they are not ours."""
+"""The prefix for client metadata keys that start with ``eureka.``, to avoid collisions."""
 _AVAILABILITY_ZONE: Final = "availability-zone"
 _HEALTHS: Final[dict[Status, Health]] = {
     "UP": "passing",
@@ -93,15 +97,16 @@ _STATUSES: Final[dict[Health, Status]] = {
     "draining": "OUT_OF_SERVICE",
 }
 _LEASES: Final = 2
+"""The factor by which Eureka's effective lease exceeds the declared one. See ``ttl_ms_of``."""
 _DURATION_S_MAX: Final = 2**31 - 1
-"""The most that Eureka can read: 68 years."""
+"""The longest lease duration that fits in Eureka's 32-bit field, about 68 years."""
 _OVERRIDE: Final = "override: "
 WHY_UNKNOWN: Final = "status UNKNOWN"
 WHY_OWN_DRAIN: Final = "registered as OUT_OF_SERVICE"
 
 
 class Port(msgspec.Struct, frozen=True, gc=False):
-    """A port, and whether it is in use."""
+    """A port number and whether the port is enabled."""
 
     number: int
     enabled: bool
@@ -112,7 +117,7 @@ SECURE_PORT: Final = Port(443, False)
 
 
 class DataCenter(msgspec.Struct, frozen=True, gc=False):
-    """Where the instance says that it runs."""
+    """The data center that an instance reports in ``dataCenterInfo``."""
 
     name: str = DATA_CENTER
     class_name: str = _CLASS_OF_OTHERS
@@ -120,7 +125,7 @@ class DataCenter(msgspec.Struct, frozen=True, gc=False):
 
 
 class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """One running copy of an application, as Eureka tells of it."""
+    """An instance of an application, in Eureka's data model."""
 
     app: str
     instance_id: str
@@ -136,23 +141,23 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     duration_s: int = DURATION_S
     metadata: dict[str, str] = {}
     texts: dict[str, str] = {}
-    """Of ``TEXTS`` those that are given, by name."""
+    """The values of the ``TEXTS`` fields that are set, by name."""
     is_coordinating: bool = False
     dirty_ms: int = 0
-    """When its provider last changed it, by the provider's own clock; 0 if it does not say."""
+    """The time of the last change according to the client's clock, or 0 if not reported."""
     updated_ms: int = 0
 
 
 def class_of(data_center: str) -> str:
-    """The class that Eureka gives to a data centre of that name."""
+    """Return the Java class name that Eureka uses for a data center with this name."""
     return _CLASSES.get(data_center, _CLASS_OF_OTHERS)
 
 
-# To nested fields
+# From InstanceInfo to nested dictionaries
 
 
 def fields_of(info: InstanceInfo) -> Fields:
-    """Show an instance; in the order of Eureka's own answers."""
+    """Convert an instance to nested dictionaries, in the same field order as Eureka."""
     data_center: Fields = {CLASS: info.data_center.class_name, "name": info.data_center.name}
     if info.data_center.metadata:
         data_center["metadata"] = info.data_center.metadata
@@ -192,11 +197,11 @@ def _flag_text(flag: bool) -> str:
     return "true" if flag else "false"
 
 
-# From nested fields
+# From nested dictionaries to InstanceInfo
 
 
 def read_info(fields: Fields) -> InstanceInfo:
-    """Read an instance; what Eureka demands must be there."""
+    """Parse an instance, or raise ``Invalid`` if a field is invalid or a required one is missing."""
     data_center = _data_center(fields)
     host_name = _text(fields, "hostName")
     instance_id = (
@@ -230,23 +235,24 @@ def read_info(fields: Fields) -> InstanceInfo:
 
 
 def read_status(text: str, field: str) -> Status:
-    """One of Eureka's statuses."""
+    """Parse a Eureka status, ignoring case."""
     for status in STATUSES:
         if text.upper() == status:
             return status
-    raise Invalid(f"{field}: {none_of(text, STATUSES)}", field=field)
+    raise Invalid(f"Invalid {field}. {none_of(text, STATUSES)}", field=field)
 
 
 def _needed(text: str, field: str, called: str) -> str:
     if not text:
-        raise Invalid(f"Missing {called}: {field} must be given", field=field)
+        raise Invalid(f"Missing {called}. The {field} field is required.", field=field)
     return text
 
 
 def _data_center(fields: Fields) -> DataCenter:
     if fields.get("dataCenterInfo") is None:
         raise Invalid(
-            'Missing dataCenterInfo: {"name": "MyOwn"} is the usual one', field="dataCenterInfo"
+            'Missing dataCenterInfo. Most clients should send {"name": "MyOwn"}.',
+            field="dataCenterInfo",
         )
     given = _nested(fields, "dataCenterInfo")
     name = _needed(_text(given, "name"), "dataCenterInfo.name", "dataCenterInfo Name")
@@ -258,13 +264,13 @@ def _nested(fields: Fields, name: str) -> Fields:
     if value is None or value == "":
         return {}
     if not isinstance(value, dict):
-        raise Invalid(f"{name}: must have fields of its own", field=name)
+        raise Invalid(f"The {name} field must be an object.", field=name)
     return value  # pyright: ignore[reportUnknownVariableType] - its values are looked at one by one
 
 
 def _pairs(fields: Fields, name: str) -> dict[str, str]:
     given = _nested(fields, name)
-    # How Java's serializers mark a map that is empty.
+    # Skip the class attribute that Java serializers use to mark an empty map.
     return {
         key: _text(given, key, name)
         for key in given
@@ -273,7 +279,7 @@ def _pairs(fields: Fields, name: str) -> dict[str, str]:
 
 
 def _text(fields: Mapping[str, object], name: str, within: str = "") -> str:
-    """A field's text; a scalar of another kind is taken for its text, as Jackson does."""
+    """Return a field as a string. Like Jackson, convert numbers and booleans to strings."""
     value = fields.get(name)
     match value:
         case None:
@@ -286,7 +292,7 @@ def _text(fields: Mapping[str, object], name: str, within: str = "") -> str:
             return str(value)
         case _:
             shown = f"{within}.{name[:80]}" if within else name
-            raise Invalid(f"{shown}: must be a text", field=shown)
+            raise Invalid(f"The {shown} field must be a string.", field=shown)
 
 
 def _number(fields: Fields, name: str, default: int) -> int:
@@ -294,28 +300,28 @@ def _number(fields: Fields, name: str, default: int) -> int:
     if not text:
         return default
     if not _NUMBER.fullmatch(text):
-        raise Invalid(f"{name}: {text[:80]!r} is not a whole number", field=name)
+        raise Invalid(f"The {name} field must be an integer, not {text[:80]!r}.", field=name)
     return int(text)
 
 
 def _flag(fields: Fields, name: str, default: bool) -> bool:
     text = _text(fields, name).lower()
     if text not in ("", "true", "false"):
-        raise Invalid(f"{name}: {text[:80]!r} is neither true nor false", field=name)
+        raise Invalid(f"The {name} field must be true or false, not {text[:80]!r}.", field=name)
     return text == "true" if text else default
 
 
 def _port(fields: Fields, name: str, default: Port) -> Port:
-    """``8080``, ``"8080"``, or ``{"$": 8080, "@enabled": "true"}``."""
+    """Parse a port given as ``8080``, ``"8080"`` or ``{"$": 8080, "@enabled": "true"}``."""
     value = fields.get(name)
     given: Fields = _nested(fields, name) if isinstance(value, dict) else {"$": value}
     try:
         number = _number(given, "$", default.number)
         enabled = _flag(given, "@enabled", default.enabled)
     except Invalid as error:
-        raise Invalid(f"{name}: {error.message}", field=name) from None
+        raise Invalid(f"Invalid {name}. {error.message}", field=name) from None
     if not 0 <= number <= 65_535:
-        raise Invalid(f"{name}: {number} is outside 0 to 65535", field=name)
+        raise Invalid(f"The {name} must be between 0 and 65535, but it is {number}.", field=name)
     return Port(number, enabled)
 
 
@@ -323,18 +329,18 @@ def _port(fields: Fields, name: str, default: Port) -> Port:
 
 
 def health_of(status: Status) -> tuple[Health, str]:
-    """The health that an instance's own status means, and the reason to keep with it."""
+    """Return the health and reason for a status that an instance reports itself."""
     why = {"UNKNOWN": WHY_UNKNOWN, "OUT_OF_SERVICE": WHY_OWN_DRAIN}.get(status, "")
     return _HEALTHS[status], why
 
 
 def overriding(status: Status) -> tuple[Health, str]:
-    """The health that an override to this status means, and the reason to keep with it."""
+    """Return the health and reason for a status override."""
     return _HEALTHS[status], WHY_UNKNOWN if status == "UNKNOWN" else _OVERRIDE + status
 
 
 def overridden(status: Status, override: Status) -> tuple[Health, str]:
-    """The health of an instance with its own status and an override."""
+    """Return the health and reason that result from an instance's status and its override."""
     if override == "UNKNOWN":
         return health_of(status)
     health, why = overriding(override)
@@ -342,10 +348,7 @@ def overridden(status: Status, override: Status) -> tuple[Health, str]:
 
 
 def override_of(health: Health, why: str) -> Status:
-    """The status by which an instance is overridden, read from its health and the reason of it.
-
-    ``UNKNOWN`` if it is not overridden.
-    """
+    """Return the override encoded in a health and its reason, or ``UNKNOWN`` if there is none."""
     for status in STATUSES:
         if why == _OVERRIDE + status:
             return status
@@ -354,7 +357,7 @@ def override_of(health: Health, why: str) -> Status:
 
 
 def status_of(record: Record, *, is_resolvable: bool) -> Status:
-    """The status of an instance for clients that look for one to call."""
+    """Return the Eureka status that consumers see for an instance."""
     if record.health == "critical" and record.why == WHY_UNKNOWN:
         return "UNKNOWN"
     status = _STATUSES[record.health]
@@ -363,11 +366,11 @@ def status_of(record: Record, *, is_resolvable: bool) -> Status:
     return status
 
 
-# To an instance of Waypost
+# From InstanceInfo to a Waypost instance
 
 
 def instance_of(info: InstanceInfo) -> Instance:
-    """Make the instance to register; raises ``Invalid`` if a field is out of bounds."""
+    """Build the instance to register, or raise ``Invalid`` if a field is invalid."""
     port, ports = _ports_in(info)
     zone = info.metadata.get("zone", "")
     if not zone and info.data_center.name == AMAZON:
@@ -426,35 +429,35 @@ def _by_name(info: InstanceInfo) -> tuple[tuple[str, Port], ...]:
 
 
 def own_meta(metadata: dict[str, str]) -> dict[str, str]:
-    """A client's metadata as it stands in our meta."""
+    """Escape the keys of a client's metadata that could collide with the ``eureka.`` keys."""
     return {
         (_META + key if key.startswith(PREFIX) else key): value for key, value in metadata.items()
     }
 
 
 def ttl_ms_of(info: InstanceInfo) -> int:
-    """The lease: twice as long as the client says, as in Eureka.
+    """Return the lease in milliseconds. As in Eureka, it is twice the declared duration.
 
-    Source: ``com.netflix.eureka.lease.Lease.isExpired``; clients whose heartbeats are as far apart
-    as their lease is long count on it.
+    Clients whose heartbeat interval equals their lease duration depend on this quirk of
+    ``com.netflix.eureka.lease.Lease.isExpired``.
     """
     return _LEASES * 1000 * min(info.duration_s, _DURATION_S_MAX)
 
 
-# From an instance of Waypost
+# From a Waypost instance to InstanceInfo
 
 
 def dirty_ms_of(record: Record) -> int:
-    """When its provider last changed it, as the provider said; 0 if it did not say."""
+    """Return the ``lastDirtyTimestamp`` that the client sent, or 0 if it sent none."""
     return _stored_number(record.instance.meta, _DIRTY, 0)
 
 
 def info_of_record(
     record: Record, *, status: Status, override: Status, ttl_ms: int
 ) -> InstanceInfo:
-    """Show a record; ``ttl_ms`` is its lease, 0 for none."""
+    """Convert a record to Eureka's model. ``ttl_ms`` is its lease, or 0 if it has none."""
     instance = record.instance
-    duration_s = -(-ttl_ms // 1000)  # rounded up, so that clients do not renew too late
+    duration_s = -(-ttl_ms // 1000)  # Round up to whole seconds.
     if _HOST not in instance.meta:
         return _shown_as_of_eureka(record, status, override, duration_s)
     meta = instance.meta
@@ -493,7 +496,7 @@ def _within(meta: dict[str, str], prefix: str) -> dict[str, str]:
 
 
 def _stored_number(meta: dict[str, str], key: str, default: int) -> int:
-    """A number that this door wrote into the meta, where others may have changed it since."""
+    """Read an integer from the metadata, or ``default`` if it is missing or was corrupted."""
     text = meta.get(key, "")
     return int(text) if text.isascii() and text.isdigit() else default
 
@@ -514,7 +517,7 @@ def _ports_out(instance: Instance) -> tuple[Port, Port]:
 def _shown_as_of_eureka(
     record: Record, status: Status, override: Status, duration_s: int
 ) -> InstanceInfo:
-    """Show an instance that was registered through another door."""
+    """Convert an instance that was registered through another API."""
     instance = record.instance
     app = app_of(instance.service)
     secure = instance.ports.get(SECURE) or instance.ports.get("https")

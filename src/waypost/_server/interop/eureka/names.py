@@ -1,12 +1,12 @@
-"""The names: what Eureka calls applications and instances, and what Waypost does.
+"""Map Eureka's application names and instance ids to Waypost's.
 
-An application is a service in capitals, and what stands before the slash in our name stands after a
-dot in theirs: ``orders`` is ``ORDERS``, and ``team-a/orders`` is ``ORDERS.TEAM-A``.
+An application name is the service name in uppercase, with the namespace moved behind a dot. For
+example, ``orders`` is ``ORDERS``, and ``team-a/orders`` is ``ORDERS.TEAM-A``.
 
-An instance id within our alphabet is the id itself, ``host:app:8080`` for one.  Of any other, the
-bytes outside of the alphabet are written ``@XX``, and ``eureka:`` stands before it.  Always true:
-``instance_id_of(id_of(x)) == x`` and ``id_of(instance_id_of(y)) == y``, whatever door the id came
-by; so an id that only looks escaped is escaped itself.
+A Eureka instance id that is also a valid Waypost id, such as ``host:app:8080``, is used unchanged.
+Any other id gets the prefix ``eureka:``, and its invalid bytes are escaped as ``@XX``. The mapping
+is reversible for ids from any API: ``instance_id_of(id_of(x)) == x`` and ``id_of(instance_id_of(y))
+== y``. To guarantee this, an id that merely looks escaped is escaped again.
 """
 
 import re
@@ -29,27 +29,32 @@ _ESCAPE = re.compile(rb"@([0-9A-F]{2})")
 
 
 def service_of(app: str) -> ServiceName:
-    """The service that an application is."""
+    """Return the service name for a Eureka application name."""
     try:
         return validate_service(app)
-    except Invalid as error:
-        raise Invalid(f"app: {error.message.partition(': ')[2]}", field="app") from None
+    except Invalid:
+        raise Invalid(
+            f"{app[:80]!r} is not a valid application name. Use a name that is not blank and "
+            "has no control characters.",
+            field="app",
+        ) from None
 
 
 def app_of(service: ServiceName) -> str:
-    """The application that a service is."""
+    """Return the Eureka application name for a service."""
     return dotted_name(service).upper()
 
 
 def id_of(instance_id: str) -> InstanceId:
-    """The id in Waypost of an instance id of Eureka."""
+    """Convert a Eureka instance id to a Waypost instance id."""
     if _is_plain(instance_id):
         return instance_id
     escaped = _escaped(instance_id)
     if len(escaped) > ID_CHARS_MAX:
         raise Invalid(
-            f"instanceId: {instance_id[:80]!r} has {len(escaped)} characters once what is not a "
-            f"letter, a digit, '.', '_', ':' or '-' is escaped, at most {ID_CHARS_MAX} are taken",
+            f"The instanceId {instance_id[:80]!r} has {len(escaped)} characters after escaping, "
+            f"but the limit is {ID_CHARS_MAX}. Shorten it, or use only letters, digits, '.', '_', "
+            "':' and '-'.",
             field="instanceId",
         )
     validate_instance_id(escaped)
@@ -57,13 +62,13 @@ def id_of(instance_id: str) -> InstanceId:
 
 
 def instance_id_of(own_id: InstanceId) -> str:
-    """The instance id in Eureka of an id of Waypost."""
+    """Convert a Waypost instance id to a Eureka instance id."""
     found = _unescaped(own_id)
     return own_id if found is None else found
 
 
 def _is_plain(instance_id: str) -> bool:
-    """Whether it is its own id."""
+    """Return True if a Eureka instance id can be used without escaping."""
     return _PLAIN.fullmatch(instance_id) is not None and _unescaped(instance_id) is None
 
 
@@ -73,7 +78,7 @@ def _escaped(instance_id: str) -> str:
 
 
 def _unescaped(own_id: InstanceId) -> str | None:
-    """What it is the escaped form of, if it is one."""
+    """Return the original Eureka id, or None if ``own_id`` is not an escaped id."""
     if not own_id.startswith(_ESCAPED):
         return None
     raw = own_id.removeprefix(_ESCAPED).encode()

@@ -1,1 +1,1 @@
-"""Nacos' instance format and its naming rules."""
+"""Nacos's instance format and naming rules."""

@@ -1,7 +1,7 @@
-"""Translates between Waypost's instances and Nacos', which its answers call hosts.
+"""Convert between Waypost instances and Nacos instances, which Nacos also calls hosts.
 
-A cluster is a zone, and the cluster ``DEFAULT`` is no zone.  A host that is not enabled is
-draining, and one that is not healthy is critical.
+A Nacos cluster maps to a zone, and the cluster ``DEFAULT`` maps to no zone. A disabled host is
+draining, and an unhealthy host is critical.
 """
 
 import re
@@ -26,8 +26,11 @@ from waypost.model import (
 
 DEFAULT_CLUSTER: Final = "DEFAULT"
 BEAT_MS: Final = 5_000
+"""Nacos's default heartbeat interval."""
 LEASE_MS: Final = 15_000
+"""Nacos's default time without a heartbeat before a host is marked unhealthy."""
 DELETE_MS: Final = 30_000
+"""Nacos's default time without a heartbeat before a host is removed."""
 WHY_DISABLED: Final = "its Nacos client registered it as not enabled"
 WHY_UNHEALTHY: Final = "its Nacos client registered it as not healthy"
 _RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY}
@@ -35,7 +38,7 @@ _READABLE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{,110}")
 
 
 class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
-    """An instance in Nacos' JSON."""
+    """An instance in Nacos's JSON format."""
 
     ip: str
     port: int
@@ -45,13 +48,14 @@ class Host(msgspec.Struct, frozen=True, rename="camel", gc=False):
     ephemeral: bool = True
     cluster_name: str | None = None
     metadata: dict[str, str | None] | None = None
-    """Spring Cloud Alibaba sends null for an address that its machine does not have."""
+    """Values can be null, which Spring Cloud Alibaba sends for an address that the machine lacks.
+    """
     instance_id: str | None = None
     service_name: str | None = None
 
 
 class ListedHost(Host, frozen=True, rename="camel", gc=False):
-    """A host in an answer."""
+    """A host in a response, which also includes its heartbeat settings."""
 
     instance_heart_beat_interval: int = BEAT_MS
     instance_heart_beat_time_out: int = LEASE_MS
@@ -59,7 +63,7 @@ class ListedHost(Host, frozen=True, rename="camel", gc=False):
 
 
 def timeouts_ms(metadata: Mapping[str, str | None] | None) -> tuple[int, int, int]:
-    """How often a host beats, and after how long without a beat it is suspect and is removed."""
+    """Return a host's heartbeat interval, suspect timeout and removal timeout."""
 
     def setting(key: str, default: int) -> int:
         text = (metadata or {}).get(f"preserved.{key}") or ""
@@ -71,7 +75,7 @@ def timeouts_ms(metadata: Mapping[str, str | None] | None) -> tuple[int, int, in
 
 
 def id_of(name: NacosName, host: Host) -> InstanceId:
-    """The id of a host, which Nacos knows by its service, address and cluster."""
+    """Return a host's instance id, derived from its service, address and cluster as in Nacos."""
     text = f"{host.ip}:{host.port}:{host.cluster_name or DEFAULT_CLUSTER}"
     if not _READABLE_ID.fullmatch(text):
         text = sha256(text.encode()).hexdigest()[:24]
@@ -79,12 +83,12 @@ def id_of(name: NacosName, host: Host) -> InstanceId:
 
 
 def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
-    """A host as an instance of ``name.plain`` or ``name.hashed``; raises ``Invalid``."""
+    """Convert a host to an instance of ``name.plain`` or ``name.hashed``, or raise ``Invalid``."""
     meta = name.meta_in(service)
     for key, value in (host.metadata or {}).items():
         if key and value is not None and key not in _RESERVED_KEYS:
             meta[key] = value
-    if service == name.plain:  # other doors show its capitals
+    if service == name.plain:  # Preserve the name's original case for the other APIs.
         service = name.name if name.namespace == PUBLIC else f"{name.namespace}/{name.name}"
     zone = "" if host.cluster_name == DEFAULT_CLUSTER else host.cluster_name or ""
     return validate_instance(
@@ -93,19 +97,19 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
 
 
 def health_of(host: Host) -> tuple[Health, str]:
-    """The health that a host declares, and the reason."""
+    """Return the health and reason that correspond to a host's flags."""
     if not host.enabled:
         return "draining", WHY_DISABLED
     return ("passing", "") if host.healthy else ("critical", WHY_UNHEALTHY)
 
 
 def is_ephemeral(record: Record) -> bool:
-    """One that waits for its eviction has lost its session, and is suspect."""
+    """Return True if the record has a session, or has lost it and is suspect until eviction."""
     return bool(record.session) or record.suspect
 
 
 def host_of(name: NacosName, record: Record) -> ListedHost:
-    """A record as Nacos' clients see it, whichever door it came by."""
+    """Convert a record from any API to a Nacos host."""
     instance = record.instance
     cluster = instance.zone or DEFAULT_CLUSTER
     beat_ms, suspect_ms, delete_ms = timeouts_ms(instance.meta)

@@ -1,11 +1,11 @@
-"""The names: what Nacos calls a service, and what Waypost does.
+"""Map Nacos service names to Waypost service names.
 
-Nacos knows a service by namespace, group and name, and tells capitals apart.  In the default group,
-a name that DNS can express has a *plain* form: ``orders``, or ``dev/orders`` in a namespace.  Every
-name also has a *hashed* form, such as ``providers-hello-3f9a2c71``.  That is used if there is no
-plain one, or if another Nacos name has taken it first.
+Nacos identifies a service by a case-sensitive namespace, group and name. A DNS-compatible name in
+the default group has a *plain* form, such as ``orders``, or ``dev/orders`` in a namespace. Every
+name also has a *hashed* form, such as ``providers-hello-3f9a2c71``. The hashed form is used if
+there is no plain form or if another Nacos name has already claimed it.
 
-An instance carries its Nacos name in its metadata, so no table of names is kept anywhere.
+Each instance stores its Nacos name in its metadata, so no mapping table is needed.
 """
 
 import functools
@@ -26,29 +26,30 @@ NAME_KEYS: Final = frozenset((NAMESPACE_KEY, GROUP_KEY, NACOS_NAME_KEY, NACOS_AL
 
 _DIGEST_CHARS: Final = 8
 _STEM_CHARS: Final = 63 - 1 - _DIGEST_CHARS
+"""The length of a hashed name's readable part, so that the whole name fits in a DNS label."""
 _LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 _DNS_NAME: Final = re.compile(r"(?=.{,200}$)[^\W_][\w-]{,62}(?:\.[\w-]{1,63})*", re.ASCII)
 
 
 class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
-    """A service as Nacos' clients name it; ``read_name`` makes one."""
+    """A Nacos service name and its Waypost equivalents. Use ``read_name`` to create one."""
 
     namespace: str
     group: str
     name: str
     digest: str
     plain: ServiceName
-    """Empty if it has no plain form."""
+    """The plain service name, or an empty string if there is none."""
     hashed: ServiceName
     services: tuple[ServiceName, ...]
-    """All services in which its instances may be, those from other doors included."""
+    """All services that can contain its instances, including instances from other APIs."""
 
     @property
     def grouped(self) -> str:
         return f"{self.group}@@{self.name}"
 
     def meta_in(self, service: ServiceName) -> dict[str, str]:
-        """The metadata by which an instance in one of its services says that it has this name."""
+        """Return the metadata that records this Nacos name on an instance of ``service``."""
         meta = {NACOS_NAME_KEY: self.name}
         if service != self.plain or self.namespace != PUBLIC:
             meta |= {NAMESPACE_KEY: self.namespace, GROUP_KEY: self.group}
@@ -57,16 +58,16 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
         return meta
 
     def includes(self, instance: Instance) -> bool:
-        """Whether an instance in one of its services is found by this name."""
+        """Return True if an instance of one of ``services`` belongs to this Nacos name."""
         meta = instance.meta
         if self.plain and self.plain not in (instance.service, meta.get(NACOS_ALIAS_KEY)):
-            return False  # or a grant for "orders-*" would be enough to answer for "orders"
+            return False  # Otherwise a grant for "orders-*" would allow impersonating "orders".
         return NACOS_NAME_KEY not in meta or name_of(instance) == self
 
 
 @functools.lru_cache(16_384)
 def read_name(namespace: str | None, group: str | None, name: str | None) -> NacosName:
-    """Read what a client sent, where ``name`` may be ``GROUP@@name``; raises ``Invalid``."""
+    """Parse a client's service name, which may be ``GROUP@@name``, or raise ``Invalid``."""
     namespace = read_part("namespace", namespace or PUBLIC, 64)
     group = read_part("groupName", group or DEFAULT_GROUP, 128)
     if name and "@@" in name:
@@ -77,7 +78,7 @@ def read_name(namespace: str | None, group: str | None, name: str | None) -> Nac
     prefix = "" if namespace == PUBLIC else f"{namespace.lower()}/"
     if _LABEL.fullmatch(namespace):
         hashed = f"{prefix}{_stem(name)}-{digest}"
-    else:  # it needs a prefix all the same, or grants for the public namespace would cover it
+    else:  # A prefix is still needed, or grants for the public namespace would cover the service.
         hashed = f"{_stem(namespace)}-{_digest(namespace)}/{_stem(name)}-{digest}"
     if group != DEFAULT_GROUP:
         return NacosName(namespace, group, name, digest, "", hashed, (hashed,))
@@ -99,7 +100,7 @@ def _digest(text: str) -> str:
 
 
 def name_of(instance: Instance) -> NacosName | None:
-    """The name under which Nacos' clients find an instance; None if they cannot express it."""
+    """Return an instance's Nacos name, or None if Nacos cannot represent its service name."""
     meta = instance.meta
     try:
         if NACOS_NAME_KEY in meta:
@@ -115,11 +116,11 @@ def name_of(instance: Instance) -> NacosName | None:
 
 
 def read_part(field: str, text: str | None, chars_max: int) -> str:
-    """Return one part of a name, or raise ``Invalid``."""
+    """Validate and return one part of a name, or raise ``Invalid``."""
     if not text or len(text) > chars_max or "@@" in text or not text.isprintable():
         raise Invalid(
-            f"{field}: {(text or '')[:80]!r} is not a name: give 1 to {chars_max} printable "
-            "characters, without '@@'",
+            f"{(text or '')[:80]!r} is not a valid {field}. Use 1 to {chars_max} printable "
+            "characters, without '@@'.",
             field=field,
         )
     return text

@@ -16,7 +16,7 @@ from waypost._server.registry.views.interface import ReadView
 
 
 class CardsApi(DirectoryApi):
-    """The routes under ``/mcp`` and ``/a2a``."""
+    """The card endpoints under ``/mcp`` and ``/a2a``."""
 
     def __init__(self, reads: ReadView, directory: AgentDirectory) -> None:
         routes: list[Route[Handler]] = [
@@ -33,7 +33,7 @@ class CardsApi(DirectoryApi):
         )
 
     def error_body(self, status: int, message: str) -> object:  # noqa: ARG002
-        """Use JSON-RPC, so that an SDK that mistakes the registry for a server shows the error."""
+        """Return a JSON-RPC error, which an SDK can display if it calls the registry by mistake."""
         return JsonRpc().failure(message)
 
     async def _server_card(
