@@ -17,7 +17,7 @@ CHECK = "/v1/agent/check/register"
         (REGISTER, {"Name": "x", "Address": "::"}, 400, "Invalid service address"),
         (REGISTER, {"Name": "my\nshop"}, 400, "is not a service name"),
         (REGISTER, {"Name": "x", "Port": "80"}, 400, "Request decode failed"),
-        (REGISTER, {"Name": "x", "Port": 70000}, 400, "outside 0 to 65535"),
+        (REGISTER, {"Name": "x", "Port": 70000}, 400, "not between 0 and 65535"),
         (REGISTER, {"Name": "x", "Weights": {"Passing": 0}}, 400, "Invalid Weights"),
         (REGISTER, {"Name": "x", "Kind": "connect-proxy"}, 400, "no service mesh"),
         (REGISTER, {"Name": "x", "Meta": {"k": "v" * 600}}, 400, "Invalid service: meta"),

@@ -98,7 +98,7 @@ async def test_a_script_needs_an_interval_and_a_program(server: Mounted) -> None
         ({"Args": [""], "Interval": "1s"}, "check.args"),
         ({"Args": ["x"] * 65, "Interval": "1s"}, "check.args: 65 given"),
         ({"Args": ["x\0"], "Interval": "1s"}, "check.args"),
-        ({"Script": "true", "Interval": "1s"}, "use Args"),
+        ({"Script": "true", "Interval": "1s"}, "Script is not supported"),
     ):
         body = {"Name": "job", "Check": check}
         response = await server.request(REGISTER, 400, method="PUT", json=body)

@@ -170,8 +170,8 @@ async def test_what_cannot_be_is_refused_whole(server: Mounted) -> None:
         (step("set", "", b""), "Must provide key"),
         (step("steal", "k"), 'unknown KV verb "steal"'),
         (step("lock", "k", b""), "missing session"),
-        (step("set", "k", b"", Flags=2**64), "Index and Flags must be unsigned numbers of 64 bits"),
-        (step("cas", "k", b"", Index=-1), "Index and Flags must be unsigned numbers of 64 bits"),
+        (step("set", "k", b"", Flags=2**64), "Index and Flags must be unsigned 64-bit integers."),
+        (step("cas", "k", b"", Index=-1), "Index and Flags must be unsigned 64-bit integers."),
     ):
         failed = await transact(server, step("set", "k", b""), wrong, status=409)
         assert failed["Errors"] == [{"OpIndex": 1, "What": what}]

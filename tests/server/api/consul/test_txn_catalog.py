@@ -329,13 +329,13 @@ async def test_the_node_of_the_registry_itself_is_there(server: Mounted) -> None
 async def test_what_is_no_operation_is_named_with_its_number(server: Mounted) -> None:
     fine = node("set", "m1", Address="10.0.0.1")
     for wrong, what in (
-        ({}, "no operation specified"),
+        ({}, "No operation was specified"),
         (node("steal", "m1"), 'unknown Node verb "steal"'),
         (service("lock", "m1", "web"), 'unknown Service verb "lock"'),
         (check("lock", "m1", "up"), 'unknown Check verb "lock"'),
         (node("set", ""), "Must provide node"),
         (node("set", "m1", ID="x"), "Bad node ID"),
-        (node("cas", "m1", ModifyIndex=-1), "ModifyIndex must be an unsigned number"),
+        (node("cas", "m1", ModifyIndex=-1), "ModifyIndex must be an unsigned 64-bit integer"),
         (node("set", "m" * 300), "1 to 253"),
         (service("set", "", "web"), "Must provide node"),
         (service("set", "m1", "web"), "Must provide service name"),
@@ -343,7 +343,7 @@ async def test_what_is_no_operation_is_named_with_its_number(server: Mounted) ->
         (service("set", "m1", "w", Service="my\tweb"), "is not a service name"),
         (service("set", "m1", "w", Service="w", Kind="connect-proxy"), "no service mesh"),
         (service("set", "m1", "w", Service="w", Port=70_000), "Port 70000"),
-        (check("set", "m1", ""), "Must provide CheckID"),
+        (check("set", "m1", ""), "needs a CheckID"),
         (check("set", "", "up"), "Must provide node"),
         (check("set", "m1", "up", Status="great"), "Bad check status"),
     ):

@@ -61,7 +61,7 @@ async def test_without_a_login_a_client_sees_what_anyone_may(world: World):
     assert (await world.http(LIST, **SHOP))["hosts"]
     await peer.register("shop", 2, 403)
     assert (
-        "log in" in (await peer.request("ServiceQueryRequest", 403, serviceName="pay"))["message"]
+        "Log in" in (await peer.request("ServiceQueryRequest", 403, serviceName="pay"))["message"]
     )
 
 

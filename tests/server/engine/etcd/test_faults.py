@@ -116,7 +116,7 @@ async def test_an_etcd_that_was_swapped_is_refused(server: EtcdServer, tmp_path:
         await a.follower.until(lambda: a.follower.end)
 
         assert isinstance(a.follower.end, CorruptData)
-        assert "swapped" in str(a.follower.end)
+        assert "replaced or restored" in str(a.follower.end)
 
 
 async def test_a_restored_etcd_is_refused_until_the_loss_is_accepted(

@@ -157,9 +157,9 @@ async def test_nodes_without_a_disk_are_secured_by_the_secret_file(
 def test_files_that_cannot_be_are_told_by_name() -> None:
     with pytest.raises(Invalid, match=re.escape("/nowhere/ca.crt")):
         EtcdClient(EtcdSettings(endpoints=("https://h:1",), ca="/nowhere/ca.crt"))
-    with pytest.raises(Invalid, match="name both"):
+    with pytest.raises(Invalid, match="must be specified together"):
         EtcdClient(EtcdSettings(endpoints=("https://h:1",), cert="/some.crt"))
-    with pytest.raises(Invalid, match="use http://host:port"):
+    with pytest.raises(Invalid, match="Use http://host:port"):
         EtcdClient(EtcdSettings(endpoints=("127.0.0.1:2379",)))
 
 

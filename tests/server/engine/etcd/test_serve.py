@@ -62,7 +62,7 @@ def test_what_one_process_registers_every_other_one_resolves(etcd: EtcdServer) -
     [
         (["--etcd", "http://127.0.0.1:1"], "add --name"),
         (["--name", "a", "--etcd", "http://127.0.0.1:1", "--memory"], "leave out"),
-        (["--name", "a", "--etcd", "127.0.0.1:1"], "use http://host:port"),
+        (["--name", "a", "--etcd", "127.0.0.1:1"], "Use http://host:port"),
         (["--name", "a", "--etcd-user", "x"], "add --etcd URL"),
         (["--name", "a", "--etcd", "http://h:1", "--etcd-user", "x"], "--etcd-password-file"),
     ],

@@ -14,10 +14,10 @@ from waypost.errors import Invalid, none_of
 _Scalar = str | float | bool
 _TERMS_MAX: Final = 64
 """The limit on the terms and values in a filter, which bounds the work per entry."""
-_FEW: Final = msgspec.Meta(max_length=_TERMS_MAX)
+_BOUNDED: Final = msgspec.Meta(max_length=_TERMS_MAX)
 _WORD: Final = re.compile(r"[\u3040-\u9fff]|[^\W_\u3040-\u9fff]+")
 """Matches one word. Chinese and Japanese don't use spaces, so each character is a word."""
-_COMMON: Final = frozenset(
+_STOP_WORDS: Final = frozenset(
     _WORD.findall("a an and are can do for how i in is it me my of on or that the to use what with")
 )
 _WEIGHTS: Final = {
@@ -35,7 +35,9 @@ _FIELDS: Final = (*_WEIGHTS, *_TIMES, "type", "version", "publisher", "publisher
 
 class ArdQuery(msgspec.Struct, frozen=True):
     text: Annotated[str, msgspec.Meta(max_length=2_000)] | None = None
-    filter: Annotated[dict[str, Annotated[list[_Scalar], _FEW] | _Scalar], _FEW] | None = None
+    filter: Annotated[dict[str, Annotated[list[_Scalar], _BOUNDED] | _Scalar], _BOUNDED] | None = (
+        None
+    )
 
     def score(self, entry: Card) -> int:
         """Return the entry's relevance from 1 to 100, or 0 if it does not match."""
@@ -96,5 +98,5 @@ def _term(field: str, value: str) -> Callable[[Card], bool]:
 @lru_cache(64)
 def _stems(text: str) -> frozenset[str]:
     """Return the stems of the words in a text, so that "forecasts" matches "forecasting"."""
-    words = set(_WORD.findall(text.lower())) - _COMMON
+    words = set(_WORD.findall(text.lower())) - _STOP_WORDS
     return frozenset(re.sub(r"(?<=...)(ing|ed|ies|es|(?<!s)s|e|y)$", "", word) for word in words)

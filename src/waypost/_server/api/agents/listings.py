@@ -115,7 +115,7 @@ def descriptions_of(instance: Instance, domain: str) -> Iterator[tuple[ListingKe
     for protocol in PROTOCOLS:
         text = text_of(instance, protocol)
         if not text and protocol == "mcp" and mcp_path_of(instance):
-            text = _made_up(instance, domain)
+            text = _default_description(instance, domain)
         if text:
             with suppress(Invalid):
                 # Skip the instance if its public URL is invalid, rather than list its private
@@ -133,7 +133,7 @@ def reversed_domain(domain: str) -> str:
     return ".".join(reversed(domain.split(".")))
 
 
-def _made_up(instance: Instance, domain: str) -> str:
+def _default_description(instance: Instance, domain: str) -> str:
     server = {
         "name": f"{reversed_domain(domain)}/{_label(instance.service)}",
         "description": instance.meta.get("description", ""),

@@ -2,8 +2,8 @@
 
 from waypost._server.api.agents.app import DirectoryApi
 from waypost._server.api.agents.ard_api import ArdApi
-from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.cards_api import CardsApi
+from waypost._server.api.agents.directory import AgentDirectory
 from waypost._server.api.agents.mcp_registry_api import McpRegistryApi
 from waypost._server.registry.views.interface import ReadView
 

@@ -152,10 +152,10 @@ def instance_id(
     held = records.get(service_id)
     if held is None:
         return service_id if is_alone else qualified
-    return service_id if _is_that(held.instance, service_id, node) else qualified
+    return service_id if _is_same_service(held.instance, service_id, node) else qualified
 
 
-def _is_that(instance: Instance, service_id: str, node: str) -> bool:
+def _is_same_service(instance: Instance, service_id: str, node: str) -> bool:
     return node_of(instance) == node and service_id_of(instance) == service_id
 
 
@@ -263,8 +263,8 @@ async def health_by_id(call: Call) -> BufferedResponse:
     """Return the health of the service with this id on the node, as JSON or plain text."""
     record = Agent(call).find(call.rest)
     if record is None:
-        nobody = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
-        return _health_response(call, 404, f"ServiceId {call.rest[:200]} not found", nobody)
+        not_found = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
+        return _health_response(call, 404, f"ServiceId {call.rest[:200]} not found", not_found)
     shown = _aggregated(call, record)
     status = shown["AggregatedStatus"]
     return _health_response(call, _CODES[status], status, shown)
@@ -377,7 +377,7 @@ async def register_service(call: Call) -> BufferedResponse:
 async def deregister_service(call: Call) -> BufferedResponse:
     """Remove a service and its checks from the node."""
     agent = Agent(call)
-    record = await _certain_record(call, agent, call.rest)
+    record = await _require_record(call, agent, call.rest)
     instance = record.instance
     commands: list[Command] = [Deregister(instance.service, instance.id)]
     if is_last(call.reads.catalog, agent.node, 1) and is_allowed(DropNode(agent.node)):
@@ -391,7 +391,7 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     is_on, reason = _enable(call, "service")
     if not call.rest:
         raise ConsulError(400, "Missing service ID")
-    record = await _certain_record(call, Agent(call), call.rest)
+    record = await _require_record(call, Agent(call), call.rest)
     instance = record.instance
     check_id = f"{MAINTENANCE}{service_id_of(instance)}"
     if is_on:
@@ -426,7 +426,7 @@ async def node_maintenance(call: Call) -> BufferedResponse:
     return BufferedResponse.of()
 
 
-async def _certain_record(call: Call, agent: Agent, service_id: str) -> Record:
+async def _require_record(call: Call, agent: Agent, service_id: str) -> Record:
     """Return a service on the node, or raise a 404 error.
 
     If the service is missing, catch up with the leader first, in case this server is lagging.
@@ -444,8 +444,8 @@ async def _certain_record(call: Call, agent: Agent, service_id: str) -> Record:
     return record
 
 
-def is_last(catalog: CatalogReader, node: str, going: int) -> bool:
-    """Return True if removing ``going`` services leaves the node with no reason to exist.
+def is_last(catalog: CatalogReader, node: str, removed: int) -> bool:
+    """Return True if the node is no longer needed once ``removed`` services are deregistered.
 
     That is the case if the node has no other services, no checks and no data besides its address.
     """
@@ -453,7 +453,7 @@ def is_last(catalog: CatalogReader, node: str, going: int) -> bool:
     return (
         entry is not None
         and entry == NodeEntry(node, entry.address, revision=entry.revision)
-        and len(list(islice(catalog.nodes.each_on(node), going + 1))) == going
+        and len(list(islice(catalog.nodes.each_on(node), removed + 1))) == removed
         and not catalog.checks.of_node(node)
     )
 
@@ -567,7 +567,7 @@ async def register_check(call: Call) -> BufferedResponse:
 
 
 async def deregister_check(call: Call) -> BufferedResponse:
-    state = await _certain_check(call, Agent(call))
+    state = await _require_check(call, Agent(call))
     await call.write([DropCheck(state.service, state.id, state.node, state.check.id)])
     return BufferedResponse.of()
 
@@ -592,7 +592,7 @@ async def update_check(call: Call) -> BufferedResponse:
     return await _report(call, read_status(form.status, "critical"), form.output)
 
 
-async def _certain_check(call: Call, agent: Agent) -> CheckState:
+async def _require_check(call: Call, agent: Agent) -> CheckState:
     state = agent.find_check(call.rest)
     if state is None:
         await call.make_certain()
@@ -609,7 +609,7 @@ async def _certain_check(call: Call, agent: Agent) -> CheckState:
 async def _report(call: Call, status: CheckStatus, output: str) -> BufferedResponse:
     # A server without quorum may not have received a recently added check.
     await call.registry.require_majority()
-    state = await _certain_check(call, Agent(call))
+    state = await _require_check(call, Agent(call))
     if state.check.kind != "ttl":
         raise ConsulError(500, f'CheckID "{call.rest[:200]}" does not have associated TTL')
     await call.registry.report_check(

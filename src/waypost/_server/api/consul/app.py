@@ -26,7 +26,7 @@ from waypost._server.registry.views.interface import ReadView
 
 DATACENTER: Final = "dc1"
 PREFIX: Final = "/v1/"
-_OF_SERVICES: Final = PREFIX + "health/service/"
+_HEALTH_PREFIX: Final = PREFIX + "health/service/"
 _PLAIN: Final = {
     b"": False,
     b"passing": True,
@@ -62,11 +62,11 @@ class ConsulApi(HttpApi[Route[Handler]]):
         path: str = scope["path"]
         if (
             scope["method"] != "GET"
-            or not path.startswith(_OF_SERVICES)
+            or not path.startswith(_HEALTH_PREFIX)
             or (is_passing := _PLAIN.get(scope["query_string"])) is None
         ):
             return None
-        reads, name = self.reads, path[len(_OF_SERVICES) :]
+        reads, name = self.reads, path[len(_HEALTH_PREFIX) :]
         if self.state.sites and (name in self.state.timed_indexes or not reads.is_local(name)):
             return None
         if reads.catalog.service(name) is None:

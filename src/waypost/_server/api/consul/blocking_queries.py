@@ -55,7 +55,7 @@ CROWDED_WAIT_S: Final = 1.0
 """The wait time for queries beyond ``WAITING_MAX``. Those clients poll once per second."""
 
 Wake = Callable[[], None]
-LOOK_S: Final = 0.01
+COALESCE_S: Final = 0.01
 """The delay before a table is checked for changes, so that a burst is handled in one pass."""
 Digest = Callable[[CatalogReader, ServiceName], Hashable]
 
@@ -407,7 +407,7 @@ class Table:
         """The index at which the waiting queries were last woken."""
         self._wakes: dict[Wake, None] = {}
         self._stops: list[Callable[[], None]] = []
-        self._look: asyncio.Task[None] | None = None
+        self._wake_task: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
         """Bring the index up to date. Only subclasses that derive data need to do anything."""
@@ -435,9 +435,9 @@ class Table:
                 for stop in self._stops:
                     stop()
                 self._stops = []
-                if self._look is not None:
-                    self._look.cancel()
-                    self._look = None
+                if self._wake_task is not None:
+                    self._wake_task.cancel()
+                    self._wake_task = None
 
         return unwatch
 
@@ -453,20 +453,20 @@ class Table:
         """Ignore the bookmark, because it carries no change."""
 
     def _soon(self) -> None:
-        if self._look is None:
-            self._look = asyncio.create_task(self._wake_when_changed())
+        if self._wake_task is None:
+            self._wake_task = asyncio.create_task(self._wake_when_changed())
 
     async def _wake_when_changed(self) -> None:
         looked_at = -1
         while looked_at != self._reads.revision:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(COALESCE_S)
             looked_at = self._reads.revision
             await self.refresh()
             if (index := self.index()) != self._notified_revision:
                 self._notified_revision = index
                 for wake in list(self._wakes):
                     wake()
-        self._look = None
+        self._wake_task = None
 
 
 class DigestTable(Table):

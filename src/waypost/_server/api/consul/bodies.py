@@ -37,13 +37,14 @@ from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, val
 
 _T = TypeVar("_T")
 UINT64_MAX: Final = 2**64 - 1
+"""The largest value of Consul's indexes and flags, which are unsigned 64-bit integers."""
 ALIASES: Final = {"args": "scriptargs"}
 Span = str | int | float
 REAP_MS_MIN: Final = 60_000
 """The lower bound for ``DeregisterCriticalServiceAfter``, which is one minute in Consul."""
 _SCRIPT_TIMEOUT_MS: Final = 30_000
 """Consul's default timeout for script checks."""
-_AT_INTERVALS: Final = ("script", "http", "tcp", "grpc")
+_PROBED_KINDS: Final = ("script", "http", "tcp", "grpc")
 _DEFINED: Final = (
     "HTTP", "Header", "Method", "Body", "TLSServerName", "TLSSkipVerify", "DisableRedirects", "TCP",
     "TCPUseTLS", "UDP", "GRPC", "GRPCUseTLS", "H2PING", "H2PingUseTLS", "OSService", "TTL",
@@ -56,7 +57,7 @@ _STATUSES: Final[dict[str, CheckStatus]] = {
     "warning": "warning",
     "critical": "critical",
 }
-_NOWHERE: Final = ("0.0.0.0", "::", "[::]")
+_UNSPECIFIED_ADDRESSES: Final = ("0.0.0.0", "::", "[::]")
 _KINDS: Final = ("", "typical")
 
 
@@ -84,24 +85,24 @@ def _folder_of(form: Any) -> Callable[[Any], Any]:
         return partial(_folded_dict, _folder_of(get_args(form)[1]))
     struct: Any = next((each for each in (form, *get_args(form)) if _is_struct(each)), None)
     if struct is None:
-        return _as_it_is
+        return _identity
     fields = {each.name: (each.name, _folder_of(each.type)) for each in structs.fields(struct)}
     fields |= {alias: fields[name] for alias, name in ALIASES.items() if name in fields}
     return partial(_folded_struct, fields)
 
 
-def _as_it_is(raw: Any) -> Any:
+def _identity(raw: Any) -> Any:
     return raw
 
 
 def _folded_list(fold: Callable[[Any], Any], raw: Any) -> Any:
-    if raw.__class__ is not list or (fold is _as_it_is and None not in raw):
+    if raw.__class__ is not list or (fold is _identity and None not in raw):
         return raw
     return [fold(each) for each in raw if each is not None]
 
 
 def _folded_dict(fold: Callable[[Any], Any], raw: Any) -> Any:
-    if raw.__class__ is not dict or (fold is _as_it_is and None not in raw.values()):
+    if raw.__class__ is not dict or (fold is _identity and None not in raw.values()):
         return raw
     return {name: fold(value) for name, value in raw.items() if value is not None}
 
@@ -114,7 +115,7 @@ def _folded_struct(fields: dict[str, tuple[str, Callable[[Any], Any]]], raw: Any
         field = fields.get(written.lower().replace("_", ""))
         if field is not None and value is not None:
             name, fold = field
-            found[name] = value if fold is _as_it_is else fold(value)
+            found[name] = value if fold is _identity else fold(value)
     return found
 
 
@@ -204,7 +205,7 @@ def read_check(
         if interval_ms > 0 and ttl_ms > 0:
             raise ConsulError(400, "Invalid check: Interval and TTL cannot both be specified")
         kind, target = _kind_and_target(form, alias, is_ttl=ttl_ms > 0)
-        if kind in _AT_INTERVALS and interval_ms <= 0:
+        if kind in _PROBED_KINDS and interval_ms <= 0:
             raise ConsulError(
                 400, "Invalid check: Interval must be > 0 for Script, HTTP, TCP and GRPC checks"
             )
@@ -226,8 +227,8 @@ def read_check(
             },
             body=form.body,
             tls_skip_verify=form.tlsskipverify,
-            up_after=_in_a_row(form.successbeforepassing),
-            down_after=_in_a_row(form.failuresbeforecritical),
+            up_after=_threshold(form.successbeforepassing),
+            down_after=_threshold(form.failuresbeforecritical),
             deregister_after_ms=max(reap_ms, REAP_MS_MIN) if reap_ms > 0 else 0,
             notes=form.notes,
             tls=form.grpcusetls or form.tcpusetls,
@@ -247,8 +248,8 @@ def read_check(
         # shows the error as its output.
         form.status, form.output, form.type = "critical", error.message, kind
         form.definition = definition_of(check)
-        hopeless = reported_check(form, check_id)
-        return structs.replace(hopeless, deregister_after_ms=check.deregister_after_ms)
+        failing = reported_check(form, check_id)
+        return structs.replace(failing, deregister_after_ms=check.deregister_after_ms)
     return check
 
 
@@ -259,7 +260,7 @@ def reported_check(form: CheckForm, check_id: str) -> Check:
         "Interval": form.interval,
         "Timeout": form.timeout,
         "ExposedPort": form.exposedport,
-        "Definition": _written(form.definition),
+        "Definition": _normalized_definition(form.definition),
     }
     fields = {name: value for name, value in fields.items() if value}
     return Check(
@@ -271,7 +272,7 @@ def reported_check(form: CheckForm, check_id: str) -> Check:
     )
 
 
-def _written(definition: dict[str, Any]) -> dict[str, Any]:
+def _normalized_definition(definition: dict[str, Any]) -> dict[str, Any]:
     """Normalize a check definition's field names and durations to Consul's spelling."""
     names = {name.lower(): name for name in _DEFINED}
     found = {names.get(name.lower(), name): value for name, value in definition.items()}
@@ -338,10 +339,10 @@ def _timeout_ms(given_ms: int, kind: CheckKind, interval_ms: int) -> int:
         return min(given_ms, INTERVAL_MS_MAX)
     if kind == "script":
         return _SCRIPT_TIMEOUT_MS
-    return TIMEOUT_MS_DEFAULT if kind in _AT_INTERVALS and interval_ms < TIMEOUT_MS_DEFAULT else 0
+    return TIMEOUT_MS_DEFAULT if kind in _PROBED_KINDS and interval_ms < TIMEOUT_MS_DEFAULT else 0
 
 
-def _in_a_row(count: int) -> int:
+def _threshold(count: int) -> int:
     """Convert Consul's threshold of consecutive probe results to Waypost's.
 
     Thresholds above 1 are increased by one, because Waypost runs the second probe early.
@@ -351,7 +352,7 @@ def _in_a_row(count: int) -> int:
 
 def interval_of(check: Check) -> str:
     """Format a check's interval as Consul does."""
-    return _shown(check.interval_ms) if check.kind in _AT_INTERVALS else ""
+    return _shown(check.interval_ms) if check.kind in _PROBED_KINDS else ""
 
 
 def timeout_of(check: Check) -> str:
@@ -385,7 +386,7 @@ def definition_of(check: Check) -> dict[str, Any]:
             pass  # Consul's Definition object has no field for a script's command.
     if check.tls_skip_verify:
         definition["TLSSkipVerify"] = True
-    if check.kind in _AT_INTERVALS:
+    if check.kind in _PROBED_KINDS:
         definition["Interval"] = _shown(check.interval_ms)
         if check.timeout_ms:
             definition["Timeout"] = _shown(check.timeout_ms)
@@ -540,7 +541,7 @@ def wanted(form: ServiceForm) -> WantedService:
     name = form.name or form.service
     if not name:
         raise ConsulError(400, "Missing service name")
-    if form.address in _NOWHERE:
+    if form.address in _UNSPECIFIED_ADDRESSES:
         raise ConsulError(400, "Invalid service address")
     connect = form.connect or ConnectForm()
     is_in_mesh = _has_value(form.proxy) or connect.native or connect.sidecarservice is not None

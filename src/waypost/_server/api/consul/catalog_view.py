@@ -170,7 +170,7 @@ class CatalogView:
         )
 
     def _is_usable(self, instance: Instance) -> bool:
-        """Return True if the instance is resolvable, given the health of the rest of its service."""
+        """Return True if the instance is resolvable, given the health of the whole service."""
         service = instance.service
         usable = self._usable.get(service)
         if usable is None:
@@ -304,7 +304,7 @@ class CatalogView:
         instance = record.instance
         node = node_of(instance)
         shown = [check(state, node, record) for state in self.stored(record)]
-        doubt = self._doubt(record)
+        doubt = self._health_check(record)
         if doubt is not None:
             shown.append(doubt)
         return shown
@@ -313,7 +313,7 @@ class CatalogView:
         """Return the checks that were registered for an instance."""
         return self._catalog.checks.own((record.instance.service, record.instance.id))
 
-    def _doubt(self, record: Record) -> dict[str, Any] | None:
+    def _health_check(self, record: Record) -> dict[str, Any] | None:
         instance = record.instance
         declared, why = self._catalog.declared(record)
         status = declared if declared in ("passing", "warning") else "critical"

@@ -88,4 +88,6 @@ def error_response(error: Exception) -> BufferedResponse:
         status = next((_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES), 500)
         headers = [(name.encode(), value.encode()) for name, value in headers_of(error).items()]
         return BufferedResponse.of(error.message.encode(), status, PLAIN, headers)
-    return BufferedResponse.of(b"Internal server error. See this node's log for details.", 500, PLAIN)
+    return BufferedResponse.of(
+        b"Internal server error. See this node's log for details.", 500, PLAIN
+    )

@@ -128,7 +128,9 @@ FLAT_FIELDS: Final[dict[str, Any]] = {
 def parse(expression: str, fields: Mapping[str, Any]) -> Test:
     """Compile a filter for objects with these fields, or raise ``ConsulError`` if it is invalid."""
     if len(expression) > CHARS_MAX:
-        raise _wrong(f"The filter has {len(expression)} characters, but the limit is {CHARS_MAX}.")
+        raise _filter_error(
+            f"The filter has {len(expression)} characters, but the limit is {CHARS_MAX}."
+        )
     parser = _Parser(_tokens(expression), fields)
     test = parser.either(0)
     parser.expect_end()
@@ -150,7 +152,7 @@ def _tokens(expression: str) -> list[_Token]:
     while position < len(expression):
         match = _TOKEN.match(expression, position)
         if match is None:
-            raise _wrong(
+            raise _filter_error(
                 f"The filter has a syntax error at {expression[position : position + 20]!r}."
             )
         kind = match.lastgroup
@@ -179,7 +181,7 @@ class _Parser:
     def expect_end(self) -> None:
         """Raise an error if any tokens remain."""
         if self._position < len(self._tokens):
-            raise _wrong(
+            raise _filter_error(
                 f"Unexpected {self._tokens[self._position].text[:40]!r} after the end of the "
                 "expression."
             )
@@ -192,17 +194,17 @@ class _Parser:
 
     def _one(self, depth: int) -> Test:
         if depth > DEPTH_MAX:
-            raise _wrong(f"The filter is nested more than {DEPTH_MAX} levels deep.")
+            raise _filter_error(f"The filter is nested more than {DEPTH_MAX} levels deep.")
         if self._take_word("not"):
             return _negated(self._one(depth + 1))
         if self._take_mark("("):
             test = self.either(depth + 1)
             if not self._take_mark(")"):
-                raise _wrong("A closing ')' is missing.")
+                raise _filter_error("A closing ')' is missing.")
             return test
         self._terms += 1
         if self._terms > TERMS_MAX:
-            raise _wrong(f"The filter has more than {TERMS_MAX} terms.")
+            raise _filter_error(f"The filter has more than {TERMS_MAX} terms.")
         return self._term()
 
     def _term(self) -> Test:
@@ -217,7 +219,7 @@ class _Parser:
                 return _negated(_has(path, _value(self._next())))
             if self._take_word("matches"):
                 return _negated(_matches(path, _value(self._next())))
-            raise _wrong("Expected 'in', 'contains' or 'matches' after 'not'.")
+            raise _filter_error("Expected 'in', 'contains' or 'matches' after 'not'.")
         path = self._selector(first)
         if self._take_mark("=="):
             return _equals(path, _value(self._next()))
@@ -230,13 +232,13 @@ class _Parser:
         if self._take_word("is"):
             is_negated = self._take_word("not")
             if not self._take_word("empty"):
-                raise _wrong("Expected 'empty' or 'not empty' after 'is'.")
+                raise _filter_error("Expected 'empty' or 'not empty' after 'is'.")
             return _negated(_empty(path)) if is_negated else _empty(path)
-        raise _wrong(f"Expected an operator after {first.text[:40]!r}.")
+        raise _filter_error(f"Expected an operator after {first.text[:40]!r}.")
 
     def _selector(self, token: _Token) -> tuple[str, ...]:
         if token.kind != "word" or not _SELECTOR.fullmatch(token.text):
-            raise _wrong(f"{token.text[:40]!r} is not a selector.")
+            raise _filter_error(f"{token.text[:40]!r} is not a selector.")
         path = tuple(
             _unescaped(quoted) if quoted else plain
             for quoted, plain in _SEGMENT.findall(token.text)
@@ -246,13 +248,13 @@ class _Parser:
             if fields is ANY:
                 break
             if fields is None or segment not in fields:
-                raise _wrong(f'Selector "{token.text[:80]}" is not valid')
+                raise _filter_error(f'Selector "{token.text[:80]}" is not valid')
             fields = fields[segment]
         return path
 
     def _next(self) -> _Token:
         if self._position == len(self._tokens):
-            raise _wrong("The filter ends unexpectedly.")
+            raise _filter_error("The filter ends unexpectedly.")
         self._position += 1
         return self._tokens[self._position - 1]
 
@@ -277,14 +279,14 @@ def _value(token: _Token) -> str:
         return _unescaped(inner) if token.text[0] == '"' else inner
     if token.kind == "word" and token.text not in _KEYWORDS:
         return token.text
-    raise _wrong(f"{token.text[:40]!r} is not a value.")
+    raise _filter_error(f"{token.text[:40]!r} is not a value.")
 
 
 def _unescaped(text: str) -> str:
     return _ESCAPE.sub(r"\1", text)
 
 
-def _found(datum: Any, path: tuple[str, ...]) -> list[Any]:
+def _values_at(datum: Any, path: tuple[str, ...]) -> list[Any]:
     """Return all values at a path, descending into every element of the lists along the way."""
     values = [datum]
     for segment in path:
@@ -303,19 +305,19 @@ def _negated(test: Test) -> Test:
 
 
 def _equals(path: tuple[str, ...], wanted: str) -> Test:
-    return lambda datum: any(_is(value, wanted) for value in _found(datum, path))
+    return lambda datum: any(_is(value, wanted) for value in _values_at(datum, path))
 
 
 def _is(value: Any, wanted: str) -> bool:
     if isinstance(value, bool):
         if wanted not in TRUE and wanted not in FALSE:
-            raise _wrong(f"{wanted[:40]!r} is not a boolean.")
+            raise _filter_error(f"{wanted[:40]!r} is not a boolean.")
         return value is (wanted in TRUE)
     if isinstance(value, int | float):
         try:
             return value == float(wanted)
         except ValueError:
-            raise _wrong(f"{wanted[:40]!r} is not a number.") from None
+            raise _filter_error(f"{wanted[:40]!r} is not a number.") from None
     return bool(value == wanted)
 
 
@@ -323,14 +325,15 @@ def _has(path: tuple[str, ...], wanted: str) -> Test:
     """Build a test for a substring of a string, an element of a list or a key of a map."""
     return lambda datum: any(
         value is not None and not isinstance(value, int | float) and wanted in value
-        for value in _found(datum, path)
+        for value in _values_at(datum, path)
     )
 
 
 def _empty(path: tuple[str, ...]) -> Test:
     return lambda datum: (
         not any(
-            value if not isinstance(value, int | float) else True for value in _found(datum, path)
+            value if not isinstance(value, int | float) else True
+            for value in _values_at(datum, path)
         )
     )
 
@@ -350,13 +353,13 @@ def _matches(path: tuple[str, ...], pattern: str) -> Test:
     try:
         search = re2.compile(pattern, options).search
     except re2.error as error:
-        raise _wrong(f"{pattern[:80]!r} is not a valid RE2 expression: {error}") from None
+        raise _filter_error(f"{pattern[:80]!r} is not a valid RE2 expression: {error}") from None
     return lambda datum: any(
-        isinstance(value, str) and search(value) is not None for value in _found(datum, path)
+        isinstance(value, str) and search(value) is not None for value in _values_at(datum, path)
     )
 
 
-def _wrong(why: str) -> ConsulError:
+def _filter_error(why: str) -> ConsulError:
     return ConsulError(400, f"Failed to create boolean expression evaluator: {why}")
 
 

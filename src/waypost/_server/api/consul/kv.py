@@ -21,6 +21,7 @@ from waypost.model import Revision
 
 _NUMBER: Final = re.compile(r"[0-9]{1,20}")
 _UINT64_MAX: Final = 2**64 - 1
+"""The largest value that Consul accepts for ``flags`` and ``cas``."""
 
 
 class PairView(msgspec.Struct, rename="pascal", omit_defaults=True, frozen=True):

@@ -82,7 +82,7 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
 def redirected(scope: Scope) -> BufferedResponse | None:
     """Return a redirect if the path has empty or dot segments, otherwise None.
 
-    Go's HTTP server does the same, so Consul keys never contain such segments.
+    Go's HTTP server also redirects these paths, so Consul keys never contain such segments.
     """
     path: str = scope["path"]
     if "//" not in path and "/." not in path:

@@ -22,7 +22,7 @@ from waypost.errors import Invalid, UnknownLockSession
 
 _LOCK_DELAY_NS: Final = 15 * 10**9
 """Consul's default lock delay."""
-_SMALL: Final = 1_000
+_SECONDS_BELOW: Final = 1_000
 """A numeric lock delay below this value is in seconds, as many clients assume.
 
 Larger values are in nanoseconds, like a Go duration.
@@ -187,6 +187,6 @@ def _lock_delay_ms(given: str | int | float) -> int:
         delay_ns = read_ns(given)
     except ValueError as error:
         raise ConsulError(400, f"Request decode failed: {error}") from None
-    if delay_ns < _SMALL:
+    if delay_ns < _SECONDS_BELOW:
         delay_ns *= 10**9
     return min(max(delay_ns // 1_000_000, 0), LOCK_DELAY_MS_MAX)

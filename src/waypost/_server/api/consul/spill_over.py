@@ -79,5 +79,5 @@ class SpillTopic:
 
 
 def _next_with(checksum: int, lowest: Revision) -> Revision:
-    """Return the smallest index that is at least ``lowest`` and has the checksum in its low bits."""
+    """Return the smallest index from ``lowest`` upward with the checksum in its low bits."""
     return lowest + (checksum - lowest) % _CHECKSUMS

@@ -5,6 +5,8 @@ is committed to the log as a single command, and the catalog decides whether eac
 succeeds. The only lookup done here is for a service without an address. It inherits its node's
 address, taken from an earlier operation in the transaction or from the catalog.
 
+The lowercase error messages are Consul's own and must not be reworded.
+
 Source: Consul's documentation of transactions, and ``agent/consul/state/txn`` in Consul 1.16.
 """
 
@@ -286,7 +288,7 @@ class _Kv(msgspec.Struct):
     session: str = ""
 
 
-class _Given(msgspec.Struct):
+class _StepForm(msgspec.Struct):
     kv: _Kv | None = None
     node: NodeStep | None = None
     service: ServiceStep | None = None
@@ -309,7 +311,7 @@ class _TxnResponse(msgspec.Struct, rename="pascal", frozen=True):
 
 async def transact(call: Call) -> BufferedResponse:
     call.check_datacenter()
-    given = _given(await call.content())
+    given = _decode_steps(await call.content())
     steps: list[_Step] = [each.kv or each.node or each.service or each.check for each in given]
     if any(_needs_address(step) for step in steps):
         await call.make_certain()
@@ -329,8 +331,8 @@ async def transact(call: Call) -> BufferedResponse:
     return call.reply(response, max(index, revision)) if is_reading else call.plain(response)
 
 
-def _given(content: bytes) -> list[_Given]:
-    given = decode(content, list[_Given], "Failed to parse body")
+def _decode_steps(content: bytes) -> list[_StepForm]:
+    given = decode(content, list[_StepForm], "Failed to parse body")
     if len(given) > OPERATIONS_MAX:
         raise ConsulError(
             413,

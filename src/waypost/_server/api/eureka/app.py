@@ -156,7 +156,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
         return self._view.with_regions(frozenset(others).intersection(regions))
 
     async def _applications_response(self, what: What, request: Request) -> AsgiResponse:
-        form, gzip = _form(request), _takes_gzip(request)
+        form, gzip = _form(request), _accepts_gzip(request)
         # Without quorum, this node could send a delta that is older than the client's data.
         if what == "delta":
             await self.registry.require_majority()
@@ -275,7 +275,7 @@ def _form(request: Request) -> Form:
     return "json" if "json" in request.headers.get("accept", "").lower() else "xml"
 
 
-def _takes_gzip(request: Request) -> bool:
+def _accepts_gzip(request: Request) -> bool:
     return "gzip" in request.headers.get("accept-encoding", "").lower()
 
 
@@ -286,7 +286,7 @@ async def _found(request: Request, body: bytes | None, missing: str) -> AsgiResp
 
 
 async def _sent(request: Request, body: list[bytes]) -> AsgiResponse:
-    if _takes_gzip(request) and is_worth_packing(body):
+    if _accepts_gzip(request) and is_worth_packing(body):
         return ChunkedResponse(await pack(body), _MEDIA[_form(request)], [_GZIPPED])
     return ChunkedResponse(body, _MEDIA[_form(request)])
 

@@ -50,7 +50,7 @@ from waypost.model import (
 )
 
 Form = Literal["json", "xml"]
-AT_ONCE: Final = 100
+BATCH_SIZE: Final = 100
 """The number of instances to encode between yields to the event loop, a few milliseconds' work."""
 _END: Final = b"</instance>"
 
@@ -113,7 +113,7 @@ class ApplicationView:
             if key not in self._encoded.setdefault(form, {}):
                 self.one(key, form)
                 count += 1
-                if count % AT_ONCE == 0:
+                if count % BATCH_SIZE == 0:
                     yield
 
     def application(self, form: Form) -> bytes:
@@ -253,7 +253,7 @@ class CatalogView:
             else:
                 one = shown.one(instance_id, form)
             by_app.setdefault(app_of(service), []).append(with_action(one, action, form))
-            if number % AT_ONCE == 0:
+            if number % BATCH_SIZE == 0:
                 await asyncio.sleep(0)
         parts = [
             application(app, by_app.pop(app), form) async for app in cooperatively(list(by_app))
@@ -352,7 +352,7 @@ class CatalogView:
                     continue
             infos[key] = self._info(record, is_resolvable=key in usable)
             count += 1
-            if count % AT_ONCE == 0:
+            if count % BATCH_SIZE == 0:
                 yield
         now = self._shown.get(service)
         if now is None or now.revision < revision:

@@ -50,7 +50,7 @@ from waypost.errors import (
 
 _Route = Route[Callable[[NacosParameters], Awaitable[object]]]
 _LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login")
-_BEAT_TAKEN, _BEAT_UNKNOWN = 10_200, 20_404
+_BEAT_OK, _BEAT_UNKNOWN = 10_200, 20_404
 _CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
 """The version 3 error code for each HTTP status."""
 _INSTANCE_NOT_FOUND, _SERVER_ERROR = 21_003, 30_000
@@ -234,7 +234,7 @@ class NacosApi(HttpApi[_Route]):
         if not is_known and given.beat:
             await self._registrations.register(given.name(), host, "", given.sender)
         return {
-            "code": _BEAT_TAKEN if is_known or given.beat else _BEAT_UNKNOWN,
+            "code": _BEAT_OK if is_known or given.beat else _BEAT_UNKNOWN,
             "clientBeatInterval": timeouts_ms(host.metadata)[0],
             # Request full heartbeats, which contain enough data to register the host again.
             "lightBeatEnabled": False,

@@ -17,7 +17,7 @@ from waypost.errors import Invalid, Rejected
 
 _FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
 """The content formats, indexed by a key's flags. The flags are stored, so only append here."""
-_OF_NOTHING: Final = ("0", md5(usedforsecurity=False).hexdigest())
+_MD5_OF_MISSING: Final = ("0", md5(usedforsecurity=False).hexdigest())
 _NOT_SERVED: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
 
 
@@ -67,7 +67,7 @@ async def publish(registry: NodeRegistry, request: ConfigPublishRequest) -> None
         await reads.barrier()
         pair = reads.catalog.keys.find(key)
         revision = 0 if pair is None else pair.revision
-        is_expected = request.cas_md5 in (_OF_NOTHING if pair is None else (md5_of(pair),))
+        is_expected = request.cas_md5 in (_MD5_OF_MISSING if pair is None else (md5_of(pair),))
     if is_expected:
         form = additions.get("type") or ""
         flags = _FORMATS.index(form) if form in _FORMATS else 0

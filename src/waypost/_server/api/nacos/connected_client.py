@@ -70,7 +70,7 @@ _SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABI
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
 _REGISTERED: Final = success(InstanceRequest, type="registerInstance")
 _NAMING_WRITES: Final = (InstanceRequest, payloads.BatchInstanceRequest)
-_OF_THIS_NODE: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
+_NODE_ERRORS: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
 
 
 class ConnectedClient(GrpcConnection):
@@ -246,7 +246,7 @@ class ConnectedClient(GrpcConnection):
         elif isinstance(error, Denied):
             self._client_info.note("denied", kind.__name__)
         self.respond(call, payloads.failure(kind, error))
-        if kind in _NAMING_WRITES and type(error) in _OF_THIS_NODE:
+        if kind in _NAMING_WRITES and type(error) in _NODE_ERRORS:
             self.send_away()  # The Go client only retries a registration after it reconnects.
 
     async def _respond_later(

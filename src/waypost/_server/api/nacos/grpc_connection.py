@@ -28,7 +28,7 @@ CALLS_MAX: Final = 128
 """The limit on concurrent calls per connection. RFC 9113 recommends at least 100."""
 UNSENT_BYTES_MAX: Final = 256 << 10
 """The amount of unsent data at which a client counts as slow, which bounds its buffer."""
-_TOGETHER: Final = 64
+_BATCH_SIZE: Final = 64
 """The number of reads processed per batch, which bounds the delay of the first response."""
 _UNARY: Final = (b":path", b"/Request/request")
 _STREAM: Final = (b":path", b"/BiRequestStream/requestBiStream")
@@ -65,8 +65,8 @@ class Stages:
 
     def _handle_all(self) -> None:
         received, self._received = self._received, []
-        for start in range(0, len(received), _TOGETHER):
-            group = received[start : start + _TOGETHER]
+        for start in range(0, len(received), _BATCH_SIZE):
+            group = received[start : start + _BATCH_SIZE]
             for connection, data in group:
                 connection.parse(data)
             for connection, _ in group:

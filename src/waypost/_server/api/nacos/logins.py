@@ -16,7 +16,7 @@ from waypost._server.registry.node import Node
 
 LOGIN_S: Final = 600
 """The advertised lifetime of a login token. It is short because URLs end up in logs."""
-_CLOCKS_DIFFER_S: Final = 60
+_CLOCK_SKEW_S: Final = 60
 """Extra validity beyond the advertised lifetime, to allow for clock skew between nodes."""
 _FORM: Final = re.compile(r"((.{1,256})\.([0-9]{1,12}))\.([0-9a-f]{32})")
 UNKNOWN_TOKEN_HASH: Final = b"?"
@@ -25,7 +25,7 @@ UNKNOWN_TOKEN_HASH: Final = b"?"
 
 def login_token(node: Node, identity: str, token_hash: bytes) -> str:
     """Create a login token that is only valid while the identity has this token hash."""
-    claim = f"{quote(identity[:256])}.{node.wall_ms() // 1000 + LOGIN_S + _CLOCKS_DIFFER_S}"
+    claim = f"{quote(identity[:256])}.{node.wall_ms() // 1000 + LOGIN_S + _CLOCK_SKEW_S}"
     return f"{claim}.{_signature(_keys(node)[0], token_hash, claim)}"
 
 

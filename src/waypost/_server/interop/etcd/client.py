@@ -59,7 +59,7 @@ _OPTIONS: Final = (
 _NEEDS_LEADER: Final = ("hasleader", "true")
 """Metadata that makes an etcd member without a leader fail calls and watches instead of hanging."""
 
-_AHEAD: Final = 64
+_READ_AHEAD: Final = 64
 """The number of watch messages to buffer, which bounds memory if the event loop falls behind."""
 
 _Metadata = tuple[tuple[str, str], ...]
@@ -271,7 +271,7 @@ class EtcdClient:
             self._channels[number] = channel
         return channel
 
-    def _give_up(self, number: int) -> None:
+    def _fail_over(self, number: int) -> None:
         """Switch to the next endpoint and abort all calls to the failed one.
 
         Otherwise a watch on an unresponsive endpoint would hang for 15 s, until the keepalive
@@ -321,7 +321,7 @@ class EtcdClient:
                 f"{where} does not implement the required API ({message}). Use etcd 3.4 or later.",
                 field="etcd",
             )
-        self._give_up(number)
+        self._fail_over(number)
         return TimedOut(f"{where} did not respond ({message}).")
 
 
@@ -342,7 +342,7 @@ async def _messages_of(call: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
 
     loop = asyncio.get_running_loop()
     messages: asyncio.Queue[bytes | None] = asyncio.Queue()
-    room = threading.Semaphore(_AHEAD)
+    room = threading.Semaphore(_READ_AHEAD)
 
     def read() -> None:
         # The event loop is closed, so the consumer is gone.

@@ -201,7 +201,7 @@ def _flag_text(flag: bool) -> str:
 
 
 def read_info(fields: Fields) -> InstanceInfo:
-    """Parse an instance, or raise ``Invalid`` if a field is invalid or a required one is missing."""
+    """Parse an instance, or raise ``Invalid`` if a field is invalid or missing."""
     data_center = _data_center(fields)
     host_name = _text(fields, "hostName")
     instance_id = (
@@ -215,10 +215,10 @@ def read_info(fields: Fields) -> InstanceInfo:
     overridden = _text(fields, "overriddenstatus") or _text(fields, "overriddenStatus")
     texts = {name: _text(fields, name) for name in TEXTS}
     return InstanceInfo(
-        app=_needed(_text(fields, "app"), "app", "appName").upper(),
-        instance_id=_needed(instance_id, "instanceId", "instanceId"),
-        host_name=_needed(host_name, "hostName", "hostname"),
-        ip_addr=_needed(_text(fields, "ipAddr"), "ipAddr", "ip address"),
+        app=_required(_text(fields, "app"), "app", "appName").upper(),
+        instance_id=_required(instance_id, "instanceId", "instanceId"),
+        host_name=_required(host_name, "hostName", "hostname"),
+        ip_addr=_required(_text(fields, "ipAddr"), "ipAddr", "ip address"),
         status=read_status(_text(fields, "status") or "UP", "status"),
         overridden=read_status(overridden or "UNKNOWN", "overriddenstatus"),
         port=_port(fields, "port", PORT),
@@ -242,7 +242,7 @@ def read_status(text: str, field: str) -> Status:
     raise Invalid(f"Invalid {field}. {none_of(text, STATUSES)}", field=field)
 
 
-def _needed(text: str, field: str, called: str) -> str:
+def _required(text: str, field: str, called: str) -> str:
     if not text:
         raise Invalid(f"Missing {called}. The {field} field is required.", field=field)
     return text
@@ -255,7 +255,7 @@ def _data_center(fields: Fields) -> DataCenter:
             field="dataCenterInfo",
         )
     given = _nested(fields, "dataCenterInfo")
-    name = _needed(_text(given, "name"), "dataCenterInfo.name", "dataCenterInfo Name")
+    name = _required(_text(given, "name"), "dataCenterInfo.name", "dataCenterInfo Name")
     return DataCenter(name, _text(given, CLASS) or class_of(name), _pairs(given, "metadata"))
 
 
@@ -459,7 +459,7 @@ def info_of_record(
     instance = record.instance
     duration_s = -(-ttl_ms // 1000)  # Round up to whole seconds.
     if _HOST not in instance.meta:
-        return _shown_as_of_eureka(record, status, override, duration_s)
+        return _info_of_foreign_record(record, status, override, duration_s)
     meta = instance.meta
     center = meta.get(_CENTER_NAME, DATA_CENTER)
     port, secure_port = _ports_out(instance)
@@ -514,7 +514,7 @@ def _ports_out(instance: Instance) -> tuple[Port, Port]:
     )
 
 
-def _shown_as_of_eureka(
+def _info_of_foreign_record(
     record: Record, status: Status, override: Status, duration_s: int
 ) -> InstanceInfo:
     """Convert an instance that was registered through another API."""
