@@ -68,8 +68,8 @@ class NacosServer:
         self, https_port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> None:
         self.node.connection_tracker.ways_to_tls[NACOS] = (
-            f"turn on TLS, give the client port {https_port}, and let it trust the certificate "
-            "that 'waypost ca' prints"
+            f"Enable TLS in the client, set its port to {https_port}, and configure it to trust "
+            "the certificate printed by 'waypost ca'."
         )
         if listener := self._listen_or_warn(https_port):
             context, make = partial(certificate.context, "h2"), partial(ConnectedClient, self)
