@@ -68,7 +68,7 @@ class NacosServer:
         self, https_port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> None:
         self.node.connection_tracker.ways_to_tls[NACOS] = (
-            f"Enable TLS in the client, set its port to {https_port}, and configure it to trust "
+            f"Enable TLS and use port {https_port}, and configure the client to trust "
             "the certificate printed by 'waypost ca'."
         )
         if listener := self._listen_or_warn(https_port):
